@@ -31,8 +31,16 @@ cfs backup prune s3://backups/cfs --keep daily=7,monthly=12
 cfs backup restore s3://backups/cfs --path /home/ada --to /home/ada.restored
 # Restore everything into a new, empty cluster
 cfs backup restore s3://backups/cfs --master-key /media/safe/master.key
+# Give up an unfinished restore, and remove its work
+cfs backup restore s3://backups/cfs --abort
 # Back up and prune every day
 cfs backup schedule s3://backups/cfs --every 1d --keep daily=7,monthly=12
+# Copy a directory out of backup 12, without a cluster
+cfs backup extract s3://backups/cfs ada --backup 12 --path /home/ada --master-key master.key
+# Keep backup 12, whatever the retention
+cfs backup hold s3://backups/cfs --backup 12 --reason audit
+# Let it expire again
+cfs backup release s3://backups/cfs --backup 12
 # Show the age of the last good backup
 cfs backup status
 # Stop backing up to a disk that was archived
@@ -179,6 +187,10 @@ cfs admin groups show
 cfs admin groups set 4096
 # Restore the newest backup
 cfs admin restore /mnt/elsewhere/cfs --dir /var/lib/cfs/meta --master-key /media/usb/master.key
+# After a restore, once the newer files are saved
+cfs admin release
+# Free the data that only the last metadata backup needs
+cfs admin forget-backup
 # Verify and repair the entire cluster
 cfs admin scrub
 # Check one node without repairing it

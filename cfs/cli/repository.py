@@ -12,6 +12,8 @@ from cfs.cli.backup_store import check_directory, read_account, report_proxy
 from cfs.cli.output.meter import Meter
 from cfs.core.api import backup as api
 from cfs.core.api.methods import ROOT_BACKUP_KEYS, ROOT_BACKUP_REPORT
+from cfs.core.errors import NotFound
+from cfs.fs.backup import manifest, reconcile
 from cfs.fs.backup.directory import LocalObjects
 from cfs.fs.backup.manifest import Keyring, derive_key
 from cfs.fs.backup.store import Objects, Store
@@ -101,15 +103,35 @@ class Keys:
 
     async def keyring(self) -> Keyring:
         """Return the keys of manifests."""
+        return (await self.fetch(None))[0]
+
+    async def fetch(self, target: api.Target | None) -> tuple[Keyring, api.Expected]:
+        """Return the keys of manifests, and what the cluster knows about a destination."""
         if self._master_key is not None:
-            return {fingerprint(self._master_key): derive_key(self._master_key)}
+            return {fingerprint(self._master_key): derive_key(self._master_key)}, api.Expected()
         assert self._directory is not None
         async with open_admin(self._directory) as process:
-            reply = await cluster_of(process).call_root(ROOT_BACKUP_KEYS, api.GetBackupKeys())
-        return dict(reply.manifest_keys)
+            request = api.GetBackupKeys(target=target)
+            reply = await cluster_of(process).call_root(ROOT_BACKUP_KEYS, request)
+        return dict(reply.manifest_keys), reply.expected
+
+    async def require_repository(
+        self, store: Store, target: api.Target, expected: api.Expected
+    ) -> None:
+        """Raise NotFound, and tell the cluster, if a destination that had backups is empty."""
+        try:
+            await reconcile.require_repository(store, expected)
+        except NotFound as error:
+            await self.report(api.ReportBackup(target=target, error=str(error)))
+            raise
 
     async def report(self, outcome: api.ReportBackup) -> None:
         """Report an outcome to the cluster, unless the command works without a cluster."""
         if self._directory is not None:
             async with open_admin(self._directory) as process:
                 await cluster_of(process).call_root(ROOT_BACKUP_REPORT, outcome)
+
+
+async def open_backup(store: Store, keys: Keys, number: int | None) -> manifest.Manifest:
+    """Open a backup's manifest, by default the newest."""
+    return await manifest.read(store, await manifest.select(store, number), await keys.keyring())

@@ -44,6 +44,10 @@ TABLE = {
 }
 SITES = 2
 """The cluster feature level that introduced replication to a secondary site."""
+RESTORE_HOLD = 6
+"""From this level, the cluster map shows the hold after a restore, and full restores can abort."""
+CHECKED_BACKUPS = 6
+"""The feature level for the checks of full backups, and for keeping what metadata backups need."""
 SITE_RESUME = 5
 """From this level, the progress of site replication survives restarts."""
 SITE_CONTROLS = 4

@@ -444,6 +444,20 @@ groups:
         annotations:
           summary: "The last backup failed or is damaged"
           description: "see the error in cfs backup status; cfs status shows the details"
+      - alert: CfsBackupDamaged
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_damaged"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_damaged"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup is damaged or lost, which can stop pruning"
+          description: "see cfs backup status; take a new backup, then remove the damaged one; cfs status shows the details"
+      - alert: CfsBackupKeepsSpace
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_keeps_space"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_keeps_space"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "Space is not freed, because the last metadata backup needs the old data"
+          description: "run cfs admin backup, or cfs admin forget-backup; cfs status shows the details"
       - alert: CfsBackupRestoring
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_restoring"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_restoring"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m
@@ -479,6 +493,13 @@ groups:
         annotations:
           summary: "After a metadata restore, some files are unreadable until their data is located"
           description: "start all storage nodes, and follow the progress with cfs admin jobs; cfs status shows the details"
+      - alert: CfsRestoreHeld
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_held"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_held"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "After a metadata restore, replication and all deletions wait for an administrator"
+          description: "save any newer files from the second site or backups, then run cfs admin release; cfs status shows the details"
       - alert: CfsRestoreLosses
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_losses"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_losses"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         labels: {severity: warning}

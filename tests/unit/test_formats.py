@@ -43,7 +43,10 @@ from cfs.fs.root.access.api_tokens import TOKENS
 from cfs.fs.root.access.gateways import REGISTRY
 from cfs.fs.root.access.nfs import EXPORTS
 from cfs.fs.root.backups.catalog import CATALOG
+from cfs.fs.root.backups.checks import CHECKS
+from cfs.fs.root.backups.restores import ATTEMPT
 from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.storage.segments.retained import KEPT
 from cfs.fs.root.storage.tier import settings as tier_settings
 from cfs.fs.store import identity, index, ledger
 from cfs.fs.store.tier.objects import decode_owner
@@ -261,6 +264,9 @@ SPECIMENS = {
     "cfs.fs.root.access.api_tokens": secret_table(TOKENS),
     "cfs.fs.root.access.nfs": secret_table(EXPORTS),
     "cfs.fs.root.backups.catalog": secret_table(CATALOG),
+    "cfs.fs.root.backups.checks": secret_table(CHECKS),
+    "cfs.fs.root.backups.restores": secret_table(ATTEMPT),
+    "cfs.fs.root.storage.segments.retained": secret_table(KEPT),
     "cfs.fs.root.access.s3": secret_table(s3_commands.ACCESS),
     "cfs.fs.root.access.smb": secret_table(smb_commands.SMB),
     "cfs.fs.store.identity": (

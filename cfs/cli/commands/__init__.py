@@ -28,6 +28,8 @@ quota             quota set, remove, list, check
 rebuild_meta      node rebuild-meta
 remount           remount
 replace_disk      node replace-disk
+backup_restore    backup restore, backup extract
+release           admin release
 restore           admin restore, node recover-meta
 s3                s3 ca, defaults, key
 s3_bucket         s3 bucket

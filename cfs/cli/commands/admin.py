@@ -19,6 +19,7 @@ from cfs.cli.commands import (
     jobs,
     links,
     placement_groups,
+    release,
     restore,
     scrub,
     shards,
@@ -68,6 +69,8 @@ app.add_typer(cost.app)
 app.add_typer(webhook.app, name="webhook")
 app.command("backup")(admin_backup.backup)
 app.command("restore")(restore.restore)
+app.command("release")(release.release)
+app.command("forget-backup")(admin_backup.forget_backup)
 app.command("preflight")(preflight)
 app.add_typer(drill_app, name="drill")
 app.add_typer(admin_node.aliases, name="node")

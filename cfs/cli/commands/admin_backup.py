@@ -10,11 +10,12 @@ import trio
 import typer
 
 from cfs.cli.backup_store import Credentials, Endpoint, Region, open_store, report_proxy
-from cfs.cli.calls import run_once
+from cfs.cli.calls import call_admin, run_once
 from cfs.cli.commands.jobs import ADMIN
 from cfs.cli.commands.jobs import Directory as AdminDirectory
 from cfs.cli.output.meter import Meter
-from cfs.cli.output.report import Events, report
+from cfs.cli.output.report import Events, Json, report
+from cfs.core.api import admin
 from cfs.core.errors import (
     Corrupt,
     Refused,
@@ -86,6 +87,18 @@ def backup(
         else "the master key is not in the backup: store it separately (cfs key split)"
     )
     report("backup", message, as_json=as_json, **summary, master_key=has_key)
+
+
+def forget_backup(*, as_json: Json = False, directory: AdminDirectory = ADMIN) -> None:
+    """Stop keeping data for the last metadata backup.
+
+    Until the next metadata backup, the cluster keeps the data that it has rechunked or re-encrypted
+    since the last one. This frees that data, and keeps no more until you back up again.
+
+    Warning: after a restore of an existing metadata backup, those files cannot be read.
+    """
+    call_admin(directory, admin.MetadataBackupForget())
+    report("forgotten", "no data is kept for metadata backups until the next one", as_json=as_json)
 
 
 async def _run(directory: Path, objects: Objects, rate: int, as_json: bool) -> dict[str, Any]:  # noqa: FBT001

@@ -10,6 +10,7 @@ import json
 import os
 import posixpath
 import stat
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
@@ -17,24 +18,28 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
+from cfs.cli.backup_options import MasterKey, Number, Place, backup_path
 from cfs.cli.backup_store import CaFile, Credentials, Endpoint, Region
-from cfs.cli.calls import call_admin, run_once
+from cfs.cli.calls import actor, call_admin, run_once
+from cfs.cli.commands import backup_restore
 from cfs.cli.commands.jobs import MaxRate
 from cfs.cli.commands.snapshot import parse_keep
 from cfs.cli.location import ADMIN, Administrator, OptionalAdministrator
-from cfs.cli.mounted import path_inside
 from cfs.cli.output.backups import describe, print_table
 from cfs.cli.output.report import Events, Json, report
-from cfs.cli.repository import Keys, Repository, location_of, open_repository
+from cfs.cli.repository import Keys, Repository, location_of, open_backup, open_repository
 from cfs.cli.saved_key import read_saved_key
+from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.annex import ANNEX
-from cfs.core.api.backup import ReportBackup
+from cfs.core.api.backup import VERIFY_EVERY_S, GetBackupKeys
+from cfs.core.api.methods import ROOT_BACKUP_KEYS
 from cfs.core.errors import Corrupt, Malformed, NotFound, Refused
-from cfs.fs.backup import manifest, retention
-from cfs.fs.backup.contents import Contents, Restored
-from cfs.fs.backup.prune import Pruned
+from cfs.fs.backup import manifest, marks, retention
+from cfs.fs.backup.contents import Contents
+from cfs.fs.backup.prune import Doubt, Pruned
 from cfs.fs.backup.prune import prune as prune_repository
+from cfs.fs.backup.reconcile import report_of, require_repository
 from cfs.fs.backup.store import Damaged, Store, gather
 from cfs.fs.backup.verify import Verifier
 from cfs.fs.backup.writer import Options, Writer, incompleteness
@@ -54,17 +59,6 @@ app = typer.Typer(
 SCHEDULE_TIMEOUT_S = 60.0
 DURATION_S_MAX = 3650 * 86_400
 
-Place = Annotated[str, typer.Argument(help="A directory or s3://BUCKET/PREFIX.")]
-Number = Annotated[
-    int | None, typer.Option("--backup", min=1, help="Number of a backup. Default: the newest.")
-]
-MasterKey = Annotated[
-    list[Path] | None,
-    typer.Option(
-        "--master-key",
-        help="The saved master key, or a share of it (repeatable). Default: ask the cluster.",
-    ),
-]
 Keep = Annotated[
     str, typer.Option(help="Retention: daily=7,monthly=12 (also last, hourly, weekly, yearly).")
 ]
@@ -97,15 +91,19 @@ def create(
     options = Options(full=full, max_age_s=_duration(max_age), rate=parse_rate(rate))
     repository = open_repository(dest, directory, endpoint, region, credentials, ca)
 
-    async def run() -> list[manifest.Header]:
+    async def run() -> tuple[list[manifest.Header], dict[int, str]]:
         async with open_admin(directory) as process:
             cluster = cluster_of(process)
             if repository.account is None:
                 await require_external(process, Path(repository.objects.location))
             with repository.metered("backup", options.rate, as_json=as_json) as store:
-                return await Writer(cluster, store, repository.target, options).run()
+                writer = Writer(cluster, store, repository.target, options)
+                return await writer.run(), writer.findings
 
-    for header in run_once(run):
+    headers, findings = run_once(run)
+    for number, fault in sorted(findings.items()):
+        typer.echo(one_line(f"the earlier backup {number} is damaged: {fault}"), err=True)
+    for header in headers:
         message = (
             f"backup {header.number}: {header.inodes} inodes, {amount(header.data_bytes)} of data; "
             f"{header.changed_records} records changed, {amount(header.added_bytes)} written"
@@ -143,10 +141,10 @@ def list_backups(
         )
     store = Store(open_repository(dest, directory, endpoint, region, credentials, ca).objects)
     if inside is None:
-        _show_backups(run_once(_headers, store), as_json=as_json)
+        _show_backups(run_once(_headers, store), run_once(_holds, store), as_json=as_json)
         return
     keys = Keys(read_saved_key(key_files), directory)
-    rows = run_once(_entries, store, keys, number, _cfs_path(inside))
+    rows = run_once(_entries, store, keys, number, backup_path(inside))
     if as_json:
         typer.echo(json.dumps({"entries": rows}, indent=2))
         return
@@ -193,15 +191,17 @@ def verify(
     repository = open_repository(dest, directory, endpoint, region, credentials, ca)
     keys, limit = Keys(read_saved_key(key_files), directory), parse_rate(rate)
 
+    def choose(existing: list[int]) -> list[int]:
+        return existing if every else [number] if number else existing[-1:]
+
     async def run() -> dict[int, list[str]]:
+        keyring, expected = await keys.fetch(repository.target)
         with repository.metered("verify", limit, as_json=as_json) as store:
-            chosen, existing = await manifest.select(store, number), await manifest.numbers(store)
-            verifier = Verifier(store, await keys.keyring(), read_data=not quick)
-            damage = {n: await verifier.damage(n) for n in (existing if every else [chosen])}
-        if problems := damage.get(existing[-1]):
-            error = f"backup {existing[-1]} is damaged: {problems[0]}"
-            await keys.report(ReportBackup(target=repository.target, error=error, damaged=True))
-        return damage
+            verifier = Verifier(store, keyring, read_data=not quick)
+            await keys.require_repository(store, repository.target, expected)
+            numbers = sorted([checked async for checked in verifier.verify(choose, expected)])
+        await keys.report(verifier.report(repository.target, numbers))
+        return {checked: verifier.results[checked] for checked in numbers}
 
     found = run_once(run)
     for checked, problems in found.items():
@@ -209,7 +209,7 @@ def verify(
         text = "\n  ".join(map(one_line, lines))
         report("verified", text, as_json=as_json, number=checked, problems=problems)
     if any(found.values()):
-        raise Corrupt(f"{dest} holds damaged backups: take a new one with cfs backup create --full")
+        raise Corrupt(f"{dest} holds damaged backups: take a new one with cfs backup create")
 
 
 @app.command()
@@ -231,18 +231,27 @@ def prune(
 ) -> None:
     """Delete old backups, and the data that only they use.
 
-    The newest backup is always kept. Without --keep or --remove, only unused objects are deleted.
+    The newest backup and held ones are kept. Without --keep or --remove, only unused objects go.
+    Nothing is deleted while a retained backup is damaged or a backup has disappeared: name those
+    with --remove.
     """
     policy = _policy(keep)
     repository = open_repository(dest, directory, endpoint, region, credentials, ca)
     keys = Keys(read_saved_key(key_files), directory)
 
     async def run() -> Pruned:
-        store, keyring = Store(repository.objects), await keys.keyring()
-        done = await prune_repository(store, keyring, policy, remove=remove or (), dry_run=dry_run)
+        store, target = Store(repository.objects), repository.target
+        keyring, expected = await keys.fetch(target)
+        await keys.require_repository(store, target, expected)
+        try:
+            done = await prune_repository(
+                store, keyring, policy, remove=remove or (), dry_run=dry_run, expected=expected
+            )
+        except Doubt as doubt:
+            await keys.report(report_of(target, doubt.findings))
+            raise
         if not dry_run:
-            left = (*done.kept, *done.locked)
-            await keys.report(ReportBackup(target=repository.target, retained=left))
+            await keys.report(done.report(target, expected))
         return done
 
     result = run_once(run)
@@ -250,6 +259,8 @@ def prune(
         f"{'would delete' if dry_run else 'deleted'} backups: {_numbers(result.removed)} "
         f"({amount(result.deleted_bytes)}); kept: {_numbers(result.kept)}"
     )
+    if result.held:
+        message += f"\nkept only because they are held: {_numbers(result.held)}"
     if result.locked or result.locked_bytes:
         message += (
             f"\nthe destination refuses to delete backups: {_numbers(result.locked)}, and "
@@ -258,58 +269,67 @@ def prune(
     report("pruned", message, as_json=as_json, dry_run=dry_run, **asdict(result))
 
 
+app.command()(backup_restore.restore)
+app.command()(backup_restore.extract)
+
+
 @app.command()
-def restore(
+def hold(
     dest: Place,
     *,
-    inside: Annotated[
-        Path | None, typer.Option("--path", help="Restore only this file or tree.", parser=Path)
-    ] = None,
-    to: Annotated[
-        Path | None, typer.Option(help="A new path for it. Default: the original.", parser=Path)
-    ] = None,
     number: Number = None,
-    key_files: MasterKey = None,
-    salvage: Annotated[
-        bool, typer.Option("--skip-damaged", help="Continue if file data is missing or corrupt.")
-    ] = False,
-    rate: MaxRate = "none",
+    reason: Annotated[str, typer.Option(help="A note that cfs backup list shows.")] = "",
     endpoint: Endpoint = "",
     region: Region = "",
     credentials: Credentials = None,
     ca: CaFile = None,
-    as_json: Events = False,
-    directory: Administrator = ADMIN,
+    as_json: Json = False,
+    directory: OptionalAdministrator = None,
 ) -> None:
-    """Restore one path, or the whole file system into a new cluster.
+    """Keep a backup, whatever the retention, until it is released.
 
-    With --path, the cluster stays in use and nothing is overwritten. Without it, the cluster must
-    be empty and unmounted. If the command is interrupted, run it again.
+    The hold is stored at the destination, and needs neither a cluster nor a key.
     """
-    if to is not None and inside is None:
-        raise ConfigurationError("--to needs --path; for all files, use --path /")
-    paths = (_cfs_path(inside), _cfs_path(to or inside)) if inside else None
-    repository = open_repository(dest, directory, endpoint, region, credentials, ca)
-    keys, limit = Keys(read_saved_key(key_files), directory), parse_rate(rate)
+    store = Store(open_repository(dest, directory, endpoint, region, credentials, ca).objects)
 
-    async def run() -> tuple[int, Restored]:
-        backup = await _open(Store(repository.objects), keys, number)
-        total = 0 if paths else backup.header.data_bytes
-        with repository.metered("restore", limit, as_json=as_json, total=total) as store:
-            contents = Contents(store, backup, salvage=salvage)
-            return backup.header.number, await _restore(directory, contents, paths)
+    async def run() -> int:
+        chosen = await manifest.select(store, number)
+        await marks.hold(store, chosen, marks.ADMINISTRATOR, reason or f"held by {actor().user}")
+        return chosen
 
-    chosen, result = run_once(run)
-    path = paths[1] if paths else "/"
-    lines = [
-        f"restored {path} from backup {chosen}: {result.inodes} inodes, {amount(result.bytes)}"
-    ]
-    lines += [f"left out: {name}" for name in result.left_out]
-    text = "\n".join(map(one_line, lines))
-    report("restored", text, as_json=as_json, number=chosen, path=path, **asdict(result))
-    if result.lost_extents:
-        advice = "try another backup" if paths else "cfs admin scrub --deep names the files"
-        raise Corrupt(f"backup {chosen} lacks the data of {result.lost_extents} extents: {advice}")
+    chosen = run_once(run)
+    report("held", f"backup {chosen} is held", as_json=as_json, number=chosen)
+
+
+@app.command()
+def release(
+    dest: Place,
+    *,
+    number: Annotated[int, typer.Option("--backup", min=1, help="Number of the backup.")],
+    endpoint: Endpoint = "",
+    region: Region = "",
+    credentials: Credentials = None,
+    ca: CaFile = None,
+    as_json: Json = False,
+    directory: OptionalAdministrator = None,
+) -> None:
+    """End every hold on a backup, so that it can be pruned.
+
+    This includes the holds of restores, even if they are still running.
+    """
+    store = Store(open_repository(dest, directory, endpoint, region, credentials, ca).objects)
+
+    async def run() -> list[str]:
+        names = (await marks.read_listing(store)).holds.get(number, [])
+        if not names:
+            await manifest.select(store, number)
+        for name in names:
+            await marks.release(store, number, name)
+        return names
+
+    names = run_once(run)
+    message = f"backup {number} {'is released' if names else 'was not held'}"
+    report("released", message, as_json=as_json, number=number, holds=names)
 
 
 @app.command()
@@ -323,6 +343,9 @@ def schedule(
     full_every: Annotated[
         str, typer.Option(help="Write everything again after this long. Default: never.")
     ] = "",
+    verify_every: Annotated[
+        str, typer.Option(help="Read all backups back this often, or none. Default: 7d.")
+    ] = "",
     max_age: MaxAge = "",
     rate: MaxRate = "none",
     endpoint: Endpoint = "",
@@ -332,13 +355,13 @@ def schedule(
     as_json: Json = False,
     directory: Administrator = ADMIN,
 ) -> None:
-    """Let the cluster take and prune backups automatically.
+    """Let the cluster take, prune and verify backups automatically.
 
     This replaces the destination's schedule. The cluster stores the credentials, encrypted. A
     directory must be writable at the same path on every metadata node.
     """
     if every.strip().lower() == "none":
-        if keep or full_every or rate != "none" or region or credentials or ca:
+        if keep or full_every or verify_every or rate != "none" or region or credentials or ca:
             raise ConfigurationError("--every none removes the schedule: omit its options")
         known = _known(directory, dest, endpoint)
         request = admin.BackupSchedule(
@@ -355,6 +378,9 @@ def schedule(
             rate=parse_rate(rate),
             full_every_s=_duration(full_every),
             max_age_s=_duration(max_age),
+            verify_every_s=0
+            if verify_every.strip().lower() == "none"
+            else _duration(verify_every) or VERIFY_EVERY_S,
         )
         if account := repository.account:
             request = msgspec.structs.replace(
@@ -365,7 +391,7 @@ def schedule(
                 token=account.token,
                 ca_certificate=account.ca_certificate,
             )
-        run_once(_claim, directory, repository)
+        run_once(_claim, directory, repository, bool(verify_every and request.verify_every_s))
         message = f"backing up every {format_duration(request.every_s)}, keeping {keep or 'all'}"
     call_admin(directory, request, timeout_s=SCHEDULE_TIMEOUT_S)
     fields = {"location": request.location, "every_s": request.every_s, "keep": request.keep}
@@ -374,7 +400,7 @@ def schedule(
 
 @app.command()
 def status(*, as_json: Json = False, directory: Administrator = ADMIN) -> None:
-    """Show each destination's last good backup, schedule and last error."""
+    """Show each destination's last good backup, schedule, damage and last error."""
     reply = call_admin(directory, admin.BackupStatus())
     if as_json:
         typer.echo(json.dumps(admin.plain(reply), indent=2))
@@ -404,28 +430,16 @@ def forget(
     report("forgotten", message, as_json=as_json, location=known.location)
 
 
-async def _open(store: Store, keys: Keys, number: int | None) -> manifest.Manifest:
-    return await manifest.read(store, await manifest.select(store, number), await keys.keyring())
-
-
-async def _restore(directory: Path, contents: Contents, paths: tuple[str, str] | None) -> Restored:
-    # These import the file system client, which is slow and which other commands do not need.
-    if paths is None:
-        from cfs.fs.recovery.full_restore import FullRestore  # noqa: PLC0415
-
-        async with open_admin(directory) as process:
-            return await FullRestore(process, contents).run()
-    from cfs.fs.recovery.path_restore import restore_path  # noqa: PLC0415
-
-    return await restore_path(directory, contents, *paths)
-
-
-async def _claim(directory: Path, repository: Repository) -> None:
+async def _claim(directory: Path, repository: Repository, verifies: bool) -> None:  # noqa: FBT001
     async with open_admin(directory) as process:
-        cluster_id = cluster_of(process).map().cluster_id
+        cluster, store = cluster_of(process), Store(repository.objects)
+        if verifies:
+            levels.require(levels.CHECKED_BACKUPS, cluster.map().level, "--verify-every")
         if repository.account is None:
             await require_external(process, Path(repository.objects.location))
-        await Store(repository.objects).claim(cluster_id)
+        keys = await cluster.call_root(ROOT_BACKUP_KEYS, GetBackupKeys(target=repository.target))
+        await require_repository(store, keys.expected)
+        await store.claim(cluster.map().cluster_id)
 
 
 async def _headers(store: Store) -> dict[int, manifest.Header | None]:
@@ -438,13 +452,24 @@ async def _headers(store: Store) -> dict[int, manifest.Header | None]:
     return dict(await gather(read, await manifest.numbers(store)))
 
 
-def _show_backups(headers: dict[int, manifest.Header | None], *, as_json: bool) -> None:
+async def _holds(store: Store) -> list[dict[str, Any]]:
+    rows = []
+    for number, names in (await marks.read_listing(store)).holds.items():
+        for name in names:
+            with suppress(Damaged):  # it was released meanwhile
+                reason = await marks.reason_of(store, number, name)
+                rows.append({"number": number, "name": name, "reason": reason})
+    return rows
+
+
+def _show_backups(
+    headers: dict[int, manifest.Header | None], holds: list[dict[str, Any]], *, as_json: bool
+) -> None:
     intact = [header for header in headers.values() if header is not None]
     damaged = [number for number, header in headers.items() if header is None]
     if as_json:
-        typer.echo(
-            json.dumps({"backups": msgspec.to_builtins(intact), "damaged": damaged}, indent=2)
-        )
+        listed = {"backups": msgspec.to_builtins(intact), "damaged": damaged, "holds": holds}
+        typer.echo(json.dumps(listed, indent=2))
         return
     if not headers:
         typer.echo("no backups; take one with cfs backup create")
@@ -467,12 +492,14 @@ def _show_backups(headers: dict[int, manifest.Header | None], *, as_json: bool) 
     )
     for note in filter(None, map(incompleteness, intact)):
         typer.echo(note)
+    for row in holds:
+        typer.echo(f"backup {row['number']} is held: {one_line(row['reason'])}")
     if damaged:
         typer.echo(f"damaged manifests: {_numbers(damaged)}")
 
 
 async def _entries(store: Store, keys: Keys, number: int | None, path: str) -> list[dict[str, Any]]:
-    contents = Contents(store, await _open(store, keys, number))
+    contents = Contents(store, await open_backup(store, keys, number))
     ino, inode = await contents.resolve(path)
     found = {os.fsencode(posixpath.basename(path)): inode}
     if stat.S_ISDIR(inode.mode):
@@ -504,10 +531,6 @@ def _known(directory: Path, dest: str, endpoint: str) -> admin.BackupDestination
     if len(matches) > 1:
         raise Refused(f"{dest} exists at several services: choose one with --s3-endpoint")
     return matches[0]
-
-
-def _cfs_path(path: Path) -> str:
-    return posixpath.normpath("/" + path_inside(path).lstrip("/"))
 
 
 def _duration(text: str) -> int:

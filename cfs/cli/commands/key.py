@@ -103,7 +103,8 @@ def rotate(
     New writes use the new key. With --reseal, existing data is re-encrypted too, including
     snapshots and the trash. If that is interrupted, run the command again.
 
-    Warning: --reseal makes earlier metadata backups unusable. Take a new backup afterwards.
+    If you take metadata backups, take one after --reseal: until then no space is freed, and the
+    old ciphertext stays. Below feature level 6, earlier metadata backups become unusable at once.
     """
     if not reseal:
         if max_rate:
@@ -119,7 +120,7 @@ def rotate(
         return
     done = resume_or_start(directory, RESEAL_JOB, rate=max_rate, as_json=as_json, detach=detach)
     if done is not None and not as_json:
-        typer.echo("back up the metadata now: earlier backups can no longer locate the data")
+        typer.echo("back up the metadata now: earlier backups need the data under the old keys")
 
 
 @app.command("replace-master")

@@ -21,9 +21,8 @@ from cfs.cli.saved_key import SavedKey, read_saved_key
 from cfs.core.api import admin
 from cfs.core.errors import Refused
 from cfs.core.kv import Reader
-from cfs.fs.backup import manifest, store
+from cfs.fs.backup import manifest, reconcile, store
 from cfs.fs.backup.directory import LocalObjects
-from cfs.fs.backup.tree import Tree
 from cfs.fs.display.escaping import one_line
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.configuration import ConfigurationError
@@ -124,7 +123,7 @@ async def _root_state(directory: Path) -> Reader:
 async def _full_backup(
     objects: Objects | None, saved_key: bytes | None, directory: Path
 ) -> manifest.Header | None:
-    """Open the destination's newest full backup and the top of its tree, if there is one."""
+    """Open the destination's newest full backup, if any, and check that its objects exist."""
     if objects is None:
         return None
     local = isinstance(objects, BackupDirectory)
@@ -135,5 +134,6 @@ async def _full_backup(
         return None
     keyring = await Keys(saved_key, directory).keyring()
     header, body = await manifest.read(repository, numbers[-1], keyring)
-    await Tree(repository).node(body.root)
+    if fault := await reconcile.fault_of(repository, body.root):
+        raise store.Damaged(f"backup {header.number} is damaged: {fault}")
     return header

@@ -27,6 +27,8 @@ from cfs.fs.recovery.quorum import open_survivor, require_all_groups
 from cfs.fs.recovery.restore import require_empty, restore_node
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
+HELD = "replication and all deletions wait until you run cfs admin release"
+
 
 def restore(
     source: Annotated[str, typer.Argument(help="The backup directory or s3://BUCKET/PREFIX.")],
@@ -89,7 +91,8 @@ def restore(
         "missing, and files whose data was deleted since cannot be read\n"
         "start all storage nodes: a job locates the data that has moved since (cfs admin jobs)\n"
         f"next: cfs serve meta --dir {directory}; join other metadata nodes; mount again;\n"
-        "      cfs admin fsck and cfs admin scrub --deep report missing data",
+        "      cfs admin fsck and cfs admin scrub --deep report missing data\n"
+        f"{HELD}",
         as_json=as_json,
         name=replaced.name,
         directory=directory,
@@ -152,7 +155,8 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
     report(
         "recovered",
         f"{member.name} is the only voter of its groups\nnext: cfs serve meta --dir {directory}; "
-        "the lost nodes are removed and revoked, so join new ones; then run cfs admin fsck",
+        "the lost nodes are removed and revoked, so join new ones; then run cfs admin fsck\n"
+        f"{HELD}",
         as_json=as_json,
         name=member.name,
         groups=len(replicas),

@@ -50,7 +50,7 @@ RecallReads = Annotated[
     ),
 ]
 TakeOver = Annotated[
-    bool, typer.Option("--take-over", help="Resume deleting objects after a metadata restore.")
+    bool, typer.Option("--take-over", help="After a metadata restore, as cfs admin release.")
 ]
 Metadata = Annotated[
     str,

@@ -31,10 +31,20 @@ def describe(destination: BackupDestination) -> list[str]:
     if destination.number:
         last = f"{destination.number}, taken {format_time(destination.taken_ms)}"
     limit = format_duration(destination.max_age_s)
-    details = [f"last good backup: {last} ({'TOO OLD; ' * destination.stale}limit {limit})"]
+    label = (
+        "last backup, now DAMAGED"
+        if str(destination.number) in destination.damaged
+        else "last good backup"
+    )
+    details = [f"{label}: {last} ({'TOO OLD; ' * destination.stale}limit {limit})"]
     if destination.every_s:
         keep = ",".join(f"{period}={count}" for period, count in destination.keep.items())
         details.append(f"every {format_duration(destination.every_s)}, keeping {keep or 'all'}")
+    if destination.verify_every_s or destination.verified_ms:
+        verified = format_time(destination.verified_ms) if destination.verified_ms else "never"
+        interval = f" (every {format_duration(destination.verify_every_s)})"
+        details.append(f"last verified: {verified}{interval * bool(destination.verify_every_s)}")
+    details += [f"DAMAGED: backup {n}: {fault}" for n, fault in destination.damaged.items()]
     if destination.running:
         details.append("a backup is running")
     if destination.error:

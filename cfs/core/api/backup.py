@@ -6,13 +6,17 @@ Times are wall-clock milliseconds.
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 import msgspec
+
+from cfs.core.levels import RESTORE_HOLD, Since
 
 BACKUP_LEVEL = 4
 LEASE_S = 15.0
 """How long a backup destination stays reserved for a process that has stopped responding."""
+VERIFY_EVERY_S = 7 * 86_400
+"""The default interval at which the backups of a schedule are read back."""
 
 Records = tuple[tuple[bytes, bytes], ...]
 
@@ -46,6 +50,8 @@ class LoadRecords(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     LEVEL: ClassVar[int] = BACKUP_LEVEL
     shard: int
     records: Records
+    fence: Annotated[int, Since(RESTORE_HOLD)] = 0
+    """`RestoreState.fence`."""
 
 
 class Target(msgspec.Struct, frozen=True, array_like=True):
@@ -55,8 +61,21 @@ class Target(msgspec.Struct, frozen=True, array_like=True):
     endpoint: str = ""
 
 
+class Expected(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """What the cluster knows about a destination, to be compared with what is there."""
+
+    newest: int = 0
+    """The number of the last backup that the cluster has completed there."""
+    damaged: dict[int, str] = {}
+    """The faults of the backups that were found damaged or lost, by their numbers."""
+    restored: bool = False
+    """Whether the cluster is on hold after a restore, so the destination may be ahead of it."""
+
+
 class GetBackupKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask for the keys that open this cluster's backups, and for its volume keys."""
+
+    target: Target | None = None
 
 
 class BackupKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -67,6 +86,8 @@ class BackupKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     manifest_keys: dict[str, bytes]
     """The keys of backup manifests, by the fingerprint of the master key they derive from."""
     volume_keys: dict[int, bytes]
+    expected: Expected = msgspec.field(default_factory=Expected)
+    """The cluster's knowledge of the request's `target`."""
 
 
 class LeaseTarget(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -135,6 +156,12 @@ class ReportBackup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     max_age_s: int = 0
     retained: tuple[int, ...] = ()
     """The numbers of the backups that are left after a prune."""
+    findings: dict[int, str] = {}
+    """The faults of damaged or lost backups. Older leaders use `error` and `damaged` instead."""
+    cleared: tuple[int, ...] = ()
+    """The backups that were read and found intact, or that were deleted."""
+    verified: bool = False
+    """Whether all the data of the newest backup was read."""
 
 
 class BeginRestore(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -151,6 +178,8 @@ class RestoreState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     versions: dict[int, int]
     """The version of each volume key in this cluster, by its version in the backup."""
     cursor: bytes
+    fence: int = 0
+    """From level 6, the number that tells this restore's requests from those of an aborted one."""
 
 
 class AdvanceRestore(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -160,3 +189,6 @@ class AdvanceRestore(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     cursor: bytes
     settings: Settings | None = None
     finish: bool = False
+    fence: int = 0
+    failed: bool = False
+    """Whether the restore has stopped at damage, so that another restore may replace it."""

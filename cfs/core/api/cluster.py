@@ -11,7 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from cfs.core.levels import META_PROCESSES, Since
+from cfs.core.levels import META_PROCESSES, RESTORE_HOLD, Since
 
 
 class NodeState(enum.StrEnum):
@@ -146,6 +146,8 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The cluster's feature level; see `cfs.core.levels`."""
     follows: str = ""
     """The name of the primary site if this site is read-only, otherwise empty."""
+    held: Annotated[bool, Since(RESTORE_HOLD)] = False
+    """Whether automatic deletions wait after a restore; see `cfs.core.root.restore_hold`."""
 
     def is_pending(self, group: int) -> bool:
         """Return whether a Raft group belongs to a shard that is still being added."""

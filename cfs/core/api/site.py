@@ -71,6 +71,8 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether the site is a secondary without space for the next recovery point."""
     trouble: str = ""
     """The error that ended a secondary's last replication pass."""
+    rolled_back: bool = False
+    """Whether the site's metadata was restored, so that it may lack files that nobody deleted."""
 
 
 class Demote(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -78,9 +78,9 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True):
     policy: TierPolicy = TierPolicy()
     pins: tuple[Pin, ...] = ()
     restored: bool = False
-    """Whether this cluster comes from a metadata backup, and has not taken over the tier yet.
+    """Whether a release before level 6 has restored this cluster, which then deletes no objects.
 
-    It may be a copy of a cluster that still needs the objects, so it deletes none.
+    Later releases use `cfs.core.root.restore_hold` instead, and only clear this.
     """
 
 

@@ -51,6 +51,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     BeginLoad          Done            make an empty shard read-only for a restore
     LoadRecords        Done            add records from a backup
     EndLoad            Done            make a restored shard writable
+    Unload             Shown           remove the records of an aborted restore
     TakeLocalSnapshot  Done            take a snapshot at this site only
     DropLocalSnapshot  Scanned         delete a local snapshot and a batch of its versions
     PurgeRetired       Scanned         erase local snapshots' inline data under retired keys
@@ -84,6 +85,7 @@ from cfs.core.meta.mirror_commands import Lead as Lead
 from cfs.core.meta.mirror_commands import Show as Show
 from cfs.core.meta.mirror_commands import Stage as Stage
 from cfs.core.meta.mirror_commands import SwapCheckpoint as SwapCheckpoint
+from cfs.core.meta.mirror_commands import Unload as Unload
 from cfs.core.meta.mirror_commands import Unstage as Unstage
 from cfs.core.meta.quota_commands import MarkTree as MarkTree
 from cfs.core.meta.quota_commands import Recount as Recount
@@ -491,6 +493,7 @@ Command: TypeAlias = (
     | BeginLoad
     | LoadRecords
     | EndLoad
+    | Unload
     | Follow
     | Lead
 )

@@ -2,10 +2,13 @@
 
 From `BeginLoad` to `EndLoad` the shard is read-only, like that of a secondary site. Inode numbers
 are kept. Counters, quota usage and segment references are derived from the records as they arrive,
-and a record that arrives twice counts once.
+and a record that arrives twice counts once. `Unload` undoes all of that.
 """
 
 from __future__ import annotations
+
+import itertools
+import stat
 
 from msgspec.structs import replace
 
@@ -13,14 +16,18 @@ from cfs.core.api.backup import LoadRecords
 from cfs.core.api.meta import ExtentKind
 from cfs.core.errors import Corrupt, Malformed, Refused
 from cfs.core.ids import ROOT_INO, Ino, serial_of
+from cfs.core.kv import prefix_end
 from cfs.core.meta import collection, keys, mirror, name_index
 from cfs.core.meta.draft import Draft
-from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Follow, Lead
+from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Follow, Lead, Unload
 from cfs.core.meta.records import ENTRIES, HEAD_BYTES, INODE, PAGE, PRESENT, XATTR, Inode, Present
-from cfs.core.meta.results import Done
+from cfs.core.meta.results import Done, Shown
+
+UNLOAD_RECORDS = 512
+"""The most records that one log entry removes."""
 
 
-def begin(draft: Draft, _command: BeginLoad) -> Done:
+def begin(draft: Draft, command: BeginLoad) -> Done:
     """Make an empty shard read-only. Raises Refused; with `wait`, a retry may succeed."""
     if draft.get(keys.LOADING) is None:
         state = draft.state
@@ -39,13 +46,18 @@ def begin(draft: Draft, _command: BeginLoad) -> Done:
             raise Refused("deleted files are still being removed: try again", wait=True)
         name_index.drop(draft, ROOT_INO)  # loaded entries bypass it
         draft.put(keys.LOADING, PRESENT.encode(Present(draft.now), 0))
+    if command.fence:
+        draft.put(keys.LOADING, PRESENT.encode(Present(command.fence), 0))
     return mirror.follow(draft, Follow())
 
 
 def load(draft: Draft, command: LoadRecords) -> Done:
     """Add records that have passed `check`. Raises Refused, Condemned."""
-    if draft.get(keys.LOADING) is None or not mirror.is_secondary(draft.kv):
+    loading = draft.get(keys.LOADING)
+    if loading is None or not mirror.is_secondary(draft.kv):
         raise Refused(f"shard {draft.shard} is not being restored: run cfs backup restore again")
+    if command.fence not in (0, PRESENT.decode(loading).hlc):
+        raise Refused("this restore has been aborted")
     since = draft.state.epoch.to_bytes(4, "big")
     segments: dict[bytes, None] = {}
     for key, value in command.records:
@@ -71,6 +83,31 @@ def end(draft: Draft, _command: EndLoad) -> Done:
         return Done()
     draft.delete(keys.LOADING)
     return mirror.lead(draft, Lead())
+
+
+def unload(draft: Draft, _command: Unload) -> Shown:
+    """Remove a batch of loaded records; without any, make the empty shard writable."""
+    if draft.get(keys.LOADING) is None:
+        return Shown(left=False)
+    draft.put(keys.LOADING, PRESENT.encode(Present(0), 0))  # no fence matches
+    scans = (draft.kv.scan(kind, prefix_end(kind)) for kind in (b"d", b"e", b"x", b"i"))
+    loaded = (record for scan in scans for record in scan if record[0] != keys.inode(ROOT_INO))
+    batch = list(itertools.islice(loaded, UNLOAD_RECORDS))
+    for key, value in batch:
+        if key[:1] == b"i":
+            draft.state.inodes -= 1
+            draft.state.logical_bytes -= INODE.decode(value).allocated
+            draft.drop_inode(keys.number_at(key, 1))
+            continue
+        if key[:1] == b"e":
+            draft.refer_page(key, value, -1)
+        draft.delete(key)
+    if batch:
+        return Shown(left=True)
+    if (root := draft.find(ROOT_INO) if draft.is_local(ROOT_INO) else None) and root.size:
+        draft.set_inode(ROOT_INO, _emptied(root))
+    end(draft, EndLoad())
+    return Shown(left=False)
 
 
 def check(command: LoadRecords) -> None:
@@ -125,3 +162,21 @@ def _add_inode(draft: Draft, ino: int, inode: Inode) -> None:
         return
     state.hlc = max(state.hlc, inode.hlc)
     draft.set_inode(ino, inode)
+
+
+def _emptied(root: Inode) -> Inode:
+    """Return the root directory of a new file system, in place of a loaded one."""
+    return replace(
+        root,
+        mode=stat.S_IFDIR | 0o755,
+        nlink=2,
+        uid=0,
+        gid=0,
+        size=0,
+        project=0,
+        acl=b"",
+        default_acl=b"",
+        protection=None,
+        version=root.version + 1,
+        data_version=root.data_version + 1,
+    )

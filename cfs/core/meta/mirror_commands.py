@@ -8,12 +8,12 @@ earlier pass is refused. 0 skips this check.
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 import msgspec
 
 from cfs.core.api.backup import BACKUP_LEVEL
-from cfs.core.levels import SITE_CONTROLS, SITE_RESUME
+from cfs.core.levels import RESTORE_HOLD, SITE_CONTROLS, SITE_RESUME, Since
 
 STEP_RECORDS = 2000
 
@@ -98,6 +98,14 @@ class BeginLoad(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
     """Make an empty shard read-only, so that a backup can be loaded into it; see `loading`."""
 
     LEVEL: ClassVar[int] = BACKUP_LEVEL
+    fence: Annotated[int, Since(RESTORE_HOLD)] = 0
+    """Identifies this restore, so that the process of an aborted one can load nothing more."""
+
+
+class Unload(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="load_abort"):
+    """Remove the next loaded records from a shard. Once none is left, make it writable."""
+
+    LEVEL: ClassVar[int] = RESTORE_HOLD
 
 
 class EndLoad(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="load_end"):

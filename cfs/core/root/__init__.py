@@ -14,6 +14,7 @@ rounds             garbage collection rounds
 moves              replacement of placement group members
 splits             splitting of placement groups
 jobs               background job records
+restore_hold       the hold on deletions after a metadata restore
 events             the cluster's event log
 audit              the audit log
 findings           scrub and fsck findings

@@ -28,6 +28,7 @@ from cfs.core.root.quotas import PutQuota as PutQuota
 from cfs.core.root.quotas import RaiseTerm as RaiseTerm
 from cfs.core.root.records import CertificateRecord
 from cfs.core.root.replication import SetReplication as SetReplication
+from cfs.core.root.restore_hold import ReleaseHold as ReleaseHold
 from cfs.core.root.settings import Set as Set
 from cfs.core.root.shards import ActivateShards as ActivateShards
 from cfs.core.root.shards import AddShards as AddShards
@@ -481,6 +482,7 @@ AnyCommand = (
     | BeginLocalSnapshot
     | SetLocalSchedule
     | SetReplication
+    | ReleaseHold
 )
 
 _ENCODER = msgspec.msgpack.Encoder()

@@ -192,5 +192,8 @@ _DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[tuple[str, str]]]] = {
     commands.ControlJob: lambda _kv, c, _: (
         [("job", f"job {c.number} set {c.state}")] if c.state else []
     ),
+    commands.ReleaseHold: lambda _kv, _c, value: (
+        [("job", f"job {value}: the hold after the restore was released")] if value else []
+    ),
     commands.NoteFindings: lambda kv, c, _: _findings(kv, c),
 }

@@ -34,6 +34,7 @@ from cfs.core.root import (
     quotas,
     records,
     replication,
+    restore_hold,
     rounds,
     settings,
     shards,
@@ -415,5 +416,6 @@ _APPLY: dict[type, Any] = {
     commands.ActivateShards: shards.activate,
     commands.SetLevel: _set_level,
     commands.SetSite: sites.set_site,
+    commands.ReleaseHold: restore_hold.release,
     commands.Mirror: sites.mirror,
 }

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, Move, ShardPlacement
 from cfs.core.kv import Reader
-from cfs.core.root import records, sites
+from cfs.core.root import records, restore_hold, sites
 from cfs.core.root.records import (
     CertificateRecord,
     ClusterRecord,
@@ -49,4 +50,5 @@ def read_map(kv: Reader) -> ClusterMap | None:
         authority=cluster.authority,
         level=counters.level,
         follows=sites.follows(kv),
+        held=counters.level >= levels.RESTORE_HOLD and restore_hold.is_held(kv),
     )

@@ -21,6 +21,8 @@ from cfs.fs.backup.store import PACKS, Damaged, Store, gather, name_of
 from cfs.fs.backup.tree import Record, Tree
 
 _T = TypeVar("_T")
+Entry = tuple[bytes, int, Inode]
+"""The name, inode number and inode of a directory entry."""
 
 
 @dataclass(slots=True)
@@ -42,7 +44,7 @@ class Contents:
         self.tree = Tree(store, manifest.body.root)
         self.cipher = packs.cipher_of(manifest.body.volume_keys)
         self._store = store
-        self._salvage = salvage
+        self.salvage = salvage
 
     async def resolve(self, path: str) -> tuple[int, Inode]:
         """Find an absolute path, without following symbolic links. Raises NotFound."""
@@ -63,8 +65,8 @@ class Contents:
         decoded = ((keys.number_at(key, 3), INODE.decode(value)) for key, value in found.items())
         return {ino: inode for ino, inode in decoded if inode.nlink}
 
-    async def entries(self, directory: int) -> AsyncIterator[list[tuple[bytes, int, Inode]]]:
-        """Yield a directory's entries in batches, as (name, inode number, inode)."""
+    async def entries(self, directory: int) -> AsyncIterator[list[Entry]]:
+        """Yield a directory's entries in batches."""
         async for page in self._records(b"d", directory):
             slots = [slot for _, value in page for slot in ENTRIES.decode(value).slots]
             inodes = await self.inodes(slot.ino for slot in slots)
@@ -77,10 +79,7 @@ class Contents:
             async for page in self._records(b"x", ino)
             for key, value in page
         }
-        for name in acl.NAMES:
-            if value := acl.xattr_value(name, inode.mode, inode.acl, inode.default_acl):
-                found[name] = value
-        return found
+        return found | acls_of(inode)
 
     async def extents(self, ino: int, inode: Inode) -> AsyncIterator[list[Extent]]:
         """Yield the extents of a file other than holes, one page of its extent map at a time."""
@@ -88,6 +87,20 @@ class Contents:
         async for page in self.tree.pages(start, end):
             for record in page:
                 yield [e for e in packs.extents_of(*record) if e.kind is not ExtentKind.HOLE]
+
+    async def data(
+        self, ino: int, inode: Inode
+    ) -> AsyncIterator[tuple[list[tuple[int, bytes]], int]]:
+        """Yield a file's plaintext by offset, in batches, each with its number of lost extents."""
+
+        def decrypt(extent: Extent, blob: memoryview) -> bytes:
+            return self.cipher.decrypt(extent.chunk_id, extent.key_version, extent.raw, blob)
+
+        async for extents in self.extents(ino, inode):
+            chunks = await self.chunks(extents, decrypt)
+            intact = [extent for extent in extents if extent.chunk_id in chunks]
+            pieces = [(e.offset, chunks[e.chunk_id][e.skip : e.skip + e.length]) for e in intact]
+            yield pieces, len(extents) - len(intact)
 
     async def chunks(
         self, extents: Iterable[Extent], decode: Callable[[Extent, memoryview], _T]
@@ -107,7 +120,7 @@ class Contents:
             try:
                 await self._store.read(name_of(PACKS, run[0].segment), decode_run, packs.span(run))
             except Damaged as error:
-                if not self._salvage:
+                if not self.salvage:
                     raise Damaged(f"{error}; --skip-damaged restores everything else") from error
             return intact
 
@@ -118,3 +131,11 @@ class Contents:
     def _records(self, kind: bytes, ino: int) -> AsyncIterator[list[Record]]:
         prefix = tree_key(kind + keys.u64(ino))
         return self.tree.pages(prefix, prefix_end(prefix))
+
+
+def acls_of(inode: Inode) -> dict[bytes, bytes]:
+    """Return an inode's ACLs as extended attributes."""
+    values = {
+        n: acl.xattr_value(n, inode.mode, inode.acl, inode.default_acl) for n in sorted(acl.NAMES)
+    }
+    return {name: value for name, value in values.items() if value}

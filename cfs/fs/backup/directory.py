@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
-from cfs.fs.backup.store import BACKUPS, OWNER, PACKS, PROGRESS, TREES
+from cfs.fs.backup.store import BACKUPS, OWNER, PACKS, PROGRESS, TREES, WithoutTimeouts
 from cfs.fs.bucket.port import Listed, Verify
 from cfs.fs.disk.whole import sync_directory, write_whole
 
@@ -26,7 +26,7 @@ OBJECT_BYTES_MAX = 1 << 28
 LINKS_MAX = 40
 
 
-class LocalObjects:
+class LocalObjects(WithoutTimeouts):
     """Implements `store.Objects` with one file per object."""
 
     def __init__(self, path: Path, location: str = "") -> None:
@@ -99,7 +99,7 @@ class LocalObjects:
         """Create the missing folders; a copy of a repository may lack the empty ones."""
         fanned = [f"{folder}/{byte:02x}" for folder in (TREES, PACKS) for byte in range(256)]
         with _translating(self._path), ExitStack() as stack:
-            _open_directory(self._path, stack, create=True)
+            open_directory(self._path, stack, create=True)
             names = (BACKUPS, PROGRESS, TREES, PACKS, *fanned)
             missing = [name for name in names if not (self._path / name).is_dir()]
             for name in missing:
@@ -124,14 +124,14 @@ class LocalObjects:
         *folders, last = name.split("/")
         flags = os.O_PATH | os.O_DIRECTORY
         with _translating(self._path / name), ExitStack() as stack:
-            descriptor = _open_directory(self._path, stack)
+            descriptor = open_directory(self._path, stack)
             for folder in folders:
                 descriptor = os.open(folder, flags | os.O_NOFOLLOW, dir_fd=descriptor)
                 stack.callback(os.close, descriptor)
             yield Path(f"/proc/self/fd/{descriptor}/{last}")
 
 
-def _open_directory(path: Path, stack: ExitStack, *, create: bool = False) -> int:
+def open_directory(path: Path, stack: ExitStack, *, create: bool = False) -> int:
     """Open a path name by name, following only the symbolic links of root and of this user."""
     names, parent, links = list(reversed(path.absolute().parts)), None, 0
     while names:

@@ -69,6 +69,8 @@ class Body(msgspec.Struct, kw_only=True):
     """Whether only the differences from `parent` were read, instead of all records."""
     cursor: bytes = bytes(2)
     """In a checkpoint, the last key of the tree that is up to date."""
+    earlier: list[int] = []
+    """From level 6, the backups that the repository had before this one, or had lost."""
 
 
 class Manifest(NamedTuple):
@@ -92,9 +94,10 @@ def encode(manifest: Manifest, keyring: Keyring) -> bytes:
     """Encode and encrypt a manifest."""
     header, body = manifest
     line = msgspec.json.encode({"format": _FORMAT.version, **msgspec.structs.asdict(header)})
+    fields = {k: v for k, v in msgspec.structs.asdict(body).items() if k != "earlier" or v}
     secret = wrap(
         keyring[header.master_key],
-        msgspec.msgpack.encode(body),
+        msgspec.msgpack.encode(fields),
         purpose=line.decode(),
         entropy=SystemEntropy(),
     )

@@ -1,7 +1,7 @@
 """The layout of a backup repository, and access to its objects from trio.
 
     backup-owner            the id of the only cluster that may write here, in hexadecimal
-    backups/NUMBER          the manifest of a backup; see `manifest`
+    backups/NUMBER          the manifest of a backup; see `manifest`, and `marks` for suffixes
     progress/NUMBER-STEP    a checkpoint of an unfinished backup, in the same format
     trees/XX/ID             metadata; see `tree`
     packs/XX/ID             file data; see `packs`
@@ -13,6 +13,7 @@ XX is its last byte. No object is ever overwritten, so a bucket may be under Obj
 from __future__ import annotations
 
 import itertools
+import math
 import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
@@ -20,7 +21,7 @@ from typing import Any, Protocol, TypeVar
 
 import trio
 
-from cfs.core.errors import Corrupt, NotFound, Refused
+from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
 from cfs.fs.bucket.port import PAGE_MAX, Listed, Verify
 from cfs.net.tasks import open_tasks
 
@@ -28,17 +29,19 @@ OWNER = "backup-owner"
 BACKUPS, PROGRESS, TREES, PACKS = "backups", "progress", "trees", "packs"
 REQUESTS_MAX = 8
 """The number of concurrent requests, which hide an object store's latency."""
+STALL_S = 300.0
+"""How long a directory may complete no request at all. A bucket has its own timeouts."""
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
-_OBJECT_NAME = re.compile(r"\w+/[0-9a-f]{2}/([0-9a-f]{32})(\.\d+\.new)?")
+_OBJECT_NAME = re.compile(r"\w+/[0-9a-f]{2}/([0-9a-f]{32})(\.\d+\.new|\.damaged)?")
 
 Meter = Callable[[int], Awaitable[None]]
 """Counts transferred bytes, and waits for the rate limit."""
 
 
 class Damaged(Corrupt):
-    """An object of a backup repository is missing or corrupt."""
+    """An object of a backup repository is missing or corrupt. The detail `name` names it."""
 
 
 class Objects(Protocol):
@@ -57,6 +60,10 @@ class Objects(Protocol):
     def delete(self, names: Sequence[str]) -> None: ...
 
 
+class WithoutTimeouts:
+    """The base of `Objects` whose calls can block forever, as on a share whose server is gone."""
+
+
 class Store:
     """A backup repository. Calls raise Unavailable or Refused if its storage fails."""
 
@@ -67,6 +74,8 @@ class Store:
         self._meter = meter
         # A stalled bucket must not occupy the threads that a node needs for its disks.
         self._threads = trio.CapacityLimiter(REQUESTS_MAX)
+        self._stall_s = STALL_S if isinstance(objects, WithoutTimeouts) else math.inf
+        self._waiting: set[trio.CancelScope] = set()
 
     async def claim(self, cluster_id: bytes) -> None:
         """Create the repository unless it exists. Raises Refused if another cluster owns it."""
@@ -123,7 +132,7 @@ class Store:
                 await self._spend(span[1])
                 await self._run(self._objects.get_range, name, *span, verify)
         except (NotFound, Corrupt) as error:
-            raise Damaged(str(error)) from error
+            raise Damaged(str(error), name=name) from error
         return decoded.pop()
 
     async def size(self, name: str) -> int | None:
@@ -154,8 +163,20 @@ class Store:
             await self._meter(count)
 
     async def _run(self, function: Callable[..., _T], *arguments: Any) -> _T:
-        return await trio.to_thread.run_sync(
-            function, *arguments, limiter=self._threads, abandon_on_cancel=True
+        """Run a request in a thread. Each one that ends gives the others more time."""
+        with trio.CancelScope(deadline=trio.current_time() + self._stall_s) as scope:
+            self._waiting.add(scope)
+            try:
+                return await trio.to_thread.run_sync(
+                    function, *arguments, limiter=self._threads, abandon_on_cancel=True
+                )
+            finally:
+                self._waiting.remove(scope)
+                for other in () if scope.cancel_called else self._waiting:
+                    other.deadline = trio.current_time() + self._stall_s
+        raise Unavailable(
+            f"{self.location} has made no progress for {self._stall_s:.0f} s: check its disk or "
+            "its server"
         )
 
 
@@ -175,7 +196,7 @@ def name_of(folder: str, object_id: bytes) -> str:
 
 
 def id_of(name: str) -> bytes | None:
-    """Return the id in the name of an object or its temporary file; None for foreign objects."""
+    """Return the id in the name of an object, its mark or its temporary file; else None."""
     match = _OBJECT_NAME.fullmatch(name)
     return bytes.fromhex(match[1]) if match else None
 

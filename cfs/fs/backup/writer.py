@@ -4,7 +4,9 @@ While the previous backup's snapshot exists, only the differences are read. Othe
 are compared with the tree, which still writes only what has changed. Each batch ends with a
 checkpoint in the repository, from which any process can resume.
 
-A backup refers only to objects of the previous backup and to its own. `prune` relies on that.
+A backup refers only to objects of the previous backup and to its own. `prune` relies on that. If
+the destination lacks any of the former, or they are known to be damaged, everything is written
+again. The number of a lost backup is not used again.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from dataclasses import dataclass, field
 import trio
 from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api import backup as api
 from cfs.core.api.meta import Extent
 from cfs.core.api.methods import (
@@ -29,7 +32,7 @@ from cfs.core.api.methods import (
 from cfs.core.errors import CfsError, FsError, Refused, Unavailable
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import pages
-from cfs.fs.backup import manifest, packs
+from cfs.fs.backup import manifest, marks, packs, reconcile
 from cfs.fs.backup.cluster import Cluster
 from cfs.fs.backup.copier import PACK_BYTES, Copier, drop_unused
 from cfs.fs.backup.manifest import Body, Header, Manifest
@@ -47,6 +50,7 @@ REREADS_MAX = 10
 """How often a batch is read again because compaction has moved its data."""
 RENEW_S = api.LEASE_S / 5
 REPORT_S = 10.0
+NEWER = "it is newer than the cluster's restored metadata"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,6 +89,11 @@ class Writer:
         self._run = os.urandom(16)
         self._keys: api.BackupKeys
         self._checkpoints: list[str] = []
+        self._newest = 0
+        """The newest backup at the destination."""
+        self._lost: reconcile.Findings = {}
+        self.findings: reconcile.Findings = {}
+        """The earlier backups that were found damaged or lost."""
 
     async def run(self) -> list[Header]:
         """Complete an interrupted backup, if any, and take a new one. Reports to the cluster."""
@@ -125,16 +134,19 @@ class Writer:
         return await self._cluster.call_root(ROOT_BACKUP_LEASE, request)
 
     async def _fetch_keys(self) -> None:
-        self._keys = await self._cluster.call_root(ROOT_BACKUP_KEYS, api.GetBackupKeys())
+        request = api.GetBackupKeys(target=self._target)
+        self._keys = await self._cluster.call_root(ROOT_BACKUP_KEYS, request)
 
     async def _back_up(self) -> list[Header]:
         store, options = self._store, self._options
-        await (store.claim if options.create else store.check_owner)(self._cluster.map().cluster_id)
         await self._fetch_keys()
-        state = await self._lease()
-        number = max(await manifest.numbers(store), default=0) + 1
+        expected = self._keys.expected
+        await reconcile.require_repository(store, expected)
+        await (store.claim if options.create else store.check_owner)(self._cluster.map().cluster_id)
+        state, listing = await self._lease(), await marks.read_listing(store)
+        parent = await self._reconcile(listing, state)
+        number = max(listing.newest, expected.newest, *listing.pruned, *self._lost) + 1
         self._checkpoints = await store.names(PROGRESS, rf"{number:010d}-\d{{10}}")
-        parent = await self._open(number - 1) if number > 1 else None
         partial = await self._open(number, self._checkpoints[-1]) if self._checkpoints else None
         if parent is not None and (
             options.full
@@ -144,7 +156,9 @@ class Writer:
             parent = None
         parents = ("", parent.body.snapshot) if parent else ("",)
         if partial and (
-            partial.header.full_ms <= state.damaged_ms or partial.body.parent not in parents
+            partial.header.full_ms <= state.damaged_ms
+            or partial.body.parent not in parents
+            or await reconcile.fault_of(store, partial.body.root)
         ):
             partial = None
         headers = []
@@ -153,11 +167,34 @@ class Writer:
             number, parent, partial = number + 1, partial, None
         return [*headers, await self._complete(await self._begin(number, parent, partial))]
 
+    async def _reconcile(self, listing: marks.Listing, state: api.TargetState) -> Manifest | None:
+        """Report what the destination has lost; return its newest backup if that is intact."""
+        store, expected, newest = self._store, self._keys.expected, listing.newest
+        self._newest = newest
+        self._lost = await reconcile.lost_backups(
+            store, self._keys.manifest_keys, listing, expected
+        )
+        self.findings = dict(self._lost)
+        parent = await self._open(newest) if newest else None
+        if parent and (fault := await reconcile.fault_of(store, parent.body.root)):
+            self.findings[newest] = fault
+        # A backup that the cluster took but failed to record still has its snapshot.
+        is_own = parent is not None and parent.body.snapshot in state.snapshots
+        if newest > expected.newest and (expected.restored or expected.newest) and not is_own:
+            await marks.hold(store, newest, "restored-metadata", NEWER)
+        cleared = listing.pruned.intersection(expected.damaged).difference(listing.numbers)
+        if self.findings or cleared:
+            report = reconcile.report_of(self._target, self.findings, cleared)
+            await self._cluster.call_root(ROOT_BACKUP_REPORT, report)
+        return None if newest in self.findings or newest in expected.damaged else parent
+
     async def _open(self, number: int, name: str = "") -> Manifest | None:
         """Open a manifest to build on; one that is unusable must not prevent further backups."""
         try:
             return await manifest.read(self._store, number, self._keys.manifest_keys, name)
-        except Damaged:
+        except Damaged as error:
+            if not name:
+                self.findings[number] = str(error)
             return None
         except Refused as error:
             if error.detail.get("reason") != "key":
@@ -214,6 +251,7 @@ class Writer:
             if done := body.cursor >= packs.SHARDS_END:
                 header.data_bytes -= await drop_unused(tree, header.number)
                 await self._fetch_keys()  # the master key may have been replaced meanwhile
+                body.earlier = await self._earlier()
             body.root, header.master_key = tree.root, self._keys.master
             header.added_bytes = store.written_bytes - uncounted
             data = manifest.encode(backup, self._keys.manifest_keys)
@@ -225,13 +263,21 @@ class Writer:
             await store.put(name, data)
             await self._replace_checkpoints([name])
 
+    async def _earlier(self) -> list[int]:
+        """Return the backups that must stay in the repository until they are pruned."""
+        if self._cluster.map().level < levels.CHECKED_BACKUPS:  # older releases leave no marks
+            return []
+        listing = await marks.read_listing(self._store)
+        return sorted({*listing.numbers, *self._lost} - listing.pruned)
+
     async def _commit(self, backup: Manifest, data: bytes) -> None:
         header, store = backup.header, self._store
         await self._lease()
         newest = max(await manifest.numbers(store), default=0)
         name = manifest.manifest_name(header.number)
-        if newest != header.number - 1 or not await store.create(name, data):
+        if newest != self._newest or not await store.create(name, data):
             raise Refused(f"the backups in {store.location} have changed meanwhile: try again")
+        self._newest = header.number
         completed = api.Completed(
             number=header.number,
             snapshot=backup.body.snapshot,

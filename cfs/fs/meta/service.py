@@ -88,13 +88,14 @@ class MetaService:
         belongs: Belongs = lambda _session, _role, _name: True,
         is_full: Callable[[Group], bool] = lambda _group: False,
         admit: Callable[[Group], Awaitable[None]] | None = None,
+        is_held: Callable[[], bool] = lambda: False,
     ) -> None:
         """Create the RPC service for the metadata shards that this node leads.
 
-        `expiry_clock` ends trash and file retention, and `level` is the feature level.
-
-        `belongs` tells whose a session may be: `SessionNumbers.belongs`. `is_full` tells whether
-        a group's disks are full: `DiskSpace.is_full`. `admit` paces changes: `CatchUp.admit`.
+        `expiry_clock` ends trash and file retention, unless `is_held`; `level` is the feature
+        level. `belongs` tells whose a session may be: `SessionNumbers.belongs`. `is_full` tells
+        whether a group's disks are full: `DiskSpace.is_full`. `admit` paces changes:
+        `CatchUp.admit`.
         """
         self.transactions = Transactions(shard_count=shard_count, leader_of=self.shard_leader)
         self._host = host
@@ -103,6 +104,7 @@ class MetaService:
         self._is_full = is_full
         self._name_indexes = NameIndexes(is_full)
         self._admit = admit
+        self._is_held = is_held
         self._mutations = Mutations(self.transactions, is_full)
         self._shard_count = shard_count
         self._level = level
@@ -119,7 +121,10 @@ class MetaService:
         self._shard_leaders: dict[int, tuple[ShardLeader, trio.CancelScope]] = {}
         self._losses = ClientLosses()
         self._wake = trio.Event()
-        self.handlers: Mapping[str, Handler] = {
+        self.handlers = self._handlers()
+
+    def _handlers(self) -> Mapping[str, Handler]:
+        return {
             "meta.mutate": self._mutate,
             "meta.lookup": self._lookup,
             "meta.getattr": self._getattr,
@@ -458,7 +463,9 @@ class MetaService:
         )
 
     async def _empty_trash(self, leader: ShardLeader) -> None:
-        await trash.maintain(leader, self._expiry_clock, lambda: self._is_full(leader.group))
+        await trash.maintain(
+            leader, self._expiry_clock, lambda: self._is_full(leader.group), self._is_held
+        )
 
     async def _sync_level(self, leader: ShardLeader) -> None:
         """Keep a metadata shard at the cluster's feature level."""

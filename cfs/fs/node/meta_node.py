@@ -115,6 +115,7 @@ class MetaNode:
             belongs=self._numbers.belongs,
             is_full=self.host.disk_space.is_full,
             admit=self.host.catch_up.admit,
+            is_held=lambda: process.view.map.held,
         )
         self.journals = JournalService(self.host, self.service.shard_leader, self._numbers.belongs)
         self.leaders = Leaders(

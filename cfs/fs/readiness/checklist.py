@@ -206,13 +206,17 @@ def _keys(facts: Facts) -> Verdict:
 def _backup(facts: Facts) -> Verdict:
     if (header := facts.full_backup()) is not None:
         return _full_backup(facts, header)
-    fix = "run cfs backup schedule DEST or, daily, cfs admin backup DEST; pass DEST with --backup"
+    fix = "run cfs backup create DEST and cfs backup schedule DEST, and pass DEST with --backup"
     if facts.backups is None:
         return Verdict(Result.FAIL, "no backup was verified", fix)
     manifest = read_manifest(facts.backups)
     if obstacle := backup_obstacle(root_state(facts.backups, manifest), facts.state):
         return Verdict(Result.FAIL, f"the newest backup {obstacle}", fix)
-    return _backup_age(facts, "backup", manifest["made_ms"], fix)
+    age = _backup_age(facts, "backup", manifest["made_ms"], fix)
+    if age.result != Result.PASS:
+        return age
+    detail = f"{age.detail}, but it holds only metadata: no backup of the file data was verified"
+    return Verdict(Result.WARN if facts.site.peer else Result.FAIL, detail, fix)
 
 
 def _full_backup(facts: Facts, header: Header) -> Verdict:

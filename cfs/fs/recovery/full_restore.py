@@ -2,24 +2,32 @@
 
 Chunks are stored again, still encrypted, under the new cluster's profile. Records keep their inode
 numbers and all their attributes. The root directory is loaded last, so no client sees a partial
-tree. The cluster keeps a cursor, and work after it may be repeated.
+tree. The cluster keeps a cursor, and work after it may be repeated. A restore that has stopped at
+damage gives way to the next one; any other stays until it is finished or aborted.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 import trio
 from msgspec.structs import replace
 
 from cfs.core import levels
+from cfs.core.api import admin, root
 from cfs.core.api import backup as api
-from cfs.core.api import root
 from cfs.core.api.meta import Extent, ExtentKind
-from cfs.core.api.methods import META_LOAD, ROOT_RESTORE_ADVANCE, ROOT_RESTORE_BEGIN, ROOT_SESSION
+from cfs.core.api.methods import (
+    META_LOAD,
+    ROOT_ADMIN,
+    ROOT_RESTORE_ADVANCE,
+    ROOT_RESTORE_BEGIN,
+    ROOT_SESSION,
+)
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
-from cfs.core.errors import Condemned, NoSpace, Refused, Unavailable
+from cfs.core.errors import CfsError, Condemned, NoSpace, Refused, Unavailable
 from cfs.core.ids import ROOT_INO, ChunkId, ShardId, group_of
 from cfs.core.kv import prefix_end
 from cfs.core.meta import keys, pages
@@ -28,7 +36,7 @@ from cfs.core.segment.container import SEGMENT_BYTES_MAX
 from cfs.fs.backup import packs
 from cfs.fs.backup.cluster import CALL_TIMEOUT_S
 from cfs.fs.backup.contents import Contents, Restored
-from cfs.fs.backup.store import gather
+from cfs.fs.backup.store import Damaged, gather
 from cfs.fs.backup.tree import END, Record
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.node.process import Process
@@ -59,10 +67,27 @@ class FullRestore:
         self._versions: dict[int, int] = {}
         self._uploader: Uploader
         self._result = Restored()
+        self._fence = 0
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the cluster has accepted this restore."""
+        return bool(self._versions)
 
     async def run(self) -> Restored:
         """Restore the file system, or resume doing so. Raises Refused, Damaged, NoSpace."""
         cursor = await self._begin()
+        try:
+            return await self._restore(cursor)
+        except Damaged as error:
+            failed = api.AdvanceRestore(
+                backup=self._name, cursor=b"", fence=self._fence, failed=True
+            )
+            with suppress(CfsError):
+                await self._cluster.call_root(ROOT_RESTORE_ADVANCE, failed)
+            raise Damaged(f"{error}; restore another backup instead, or add --abort") from error
+
+    async def _restore(self, cursor: bytes) -> Restored:
         tree, settings = self._contents.tree, self._contents.manifest.body.settings
         async for page in tree.pages(cursor + b"\0", packs.PACK, PAGE_RECORDS):
             others = [record for record in page if _ino_of(record[0]) != ROOT_INO]
@@ -98,8 +123,10 @@ class FullRestore:
         while not self._versions:
             try:
                 state: api.RestoreState = await self._cluster.call_root(ROOT_RESTORE_BEGIN, request)
-                self._versions = state.versions
+                self._versions, self._fence = state.versions, state.fence
             except Refused as error:
+                if error.detail.get("stopped") and await abort_restore(process, only_failed=True):
+                    continue
                 if not error.detail.get("wait") or trio.current_time() > deadline:
                     raise
                 await trio.sleep(1)
@@ -119,7 +146,7 @@ class FullRestore:
         self, cursor: bytes, settings: api.Settings | None = None, *, finish: bool = False
     ) -> None:
         step = api.AdvanceRestore(
-            backup=self._name, cursor=cursor, settings=settings, finish=finish
+            backup=self._name, cursor=cursor, settings=settings, finish=finish, fence=self._fence
         )
         await self._cluster.call_root(ROOT_RESTORE_ADVANCE, step)
 
@@ -161,7 +188,7 @@ class FullRestore:
                 for key, page in decoded.items()
             }
             loaded = tuple((key[2:], moved.get(key, value)) for key, value in records)
-            request = api.LoadRecords(shard=shard, records=loaded)
+            request = api.LoadRecords(shard=shard, records=loaded, fence=self._fence)
             try:
                 await self._cluster.call(group_of(shard), META_LOAD, request)
             except Condemned as error:
@@ -216,6 +243,21 @@ class FullRestore:
             key_version=ref.key_version,
             frames=ref.frames,
         )
+
+
+async def abort_restore(process: Process, *, only_failed: bool = False) -> bool:
+    """Remove an unfinished restore of the whole file system; return whether there was one."""
+    cluster, request = cluster_of(process), admin.RestoreAbort(only_failed=only_failed)
+    if only_failed:
+        status = admin.BackupStatus()
+        reply = admin.unpack(status, await cluster.call_root(ROOT_ADMIN, admin.pack(status)))
+        if not reply.restoring or cluster.map().level < levels.RESTORE_HOLD:
+            return False
+    levels.require(request.rules.level, cluster.map().level, request.rules.feature)
+    while True:  # each request removes records, of which there is a finite number
+        step = admin.unpack(request, await cluster.call_root(ROOT_ADMIN, admin.pack(request)))
+        if not step.more:
+            return step.found
 
 
 def _ino_of(key: bytes) -> int:

@@ -2,7 +2,8 @@
 
 The data is decrypted with the backup's keys and written as by any client, so it gets the cluster's
 current key, and quotas apply. The tree is built in a staging directory that only root can enter,
-and is renamed into place when it is complete. Nothing is ever overwritten.
+and is renamed into place when it is complete. Nothing is ever overwritten. A restore that fails
+removes the staging directory, which its owners could neither see nor take off their quotas.
 """
 
 from __future__ import annotations
@@ -10,13 +11,15 @@ from __future__ import annotations
 import os
 import posixpath
 import stat
+from collections.abc import Awaitable, Callable
 from hashlib import blake2b
 from pathlib import Path
+from typing import TypeVar
 
 from cfs.core.api.annex import ANNEX
-from cfs.core.api.meta import Extent
+from cfs.core.api.meta import Attr
 from cfs.core.api.protection import Protection
-from cfs.core.errors import CfsError, FsError, NotFound, Refused
+from cfs.core.errors import CfsError, FsError, NotFound, Refused, Unavailable
 from cfs.core.meta.records import Inode
 from cfs.fs.backup.contents import Contents, Restored
 from cfs.fs.backup.store import gather
@@ -24,6 +27,7 @@ from cfs.fs.client import bucket_settings
 from cfs.fs.client.annexes import S3_METADATA_XATTR, rebind_etag
 from cfs.fs.client.files import Files
 from cfs.fs.client.names import RENAME_NOREPLACE
+from cfs.fs.client.trash import PURGE
 from cfs.fs.node.client_node import open_files
 from cfs.fs.root.sites import copying
 from cfs.fs.root.sites.differences import ANNEX_PART, Permissions, Tree, is_directory, opened
@@ -33,17 +37,32 @@ TREE = b"tree"
 DISCARDED = b"discarded"
 MARK = b"trusted.cfs.restore"
 """The attribute of a staging directory. Only root can set it."""
+PURGED_AT_ONCE = 4096
+_T = TypeVar("_T")
 
 
 async def restore_path(
     directory: Path, contents: Contents, source: str, destination: str
 ) -> Restored:
-    """Restore a path as the client in `directory`, which gives up its leases after errors too."""
+    """Restore a path as the client in `directory`."""
+    return await _as_client(directory, lambda f: PathRestore(f, contents).run(source, destination))
+
+
+async def abort_path(directory: Path, destination: str) -> bool:
+    """Remove the work of an unfinished restore to a path; return whether there was any."""
+
+    async def abort(files: Files) -> bool:
+        parent, name = await _parent_of(files, destination)
+        return await _discard(files, parent.ino, _staging_name(name))
+
+    return await _as_client(directory, abort)
+
+
+async def _as_client(directory: Path, work: Callable[[Files], Awaitable[_T]]) -> _T:
+    """Run a function with a client that gives up its leases after errors too."""
     async with open_files(directory) as files:
         try:
-            outcome: Restored | CfsError = await PathRestore(files, contents).run(
-                source, destination
-            )
+            outcome: _T | CfsError = await work(files)
         except CfsError as error:
             outcome = error
     if isinstance(outcome, CfsError):
@@ -68,20 +87,26 @@ class PathRestore:
         """Restore `source` to `destination`, whose parent must exist. Durable on return."""
         files = self._files
         ino, inode = await self._contents.resolve(source)
-        above, name = posixpath.split(os.fsencode(destination))
-        parent = await self._live.find(above.rstrip(b"/"))
-        if parent is None or not is_directory(parent):
-            raise NotFound(f"{os.fsdecode(above)} is not a directory: create it, or use --to")
+        parent, name = await _parent_of(files, destination)
         if not name or await self._live.child(parent, name) is not None:
             raise Refused(f"{destination} exists: move it away, or choose a new name with --to")
-        temporary = STAGING + blake2b(name, digest_size=8).hexdigest().encode()
+        temporary = _staging_name(name)
         staging = await self._staging(parent.ino, temporary)
-        await self._restore(source, ino, inode, staging, TREE)
-        while self._directories:
-            await self._fill(*self._directories.pop())
-        await files.sync()
-        if source not in self._result.left_out:
-            await files.rename(staging, TREE, parent.ino, name, flags=RENAME_NOREPLACE)
+        try:
+            await self._restore(source, ino, inode, staging, TREE)
+            while self._directories:
+                await self._fill(*self._directories.pop())
+            await files.sync()
+            if source not in self._result.left_out:
+                await files.rename(staging, TREE, parent.ino, name, flags=RENAME_NOREPLACE)
+        except CfsError as error:
+            try:
+                await _discard(files, parent.ino, temporary, only=staging)
+            except CfsError as second:
+                raise Unavailable(
+                    f"{error}; its work could not be removed ({second}): add --abort to the command"
+                ) from error
+            raise
         await files.rmdir(parent.ino, temporary)
         for copy, protection in self._protected:  # earlier, it would have prevented the rename
             await copying.protect(files, copy, protection)
@@ -91,16 +116,7 @@ class PathRestore:
     async def _staging(self, parent: int, name: bytes) -> int:
         """Create the staging directory, replacing that of an interrupted or concurrent run."""
         files = self._files
-        old = await self._live.child(await files.getattr(parent), name)
-        if old is not None:
-            if old.uid or MARK not in await files.listxattr(old.ino):  # a user has put it there
-                raise Refused(f"{name.decode()} is in the way beside the destination: remove it")
-            # Renaming the tree first keeps a concurrent run from publishing half of it.
-            if await self._live.child(old, TREE) is not None:
-                await files.rename(old.ino, TREE, old.ino, DISCARDED)
-            # By inode, because the parent's owner may have given `name` to another tree by now.
-            await copying.remove(files, old.ino, DISCARDED)
-            await files.rmdir(parent, name)
+        await _discard(files, parent, name)
         created = await files.mkdir(parent, name, 0o700)
         await copying.set_permissions(files, created.ino, Permissions(0o700, 0, 0, {MARK: b""}))
         return created.ino
@@ -140,24 +156,18 @@ class PathRestore:
 
     async def _write(self, ino: int, inode: Inode, copy: int) -> bool:
         """Write a file's data, leaving its holes; return whether all of it was in the backup."""
-        files, contents, end = self._files, self._contents, 0
-
-        def decrypt(extent: Extent, blob: memoryview) -> bytes:
-            return contents.cipher.decrypt(extent.chunk_id, extent.key_version, extent.raw, blob)
-
+        files, end = self._files, 0
         async with opened(files, copy, os.O_WRONLY) as handle:
-            async for extents in contents.extents(ino, inode):
-                chunks = await contents.chunks(extents, decrypt)
-                if lost := sum(extent.chunk_id not in chunks for extent in extents):
+            async for pieces, lost in self._contents.data(ino, inode):
+                if lost:
                     self._result.lost_extents += lost
                     return False
-                for extent in extents:
-                    data = chunks[extent.chunk_id][extent.skip : extent.skip + extent.length]
-                    end = extent.offset
+                for offset, piece in pieces:
+                    end, data = offset, piece
                     while data:  # a write is short at the limit of a quota
                         count = await files.write(handle, end, data)
                         data, end = data[count:], end + count
-                    self._result.bytes += extent.length
+                    self._result.bytes += len(piece)
             await files.flush(handle)
         if end != inode.size:
             await files.setattr(copy, size=inode.size)
@@ -178,3 +188,40 @@ class PathRestore:
         if inode.protection is not None:
             self._protected.append((copy, inode.protection))
         self._result.inodes += 1
+
+
+async def _parent_of(files: Files, destination: str) -> tuple[Attr, bytes]:
+    above, name = posixpath.split(os.fsencode(destination))
+    parent = await Tree(files).find(above.rstrip(b"/"))
+    if parent is None or not is_directory(parent):
+        raise NotFound(f"{os.fsdecode(above)} is not a directory: create it, or use --to")
+    return parent, name
+
+
+def _staging_name(name: bytes) -> bytes:
+    return STAGING + blake2b(name, digest_size=8).hexdigest().encode()
+
+
+async def _discard(files: Files, parent: int, name: bytes, *, only: int = 0) -> bool:
+    """Remove a staging directory, past the trash; return whether there was one.
+
+    With `only`, a directory with another inode number belongs to a later run, and stays.
+    """
+    live = Tree(files)
+    old = await live.child(await files.getattr(parent), name)
+    if old is None or only not in (0, old.ino):
+        return False
+    if old.uid or MARK not in await files.listxattr(old.ino):  # a user has put it there
+        raise Refused(f"{name.decode()} is in the way beside the destination: remove it")
+    # Renaming the tree first keeps a concurrent run from publishing half of it.
+    if await live.child(old, TREE) is not None:
+        await files.rename(old.ino, TREE, old.ino, DISCARDED)
+    inos = [attr.ino async for _, attr in live.walk(old, b"")]
+    # By inode, because the parent's owner may have given `name` to another tree by now.
+    await copying.remove(files, old.ino, DISCARDED)
+    await files.rmdir(parent, name)
+    await files.sync_names()
+    for start in range(0, len(inos), PURGED_AT_ONCE):
+        batch = b" ".join(b"%d" % ino for ino in inos[start : start + PURGED_AT_ONCE])
+        await files.trash.run_command(PURGE, batch)
+    return True

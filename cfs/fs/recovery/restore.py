@@ -24,7 +24,7 @@ from cfs.core.kv import MemoryStore
 from cfs.core.meta import keys
 from cfs.core.meta.records import STATE, since_of
 from cfs.core.raft.message import Config, HardState, SnapshotMeta
-from cfs.core.root import records
+from cfs.core.root import records, restore_hold
 from cfs.core.root.map import read_map
 from cfs.core.root.records import CertificateRecord, NodeRecord
 from cfs.core.root.sites import require_full_copy
@@ -49,7 +49,6 @@ from cfs.fs.recovery.format import (
 from cfs.fs.recovery.port import Objects, Progress
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.storage.segments import relinker
-from cfs.fs.root.storage.tier.settings import mark_restored
 from cfs.net.certificates import make_request, new_key
 from cfs.net.identity import Identity
 from cfs.net.system import SystemEntropy
@@ -86,7 +85,6 @@ def restore_node(
     replaced = _node_to_replace(state, node)
     identity = _issue_identity(state, master, replaced)
     rewrite_root(state, replaced, identity, {})
-    mark_restored(state, Vault(master, SystemEntropy()), int(time.time() * 1000))
     config = Config(voters=(replaced.node_id,))
     store = LmdbStore(directory / "state")
     log = Wal(RealDirectory(directory / "wal"))
@@ -124,7 +122,7 @@ def restore_node(
 def rewrite_root(
     state: MemoryStore, replaced: Node, identity: Identity | None, moved: Mapping[int, Node]
 ) -> None:
-    """Rewrite the cluster state to have a single metadata node, and advance its id counters.
+    """Rewrite the cluster state to have one metadata node, advance its ids, and put it on hold.
 
     `moved` has the shard process of each Raft group that is not in the node's main process.
     """
@@ -179,7 +177,9 @@ def rewrite_root(
         ),
     )
     require_full_copy(state)
-    relinker.begin(state, int(time.time() * 1000))
+    now_ms = time.time_ns() // 1_000_000
+    relinker.begin(state, now_ms)
+    restore_hold.begin(state, now_ms)
 
 
 def _counted(pages: Iterator[Records], progress: Progress, label: str) -> Iterator[Records]:

@@ -7,6 +7,9 @@ pieces that it has already written. Memory use is limited to `CONCURRENT_WRITES`
 Each Raft group is captured at one instant. The instants are milliseconds apart, however long the
 backup takes, so a cross-shard operation between them may be captured only in part. After a restore,
 `cfs admin fsck` reports that. If a node restarts, its groups are exported again at a later instant.
+
+The root leader learns of the start and the end, so that it keeps the chunks that the backup needs
+(`cfs.fs.root.storage.segments.retained`).
 """
 
 from __future__ import annotations
@@ -25,9 +28,10 @@ from typing import Any, TypeVar
 import trio
 import zstandard
 
-from cfs.core.api import meta
+from cfs.core import levels
+from cfs.core.api import admin, meta
 from cfs.core.api.insight import KEEP_OPEN, ExportState
-from cfs.core.api.methods import META_EXPORT, META_LOOKUP
+from cfs.core.api.methods import META_EXPORT, META_LOOKUP, ROOT_ADMIN
 from cfs.core.errors import (
     CfsError,
     Corrupt,
@@ -91,11 +95,29 @@ class Backup:
         """Write the backup and return its statistics. Raises Corrupt on a digest mismatch."""
         with suppress(Unavailable):  # the export waits for leaders
             await self._process.view.refresh()
+        # The name has the time of the start, so that the newest name has the newest contents.
+        name = time.strftime("%Y%m%dT%H%M%S", time.gmtime()) + f"-{time.time_ns() % 10**6:06d}"
+        begun = None
+        if self._process.view.map.level >= levels.CHECKED_BACKUPS:
+            begun = await self._administer(admin.MetadataBackupBegin())
         groups = await self._all_groups(self._process.view.map.shard_count)
         while len(groups) <= self._shard_count:  # shards were added before the root was exported
             self._pieces = self._records = 0
             groups = await self._all_groups(self._shard_count)
-        return await self._write_manifest(groups)
+        summary = await self._write_manifest(name, groups)
+        if begun is not None:
+            await self._administer(admin.MetadataBackupEnd(generation=begun.generation))
+        return summary
+
+    async def _administer(self, request: admin.Request[admin.A]) -> admin.A:
+        _, reply = await self._process.leader.begin(
+            ROOT_GROUP,
+            ROOT_ADMIN,
+            admin.pack(request),
+            timeout_s=LEADER_TIMEOUT_S,
+            attempt_s=CALL_TIMEOUT_S,
+        )
+        return admin.unpack(request, reply)
 
     async def _all_groups(self, shard_count: int) -> dict[str, Any]:
         numbers = [*range(1, shard_count + 1), 0]  # root last: its counters only rise
@@ -111,9 +133,8 @@ class Backup:
             tasks.cancel_scope.cancel()
         return groups
 
-    async def _write_manifest(self, groups: dict[str, Any]) -> dict[str, Any]:
+    async def _write_manifest(self, name: str, groups: dict[str, Any]) -> dict[str, Any]:
         cluster_map = self._process.view.map
-        name = time.strftime("%Y%m%dT%H%M%S", time.gmtime()) + f"-{time.time_ns() % 10**6:06d}"
         manifest = {
             "version": max(group["level"] for group in groups.values()),
             "cluster": cluster_map.name,

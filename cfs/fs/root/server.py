@@ -15,6 +15,7 @@ import trio
 
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.root import WorkerStatus
+from cfs.core.root import restore_hold
 from cfs.core.root.settings import read_settings
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.view import ClusterView
@@ -25,6 +26,8 @@ from cfs.fs.root.access.s3 import S3Commands
 from cfs.fs.root.access.smb import SmbCommands
 from cfs.fs.root.backups.catalog import Catalog as BackupCatalog
 from cfs.fs.root.backups.catalog import backup_problems
+from cfs.fs.root.backups.checks import Checks
+from cfs.fs.root.backups.hold import RestoreHold
 from cfs.fs.root.backups.restores import Restores
 from cfs.fs.root.backups.scheduler import BackupScheduler
 from cfs.fs.root.backups.service import BackupService
@@ -89,6 +92,7 @@ from cfs.fs.root.storage.segments.rechunker import Rechunker
 from cfs.fs.root.storage.segments.reencryptor import Reencryptor
 from cfs.fs.root.storage.segments.relinker import Relinker
 from cfs.fs.root.storage.segments.relocator import Relocator
+from cfs.fs.root.storage.segments.retained import Retained
 from cfs.fs.root.storage.segments.rewriter import DataPath, Rewriter
 from cfs.fs.root.storage.segments.survey import SegmentUsage, Survey
 from cfs.fs.root.storage.tier.service import Tiering
@@ -151,6 +155,7 @@ class RootServer:
         )
         self.detector = Detector(limits)
         self.vault = Vault(home.master_key(), entropy)
+        self._retained = Retained(self.replica, self.vault, self._critically_full)
         sweep_of_shards = Sweep(view=view, shards=shards, calls=calls)
         self.collector = self._collector(view, calls, shards, sweep_of_shards)
         self.jobs = self._build_jobs(name, time)
@@ -311,7 +316,12 @@ class RootServer:
             detector=self.detector,
             shards=shards,
             workers=self._worker_states,
-            backups=lambda: backup_problems(self.backup_catalog, self.replica.now_ms()),
+            backups=lambda: (
+                backup_problems(self.backup_catalog, self.replica.now_ms())
+                + self._checks.problems()
+                + self._hold.problems()
+                + self._retained.problems()
+            ),
             outgrown=outgrown,
             gateways=self._gateways.status,
         )
@@ -399,6 +409,8 @@ class RootServer:
                 ).table,
                 **self._quota_commands.table,
                 **self._backups.table,
+                **self._hold.table,
+                **self._retained.table,
                 **self._backup_scheduler.table,
                 **self._upgrade.table,
                 **self._rollouts.table,
@@ -465,7 +477,12 @@ class RootServer:
 
     def _register_reencryptor(self, shards: Shards, data: DataPath, threads: Threads) -> None:
         reencryptor = Reencryptor(
-            replica=self.replica, vault=self.vault, shards=shards, data=data, threads=threads
+            replica=self.replica,
+            vault=self.vault,
+            shards=shards,
+            data=data,
+            threads=threads,
+            replacing=self._retained.replacing,
         )
         self.jobs.register(reencryptor.kind)
 
@@ -490,11 +507,15 @@ class RootServer:
             worker=self.workers["collector"],
             nearly_full=self._nearly_full,
             held=self._collection_suspended,
+            kept=self._retained.segments,
         )
 
     def _collection_suspended(self) -> bool:
         arriving = self._replication is not None and self._replication.arriving
-        return arriving or self._growth.busy or relinker.in_progress(self.jobs.active)
+        restored = relinker.in_progress(self.jobs.active) or restore_hold.is_held(
+            self.replica.state
+        )
+        return arriving or self._growth.busy or restored or self._retained.keeps_everything()
 
     def _compactor(
         self, shards: Shards, data: DataPath | None, sweep_of_shards: Sweep
@@ -522,7 +543,12 @@ class RootServer:
         async def measure(segments: Iterable[bytes]) -> dict[bytes, SegmentUsage]:
             return await Survey(shards, self.replica.cluster().shard_count).measure(segments)
 
-        return Rechunker(client=self._trees.client, shards=shards, measure=measure)
+        return Rechunker(
+            client=self._trees.client,
+            shards=shards,
+            measure=measure,
+            replacing=self._retained.replacing,
+        )
 
     def _build_quotas(self, view: ClusterView, shards: Shards, clock: WallClock) -> Quotas:
         quotas = Quotas(
@@ -541,6 +567,9 @@ class RootServer:
     ) -> None:
         replica, vault = self.replica, self.vault
         catalog = self.backup_catalog = BackupCatalog(replica, vault)
+        checks = self._checks = Checks(replica, vault)
+        self._hold: RestoreHold = RestoreHold(replica)
+        self.jobs.register(self._hold.kind)
         self._restores: Restores = Restores(
             replica=replica, vault=vault, catalog=catalog, limits=quotas, jobs=self.jobs,
             shards=AllShards(shards, lambda: view.map.shard_count),
@@ -549,12 +578,13 @@ class RootServer:
             replica=replica,
             vault=vault,
             catalog=catalog,
+            checks=checks,
             worker=self.snapshots,
             restores=self._restores,
         )
         self._backup_scheduler: BackupScheduler = BackupScheduler(
             replica=replica, catalog=catalog, service=self._backups, jobs=self.jobs, shards=shards,
-            view=view, calls=calls,
+            view=view, calls=calls, checks=checks,
         )  # fmt: skip
 
     def _build_tree_jobs(self, connect: Connect | None) -> TreeJobs | None:
@@ -568,6 +598,9 @@ class RootServer:
 
     def _nearly_full(self) -> bool:
         return self.detector.fullest() >= read_settings(self.replica.state).warn_share
+
+    def _critically_full(self) -> bool:
+        return self.detector.fullest() >= read_settings(self.replica.state).critical_share
 
     async def _miscounted(self, shard: int) -> str | None:
         return await self._quota_commands.miscounted(shard)

@@ -1,11 +1,12 @@
-"""Administrative commands for full backups."""
+"""Administrative commands for backups and restores."""
 
 from __future__ import annotations
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.api.admin.request import Done, Request, Rules
-from cfs.core.api.backup import BACKUP_LEVEL
+from cfs.core.api.backup import BACKUP_LEVEL, VERIFY_EVERY_S
 
 
 class BackupDestination(msgspec.Struct, frozen=True, kw_only=True):
@@ -23,6 +24,10 @@ class BackupDestination(msgspec.Struct, frozen=True, kw_only=True):
     keep: dict[str, int]
     needs_old_key: dict[str, tuple[int, int]]
     """The first and last backup under each former master key, by its fingerprint."""
+    damaged: dict[str, str] = {}
+    """The faults of the damaged and lost backups, by their numbers."""
+    verified_ms: int = 0
+    verify_every_s: int = 0
 
 
 class BackupDestinations(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,6 +60,8 @@ class BackupSchedule(Request[Done], frozen=True, kw_only=True):
     secret: str = ""
     token: str = ""
     ca_certificate: str = ""
+    verify_every_s: int = VERIFY_EVERY_S
+    """The interval of verifications, which need feature level 6; 0 disables them."""
 
 
 class BackupForget(Request[Done], frozen=True, kw_only=True):
@@ -64,3 +71,57 @@ class BackupForget(Request[Done], frozen=True, kw_only=True):
 
     location: str
     endpoint: str = ""
+
+
+class Released(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether there was a hold to release."""
+
+    released: bool
+
+
+class RestoreRelease(Request[Released], frozen=True, kw_only=True):
+    """End the hold on replication and deletions that a metadata restore has left."""
+
+    RULES = Rules("restore_release")
+
+
+class Generation(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of a metadata backup that has begun."""
+
+    generation: int
+
+
+class MetadataBackupBegin(Request[Generation], frozen=True, kw_only=True):
+    """Keep the data that background rewrites replace from now on."""
+
+    RULES = Rules("metadata_backup_begin", level=levels.CHECKED_BACKUPS)
+
+
+class MetadataBackupEnd(Request[Done], frozen=True, kw_only=True):
+    """Report a durable metadata backup, which frees the data that only earlier ones need."""
+
+    RULES = Rules("metadata_backup_end", level=levels.CHECKED_BACKUPS)
+
+    generation: int
+
+
+class MetadataBackupForget(Request[Done], frozen=True, kw_only=True):
+    """Keep no data for metadata backups, until the next one begins."""
+
+    RULES = Rules("metadata_backup_forget")
+
+
+class Aborted(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether there was a restore to abort, and whether the request must be repeated."""
+
+    found: bool
+    more: bool = False
+
+
+class RestoreAbort(Request[Aborted], frozen=True, kw_only=True):
+    """Remove some more of an unfinished restore of the whole file system. Raises Refused."""
+
+    RULES = Rules("restore_abort", level=levels.RESTORE_HOLD, feature="aborting a restore")
+
+    only_failed: bool = False
+    """Whether to leave a restore alone unless it has stopped at damage."""

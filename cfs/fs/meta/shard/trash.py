@@ -97,11 +97,13 @@ async def set_retention(leader: ShardLeader, command: commands.SetTrash) -> resu
     return result  # type: ignore[no-any-return]
 
 
-async def maintain(leader: ShardLeader, clock: WallClock, is_full: Callable[[], bool]) -> None:
+async def maintain(
+    leader: ShardLeader, clock: WallClock, is_full: Callable[[], bool], is_held: Callable[[], bool]
+) -> None:
     """Expire and index the trash for as long as this node leads the metadata shard."""
 
     async def step() -> None:
-        while before_ns := is_due(leader.group.state, clock.time_ns()):
+        while not is_held() and (before_ns := is_due(leader.group.state, clock.time_ns())):
             await _empty(leader, commands.EmptyTrash(before_ns=before_ns))
             await _wait_for_reaper(leader, EMPTIED_MAX)
         while _needs_index(leader) and not is_full():

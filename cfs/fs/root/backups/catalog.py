@@ -54,6 +54,11 @@ class Destination(msgspec.Struct, kw_only=True):
     """The first and last backup that each master key opens, by its fingerprint."""
     schedule: Schedule | None = None
 
+    @property
+    def newest(self) -> int:
+        """The number of the last completed backup, or 0."""
+        return max((last for _, last in self.masters.values()), default=self.number)
+
     def is_stale(self, now_ms: int) -> bool:
         """Return whether the last good backup is too old, or the first is overdue."""
         return now_ms - (self.taken_ms or self.added_ms) > 1000 * self.max_age_s
@@ -115,7 +120,7 @@ def backup_problems(catalog: Catalog, now_ms: int) -> tuple[Problem, ...]:
     if contents.restoring:
         message = (
             f"the file system is read-only until {contents.restoring} is restored: if cfs "
-            "backup restore has stopped, run it again"
+            "backup restore has stopped, run it again, or with --abort"
         )
         problems.append(Problem(kinds.BACKUP_RESTORING, message))
     return tuple(problems)

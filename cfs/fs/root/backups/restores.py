@@ -2,33 +2,64 @@
 
 The cluster keeps its own identity, nodes and master key. It adopts the backup's volume keys under
 new version numbers, so that chunks need no re-encryption. Every step may be repeated.
+
+An abort empties the shards again, and the garbage collector frees the data. The adopted keys stay,
+because the dedupe index may offer chunks under them to the next restore.
 """
 
 from __future__ import annotations
 
+import enum
 from contextlib import suppress
 
+import msgspec
 import trio
 from msgspec.structs import replace
 
 from cfs.core import levels
+from cfs.core.api import admin, meta
 from cfs.core.api import backup as api
-from cfs.core.api import meta
 from cfs.core.errors import NotFound, Refused
+from cfs.core.formats import Format
 from cfs.core.kv import Reader
-from cfs.core.meta.mirror_commands import BeginLoad, EndLoad
+from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Unload
 from cfs.core.root import commands, quotas, records, sites
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
+from cfs.fs.backup.tree import END
 from cfs.fs.root.access import nfs, s3, smb
 from cfs.fs.root.backups.catalog import Catalog
 from cfs.fs.root.namespace.quotas import Quotas
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import SECRET_CUTS, Vault
 
 COMMAND_S = 15.0
 SECRETS = (s3.ACCESS.name, nfs.EXPORTS.name, smb.SMB.name, SECRET_CUTS)
+ABORT_STEP_S = 5.0
+"""How long one request works on an abort."""
+ABORT = "cfs backup restore --abort"
+_FORMAT = Format("the state of a restore", "nothing is restored", levels=(levels.RESTORE_HOLD,))
+
+
+class Phase(enum.StrEnum):
+    """What an unfinished restore is doing."""
+
+    LOADING = "loading"
+    FAILED = "failed"
+    """It has stopped at damage. It may be resumed, or replaced by another restore."""
+    ABORTING = "aborting"
+
+
+class Attempt(msgspec.Struct, frozen=True, kw_only=True):
+    """The last restore that began at feature level 6 or later."""
+
+    fence: int = 0
+    phase: Phase = Phase.LOADING
+
+
+ATTEMPT = StoredTable("restore", Attempt, _FORMAT)
 
 
 def read_settings(state: Reader, vault: Vault) -> api.Settings:
@@ -60,6 +91,7 @@ class Restores:
         self._shards = shards
         self._limits = limits
         self._jobs = jobs
+        self._attempt = Stored(ATTEMPT, replica, vault)
         self._lock = trio.Lock()
 
     def excluded(self) -> trio.Lock:
@@ -72,21 +104,33 @@ class Restores:
             levels.require(api.BACKUP_LEVEL, self._replica.require().level, "cfs backup")
             await self._replica.settle()
             if not self._catalog.read().restoring:
+                if self._replica.require().level >= levels.RESTORE_HOLD:
+                    await self._attempt.update(lambda last: Attempt(fence=last.fence + 1))
                 await self._close_shards()
                 async with self._catalog.changing() as contents:
                     contents.restoring, contents.cursor = request.backup, b""
             self._require(request.backup)
+            await self._enter(Phase.LOADING)
             versions = {v: await self._adopt(key) for v, key in sorted(request.volume_keys.items())}
-            return api.RestoreState(versions=versions, cursor=self._catalog.read().cursor)
+            return api.RestoreState(
+                versions=versions,
+                cursor=self._catalog.read().cursor,
+                fence=self._attempt.get().fence,
+            )
 
     async def advance(self, request: api.AdvanceRestore) -> meta.Empty:
         """Apply settings and save the cursor, or finish the restore."""
         async with self._lock:
             await self._replica.read()
-            if request.finish and not self._catalog.read().restoring:  # a repeated request
-                return meta.Empty()
-            self._require(request.backup)
-            if request.settings is not None:
+            is_over = not self._catalog.read().restoring
+            if request.finish and is_over and self._attempt.get().phase != Phase.ABORTING:
+                return meta.Empty()  # a repeated request
+            self._require(request.backup, request.fence)
+            if request.failed:
+                await self._enter(Phase.FAILED)
+            if request.settings is not None:  # from here on, there is no way back
+                async with self._catalog.changing() as contents:
+                    contents.cursor = END
                 await self._apply(request.settings)
             if request.finish:
                 await self._shards.command(EndLoad(), timeout_s=COMMAND_S)
@@ -97,12 +141,51 @@ class Restores:
                 contents.restoring = "" if request.finish else request.backup
         return meta.Empty()
 
-    def _require(self, backup: str) -> None:
-        restoring = self._catalog.read().restoring
-        if not restoring:
-            raise Refused(f"another process has finished restoring {backup}")
+    async def abort(self, request: admin.RestoreAbort, _by: str) -> admin.Aborted:
+        """Remove loaded records for a few seconds, and end the restore once none is left."""
+        async with self._lock:
+            await self._replica.settle()
+            contents, phase = self._catalog.read(), self._attempt.get().phase
+            if request.only_failed and (not contents.restoring or phase == Phase.LOADING):
+                return admin.Aborted(found=False)
+            if contents.restoring:
+                if contents.cursor == END:
+                    raise Refused(
+                        f"{contents.restoring} has all its files and some of its settings: run "
+                        "the restore again to finish it"
+                    )
+                await self._enter(Phase.ABORTING)
+            with trio.move_on_after(ABORT_STEP_S) as step:  # even if a failed start closed them
+                await self._shards.repeat(Unload(), timeout_s=COMMAND_S)
+            if contents.restoring and not step.cancelled_caught:
+                await self._end_aborted(contents.restoring)
+            return admin.Aborted(found=bool(contents.restoring), more=step.cancelled_caught)
+
+    async def _end_aborted(self, backup: str) -> None:
+        async with self._vault.changing:  # new data must not be encrypted with the backup's key
+            version = records.get_counters(self._replica.state).key_version + 1
+            blob = self._vault.new_volume_key(version)
+            await self._replica.propose(commands.AddVolumeKey(version=version, blob=blob))
+        text = f"the restore of {backup} was aborted"
+        await self._replica.propose(commands.NoteEvent(kind="backup", text=text))
+        async with self._catalog.changing() as contents:
+            contents.restoring, contents.cursor = "", b""
+
+    async def _enter(self, phase: Phase) -> None:
+        if self._replica.require().level >= levels.RESTORE_HOLD:
+            await self._attempt.update(lambda attempt: replace(attempt, phase=phase))
+
+    def _require(self, backup: str, fence: int = 0) -> None:
+        restoring, attempt = self._catalog.read().restoring, self._attempt.get()
+        if not restoring or fence not in (0, attempt.fence):
+            raise Refused(f"another process has finished or aborted the restore of {backup}")
+        if attempt.phase == Phase.ABORTING:
+            raise Refused(f"the restore of {restoring} is being aborted: run {ABORT}", stopped=True)
         if restoring != backup:
-            raise Refused(f"{restoring} is partly restored here: finish it, or use a new cluster")
+            raise Refused(
+                f"{restoring} is partly restored here: finish it, or run {ABORT}",
+                stopped=attempt.phase == Phase.FAILED,
+            )
 
     async def _close_shards(self) -> None:
         state = self._replica.state
@@ -113,9 +196,10 @@ class Restores:
             )
         # Shard 0 has the root directory and the clients' claims. If the cluster is in use, it
         # refuses before any empty shard becomes read-only.
-        await self._shards.first().command(BeginLoad(), timeout_s=COMMAND_S)
+        begin = BeginLoad(fence=self._attempt.get().fence)
+        await self._shards.first().command(begin, timeout_s=COMMAND_S)
         try:
-            await self._shards.command(BeginLoad(), timeout_s=COMMAND_S)
+            await self._shards.command(begin, timeout_s=COMMAND_S)
         except Refused:
             await self._shards.command(EndLoad(), timeout_s=COMMAND_S)
             raise

@@ -14,23 +14,28 @@ from typing import Any
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from cfs.core.api import admin
 from cfs.core.api import backup as api
 from cfs.core.api.methods import Method, ReplyT, RequestT
-from cfs.core.errors import CfsError, Malformed, NotFound, Refused
+from cfs.core.errors import CfsError, Malformed, Refused
 from cfs.core.ids import ROOT_GROUP
+from cfs.core.root import restore_hold
 from cfs.core.root.records import JobState
 from cfs.fs.backup import retention
 from cfs.fs.backup.cluster import CALL_TIMEOUT_S, Cluster
-from cfs.fs.backup.directory import LocalObjects
-from cfs.fs.backup.prune import prune
-from cfs.fs.backup.store import Objects, Store
+from cfs.fs.backup.prune import Doubt, prune
+from cfs.fs.backup.reconcile import report_of
+from cfs.fs.backup.store import Store
 from cfs.fs.backup.writer import Options, Writer
 from cfs.fs.bucket.port import Account, parse_url
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.backups.catalog import MAX_AGE_S, Catalog, Destination, Schedule
+from cfs.fs.root.backups.checks import Checks
+from cfs.fs.root.backups.destinations import jobs_of, open_store, schedule_of, target_of
 from cfs.fs.root.backups.service import BackupService
+from cfs.fs.root.backups.verifying import Verifications
 from cfs.fs.root.cluster.health.status import Shards
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
@@ -55,6 +60,7 @@ class BackupScheduler:
         *,
         replica: RootReplica,
         catalog: Catalog,
+        checks: Checks,
         service: BackupService,
         jobs: Jobs,
         shards: Shards,
@@ -68,6 +74,11 @@ class BackupScheduler:
         self._shards = shards
         self._cluster = Cluster(view, calls, self._call)
         jobs.register(JobKind(name=KIND, run=self._run, key=_key, check=self._check))
+        self._checks = checks
+        self._verifications = Verifications(
+            replica=replica, catalog=catalog, checks=checks, service=service, jobs=jobs
+        )
+        jobs.register(self._verifications.kind)
         self.table: Table = {admin.BackupSchedule: self._set}
 
     async def run(self) -> None:
@@ -77,14 +88,15 @@ class BackupScheduler:
     async def _poll(self) -> None:
         contents = self._catalog.read()
         for destination in () if contents.restoring else contents.destinations:
+            await self._verifications.start_if_due(destination)
             target, now_ms = destination.target, self._replica.now_ms()
             if not is_due(destination, now_ms) or self._service.is_running(target):
                 continue
-            if any(job.state != JobState.FAILED for job in self._jobs_of(target)):
+            if any(job.state != JobState.FAILED for job in jobs_of(self._jobs, KIND, target)):
                 continue
             await self._cancel_jobs(target)
             async with self._catalog.changing() as latest:
-                schedule = _schedule_of(latest.find(target))
+                schedule = schedule_of(latest.find(target))
                 schedule.started_ms = now_ms
             spec = msgspec.structs.asdict(target)
             await self._jobs.start(KIND, spec, started_by="schedule", rate=schedule.rate)
@@ -93,53 +105,61 @@ class BackupScheduler:
         target = api.Target(request.location, request.endpoint)
         schedule = _parse(request) if request.every_s else None
         if schedule is None:
-            _schedule_of(self._catalog.read().find(target))
+            schedule_of(self._catalog.read().find(target))
         else:
             await self._probe(target, schedule)
         async with self._catalog.changing() as contents:
             destination = self._service.register(contents, target)
             destination.schedule = schedule
             destination.max_age_s = request.max_age_s or 2 * request.every_s or MAX_AGE_S
+        every_s = request.verify_every_s
+        await self._checks.change(
+            target, lambda c: replace(c, verify_every_s=every_s, started_ms=0)
+        )
         await self._cancel_jobs(target)  # they have the old options and credentials
+        await self._verifications.cancel(target)
         return admin.Done()
 
     async def _probe(self, target: api.Target, schedule: Schedule) -> None:
         reason = "it does not respond"
         with trio.move_on_after(PROBE_S):
             try:
-                store = Store(await _open(target, schedule))
+                store = await open_store(target, schedule)
                 return await store.check_owner(self._replica.cluster().cluster_id)
             except CfsError as error:
                 reason = str(error)
         raise Refused(f"the root leader cannot use {target.location}: {reason}")
 
     def _check(self, spec: dict[str, Any]) -> None:
-        _schedule_of(self._catalog.read().find(_target(spec)))
+        schedule_of(self._catalog.read().find(target_of(spec)))
 
     async def _run(self, job: Job, context: JobContext) -> dict[str, Any]:
-        target = _target(job.spec)
-        schedule = _schedule_of(self._catalog.read().find(target))
+        target = target_of(job.spec)
+        schedule = schedule_of(self._catalog.read().find(target))
 
-        async def meter(count: int) -> None:
-            await context.pace(count)
-            context.advance(count)
-
-        store = Store(await _open(target, schedule), meter)
+        store = await open_store(target, schedule, context)
         options = Options(full_every_s=schedule.full_every_s, rate=job.rate, create=False)
         removed: list[int] = []
         try:
             context.message = target.location
             *_, header = await Writer(self._cluster, store, target, options).run()
-            if schedule.keep:
+            if schedule.keep and not restore_hold.is_held(self._replica.state):
                 context.message = f"pruning {target.location}"
-                keys = await self._service.keys(api.GetBackupKeys())
-                pruned = await prune(store, keys.manifest_keys, schedule.keep)
-                removed, left = pruned.removed, (*pruned.kept, *pruned.locked)
-                await self._service.report(api.ReportBackup(target=target, retained=left))
+                removed = await self._prune(store, target, schedule)
         except CfsError as error:
             self._replica.require()  # otherwise the next leader resumes the job
             raise Refused(str(error)) from error
         return {"number": header.number, "added_bytes": header.added_bytes, "removed": removed}
+
+    async def _prune(self, store: Store, target: api.Target, schedule: Schedule) -> list[int]:
+        keys = await self._service.keys(api.GetBackupKeys(target=target))
+        try:
+            pruned = await prune(store, keys.manifest_keys, schedule.keep, expected=keys.expected)
+        except Doubt as doubt:
+            await self._service.report(report_of(target, doubt.findings))
+            raise
+        await self._service.report(pruned.report(target, keys.expected))
+        return pruned.removed
 
     async def _call(
         self, group: int, method: Method[RequestT, ReplyT], request: RequestT
@@ -149,11 +169,8 @@ class BackupScheduler:
             return reply
         return await self._shards.call(group, method, request, timeout_s=CALL_TIMEOUT_S)
 
-    def _jobs_of(self, target: api.Target) -> list[Job]:
-        return [job for job in self._jobs.active(KIND) if _target(job.spec) == target]
-
     async def _cancel_jobs(self, target: api.Target) -> None:
-        for job in self._jobs_of(target):
+        for job in jobs_of(self._jobs, KIND, target):
             await self._jobs.control(job.number, state=JobState.CANCELLED.value)
 
 
@@ -171,6 +188,8 @@ def _parse(request: admin.BackupSchedule) -> Schedule:
     retention.check(request.keep)
     if request.every_s < EVERY_S_MIN:
         raise Malformed(f"backups must be at least {EVERY_S_MIN} s apart")
+    if request.verify_every_s and request.verify_every_s < EVERY_S_MIN:
+        raise Malformed(f"verifications must be at least {EVERY_S_MIN} s apart")
     if min(request.rate, request.max_age_s, request.full_every_s) < 0:
         raise Malformed("the rate and the times of a backup schedule cannot be negative")
     account = None
@@ -191,29 +210,6 @@ def _parse(request: admin.BackupSchedule) -> Schedule:
         rate=request.rate,
         account=account,
     )
-
-
-async def _open(target: api.Target, schedule: Schedule) -> Objects:
-    """Open a destination in a thread, since loading the S3 library would delay heartbeats."""
-
-    def connect() -> Objects:
-        if schedule.account is None:
-            return LocalObjects(Path(target.location))
-        from cfs.fs.bucket.client import S3Bucket  # noqa: PLC0415 - 5 MB that few nodes need
-
-        return S3Bucket(*parse_url(target.location), schedule.account, checksums=True)
-
-    return await trio.to_thread.run_sync(connect)
-
-
-def _schedule_of(destination: Destination | None) -> Schedule:
-    if destination is None or destination.schedule is None:
-        raise NotFound("this destination has no schedule; see cfs backup status")
-    return destination.schedule
-
-
-def _target(spec: dict[str, Any]) -> api.Target:
-    return api.Target(str(spec.get("location")), str(spec.get("endpoint", "")))
 
 
 def _key(spec: dict[str, Any]) -> str:

@@ -19,10 +19,11 @@ from cfs.core.api import admin, meta
 from cfs.core.api import backup as api
 from cfs.core.errors import NotFound, Refused
 from cfs.core.ids import ROOT_INO
-from cfs.core.root import snapshots
+from cfs.core.root import restore_hold, snapshots
 from cfs.core.root.jobs import TEXT_MAX
 from cfs.fs.backup.manifest import derive_key
 from cfs.fs.root.backups.catalog import Catalog, Contents, Destination
+from cfs.fs.root.backups.checks import Checks
 from cfs.fs.root.backups.restores import Restores, read_settings
 from cfs.fs.root.cluster.keys.master import fingerprint
 from cfs.fs.root.namespace.snapshots import Snapshots
@@ -46,12 +47,14 @@ class BackupService:
         replica: RootReplica,
         vault: Vault,
         catalog: Catalog,
+        checks: Checks,
         worker: Snapshots,
         restores: Restores,
     ) -> None:
         self._replica = replica
         self._vault = vault
         self._catalog = catalog
+        self._checks = checks
         self._worker = worker
         self._leases: dict[api.Target, tuple[bytes, float]] = {}
         self.methods: Mapping[str, Method] = {
@@ -63,7 +66,11 @@ class BackupService:
             "root.restore_advance": restores.advance,
         }
         self.handlers = {name: _handler(method) for name, method in self.methods.items()}
-        self.table: Table = {admin.BackupStatus: self._status, admin.BackupForget: self._forget}
+        self.table: Table = {
+            admin.BackupStatus: self._status,
+            admin.BackupForget: self._forget,
+            admin.RestoreAbort: restores.abort,
+        }
 
     def is_running(self, target: api.Target) -> bool:
         """Return whether a backup holds the destination's lease."""
@@ -84,7 +91,7 @@ class BackupService:
             contents.destinations.append(destination)
         return destination
 
-    async def keys(self, _request: api.GetBackupKeys) -> api.BackupKeys:
+    async def keys(self, request: api.GetBackupKeys) -> api.BackupKeys:
         """Return the keys of backups. They are recorded first, to outlive their master key."""
         async with self._catalog.changing() as contents:
             master = fingerprint(self._vault.master_key)
@@ -93,13 +100,27 @@ class BackupService:
             master=master,
             manifest_keys=contents.manifest_keys,
             volume_keys=self._vault.volume_keys(self._replica.state),
+            expected=self.expected(request.target),
+        )
+
+    def expected(self, target: api.Target | None) -> api.Expected:
+        """Return what a destination should hold."""
+        destination = self._catalog.read().find(target) if target else None
+        return api.Expected(
+            newest=destination.newest if destination else 0,
+            damaged=self._checks.of(destination.target).damaged if destination else {},
+            restored=restore_hold.is_held(self._replica.state),
         )
 
     async def report(self, request: api.ReportBackup) -> meta.Empty:
         """Record an outcome, and delete the snapshots that a completed backup makes obsolete."""
+        if request.findings and self._checks.enabled:  # they have their own problem
+            request = msgspec.structs.replace(request, error="")
         async with self._catalog.changing() as contents:
             if (destination := contents.find(request.target)) is not None:
                 _record(destination, request, self._replica.now_ms())
+        if destination is not None:
+            await self._checks.record(request)
         if request.completed is not None:
             await self._delete_snapshots(request.target, keep=request.completed.snapshot)
         if self.is_running(request.target) and self._leases[request.target][0] == request.run:
@@ -155,8 +176,12 @@ class BackupService:
                 every_s=d.schedule.every_s if d.schedule else 0,
                 keep=d.schedule.keep if d.schedule else {},
                 needs_old_key={key: span for key, span in d.masters.items() if key != master},
+                damaged={str(number): fault for number, fault in checked.damaged.items()},
+                verified_ms=checked.verified_ms,
+                verify_every_s=checked.verify_every_s if d.schedule and self._checks.enabled else 0,
             )
             for d in contents.destinations
+            for checked in (self._checks.of(d.target),)
         )
         return admin.BackupDestinations(destinations=rows, restoring=contents.restoring)
 
@@ -169,6 +194,7 @@ class BackupService:
                 raise Refused(f"a backup to {target.location} is running: stop it, or wait")
             await self._delete_snapshots(target, keep="")
             contents.destinations.remove(destination)
+        await self._checks.change(target, lambda _: None)
         return admin.Done()
 
     def _snapshots(self, target: api.Target) -> dict[str, int]:

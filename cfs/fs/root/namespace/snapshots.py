@@ -24,7 +24,7 @@ from cfs.core.api.snapshots import Snapshot, Stage, is_local
 from cfs.core.errors import CfsError, NotFound, Refused, Retryable, Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands as shard_commands
-from cfs.core.root import commands, sites, snapshots
+from cfs.core.root import commands, restore_hold, sites, snapshots
 from cfs.core.root.records import ScheduleRecord, SnapshotPhase
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
@@ -192,7 +192,7 @@ class Snapshots:
             epoch = record.snapshot.epoch
             if record.phase == SnapshotPhase.TAKING and epoch not in self._in_progress:
                 await self._replica.propose(commands.SettleSnapshot(epoch=epoch, ready=False))
-        for old in snapshots.expired(state, local=local):
+        for old in () if restore_hold.is_held(state) else snapshots.expired(state, local=local):
             if self.read_by(old.epoch):
                 continue
             await self._replica.propose(commands.DeleteSnapshot(epoch=old.epoch))

@@ -307,6 +307,11 @@ class Failback:
     async def _merge(
         self, link: Link, remote: Site, site: SiteRecord, spec: Spec, context: JobContext
     ) -> None:
+        if remote.rolled_back and not spec.no_merge:
+            raise Refused(
+                f"the metadata of {remote.name} was restored, so a merge would delete the files "
+                "that are newer than its backup: run cfs failback --no-merge"
+            )
         mark = mark_of(remote.name, site.term)
         snapshot_access = SnapshotAccess(
             snapshot_names(mark, self._replica.cluster().name), self._slot, self._take

@@ -15,7 +15,7 @@ from cfs.core.api.methods import SITE_STATE
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Unavailable
 from cfs.core.kv import Reader
 from cfs.core.meta import commands as shard_commands
-from cfs.core.root import sites
+from cfs.core.root import restore_hold, sites
 from cfs.core.root.records import get_counters
 from cfs.core.root.replication import is_paused, read_replication
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
@@ -84,6 +84,7 @@ class Source:
         if current is not None and current.peer != peer:
             raise Refused(f"{current.peer} is the other site already: run cfs site forget first")
         if current is None or current.role == SiteRole.WRITES:
+            self._require_released("replication from")
             if is_paused(self._replica.state):
                 raise Refused(f"replication is paused at {self._replica.cluster().name}")
             if current is not None and current.opening:
@@ -106,6 +107,10 @@ class Source:
         if self._replica.cluster().shard_count != shard_count:
             raise Unavailable("shards were added while the recovery point was marked: try again")
         return self._described(number, now_ms)
+
+    def _require_released(self, what: str) -> None:
+        """Keep a restored primary from rolling back the secondary, which has newer files."""
+        restore_hold.require_released(self._replica.state, f"{what} {self._replica.cluster().name}")
 
     def _with_progress(self, current: SiteRecord | None, peer: str, published: int) -> SiteRecord:
         """Return the primary site's replication state, updated with the secondary's progress."""
@@ -151,12 +156,14 @@ class Source:
             rate=rate,
             full=observed.full,
             trouble=observed.trouble,
+            rolled_back=restore_hold.is_rolled_back(state),
         )
 
     async def _yield(
         self, context: Context, request: site.Demote, _payload: Any
     ) -> site.RecoveryPoint:
         await self._replica.read()
+        self._require_released("a handover by")
         peer = context.peer.name
         number, now_ms = self._next(), self._replica.now_ms()
         async with self._site_state.role_lock:

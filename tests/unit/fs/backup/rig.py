@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import random
 from types import SimpleNamespace
+
+import trio
 
 from cfs.core.api import backup as api
 from cfs.core.api.meta import Extent, ExtentKind, SetAttr, SetXattr, Unlink
@@ -26,6 +29,14 @@ from tests.unit.core.meta.test_meta_files import commit, file, segment
 KEYRING = {"master": manifest.derive_key(bytes(32))}
 VOLUME_KEYS = {1: b"v" * 32}
 CIPHER = ChunkCipher(VOLUME_KEYS, 1)
+
+
+def in_trio(test):
+    @functools.wraps(test)
+    def run(**arguments):
+        trio.run(functools.partial(test, **arguments))
+
+    return run
 
 
 class MemoryObjects:
@@ -81,7 +92,11 @@ class MemoryObjects:
 class InlineStore(Store):
     """A store without threads, so that no write outlives the backup that was interrupted."""
 
+    before_request = None
+
     async def _run(self, function, *arguments):
+        if self.before_request is not None:
+            await self.before_request()
         return function(*arguments)
 
 
@@ -96,6 +111,7 @@ class Rig:
         self.fragments = self
         self.segments, self.files, self.snapshots, self.expected = {}, {}, {}, {}
         self.records_read = self.damaged_ms = 0
+        self.newest, self.damaged, self.restored = 0, {}, False
         self.clock = itertools.count(1)
         self.before_read = lambda: None
 
@@ -170,9 +186,12 @@ class Rig:
 
     # --- the cluster
 
+    def knowledge(self):
+        return api.Expected(newest=self.newest, damaged=dict(self.damaged), restored=self.restored)
+
     def map(self):
         count = len(self.world.kvs)
-        return SimpleNamespace(name="rig", cluster_id=b"rig", site=0, shard_count=count, level=4)
+        return SimpleNamespace(name="rig", cluster_id=b"rig", site=0, shard_count=count, level=6)
 
     async def read(self, source, at, length):
         self.before_read()
@@ -192,7 +211,10 @@ class Rig:
         match request:
             case api.GetBackupKeys():
                 return api.BackupKeys(
-                    master="master", manifest_keys=KEYRING, volume_keys=VOLUME_KEYS
+                    master="master",
+                    manifest_keys=KEYRING,
+                    volume_keys=VOLUME_KEYS,
+                    expected=self.knowledge(),
                 )
             case api.BeginBackup(base=base):
                 self.drop_snapshots(base)
@@ -208,10 +230,15 @@ class Rig:
                 )
                 self.expected[name] = _logical((packs.tree_key(k), v) for k, v in live)
                 return api.BackupPoint(snapshot=name, taken_ms=now, settings=api.Settings())
-            case api.ReportBackup(completed=api.Completed(snapshot=name)):
+            case api.ReportBackup(completed=api.Completed(snapshot=name, number=number)):
+                self.newest = number
                 self.drop_snapshots(name)
             case api.ReportBackup(damaged=True):
                 self.damaged_ms = next(self.clock)
+            case api.ReportBackup(findings=findings, cleared=cleared):
+                self.damaged = {
+                    n: f for n, f in self.damaged.items() if n not in cleared
+                } | findings
         return api.TargetState(snapshots=dict(self.snapshots), damaged_ms=self.damaged_ms, now_ms=0)
 
 

@@ -2,14 +2,12 @@
 
 import calendar
 import contextlib
-import functools
 import json
 import os
 import random
 from pathlib import Path
 
 import pytest
-import trio
 
 from cfs.core import formats
 from cfs.core.api.backup import LoadRecords, Target
@@ -19,7 +17,7 @@ from cfs.core.errors import Corrupt, Malformed, Refused, Unavailable
 from cfs.core.kv import prefix_end
 from cfs.core.levels import Newer
 from cfs.core.meta import keys, loading, snapshot_records
-from cfs.core.meta.commands import BeginLoad, EndLoad, Relocate
+from cfs.core.meta.commands import BeginLoad, EndLoad, Relocate, Unload
 from cfs.fs.backup import manifest, retention, tree, writer
 from cfs.fs.backup.contents import Contents
 from cfs.fs.backup.directory import LocalObjects
@@ -31,7 +29,7 @@ from cfs.fs.root.backups.scheduler import is_due
 from tests.model.shard_world import World, check
 from tests.unit.core.meta.test_meta_files import commit, file, segment
 from tests.unit.core.meta.test_meta_transactions import remote_directory
-from tests.unit.fs.backup.rig import KEYRING, Rig
+from tests.unit.fs.backup.rig import KEYRING, Rig, in_trio
 
 
 @pytest.fixture(autouse=True)
@@ -39,14 +37,6 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(tree, "NODE_BYTES", 600)
     monkeypatch.setattr(writer, "BATCH_RECORDS", 10)
     monkeypatch.setattr(snapshot_records, "RECORDS_MAX", 3)
-
-
-def in_trio(test):
-    @functools.wraps(test)
-    def run(**arguments):
-        trio.run(functools.partial(test, **arguments))
-
-    return run
 
 
 def stored(rig, folder):
@@ -174,8 +164,6 @@ async def test_damage_stops_prune_and_the_next_backup_starts_afresh():
     rig.churn(5)
     await rig.back_up()
     rig.objects.delete(stored(rig, "trees"))
-    with pytest.raises(Damaged):
-        await rig.back_up()
     await rig.back_up()
     before = dict(rig.objects.data)
     with pytest.raises(Damaged, match="--remove 1"):
@@ -305,6 +293,30 @@ def test_records_that_are_loaded_twice_count_once():
     for key in (keys.inode(9), keys.page(9, 0), keys.STATE):
         with pytest.raises(Malformed):
             loading.check(LoadRecords(shard=0, records=((key, b"\1junk"),)))
+
+
+@pytest.mark.parametrize("kinds", [b"d", b"de", b"ei", b"deix"])
+def test_an_aborted_restore_leaves_an_empty_shard_and_loads_no_more(kinds, monkeypatch):
+    monkeypatch.setattr(loading, "UNLOAD_RECORDS", 3)
+    rig, world = Rig(), World()
+    for _ in range(5):
+        rig.write(rig.create(), 50)
+    scans = (rig.world.kvs[0].scan(bytes([kind]), bytes([kind + 1])) for kind in kinds)
+    load = LoadRecords(shard=0, records=tuple(r for scan in scans for r in scan), fence=1)
+    for command in (BeginLoad(fence=1), load, Unload()):
+        world.one(0, command)
+    with pytest.raises(Refused, match="aborted"):
+        world.one(0, load)
+    while world.one(0, Unload()).left:
+        pass
+    check(world)
+    world.one(0, BeginLoad(fence=2))  # which only an empty shard accepts
+    with pytest.raises(Refused, match="aborted"):
+        world.one(0, load)
+    world.one(0, EndLoad())
+    ino = file(world)
+    assert not world.one(0, Unload()).left
+    assert world.kvs[0].get(keys.inode(ino))
 
 
 @in_trio

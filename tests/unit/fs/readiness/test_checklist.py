@@ -13,6 +13,7 @@ from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.errors import NotFound
 from cfs.core.kv import MemoryStore
 from cfs.core.root import records
+from cfs.fs.readiness import checklist
 from cfs.fs.readiness.checklist import Facts, evaluate
 from cfs.fs.readiness.outage_drill import select_nodes
 from cfs.fs.root.cluster.health.survival import tolerates
@@ -126,6 +127,16 @@ def findings(facts):
 )
 def test_a_fault_is_reported_by_its_check(fault, expected):
     assert findings(cluster(**fault)) == expected
+
+
+@pytest.mark.parametrize(("peer", "result"), [("", "fail"), ("b", "warn")])
+def test_a_metadata_backup_does_not_pass_as_a_backup_of_files(monkeypatch, peer, result):
+    monkeypatch.setattr(checklist, "read_manifest", lambda _objects: {"made_ms": NOW_MS})
+    monkeypatch.setattr(checklist, "root_state", lambda *_: None)
+    monkeypatch.setattr(checklist, "backup_obstacle", lambda *_: "")
+    facts = dataclasses.replace(cluster(site={"peer": peer}), backups=object())
+    verdict = evaluate(facts, skipped=("keys",))["backup"]
+    assert (verdict.result, "only metadata" in verdict.detail) == (result, True)
 
 
 def test_an_expired_certificate_is_reported_until_it_is_revoked():

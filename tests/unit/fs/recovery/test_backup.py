@@ -70,7 +70,7 @@ class Cluster:
         groups = [SimpleNamespace(group=number, voters=(NODE,)) for number in GROUPS]
         self.view = SimpleNamespace(
             map=SimpleNamespace(
-                shard_count=len(GROUPS) - 1, name="t", cluster_id=b"c", groups=groups
+                shard_count=len(GROUPS) - 1, name="t", cluster_id=b"c", groups=groups, level=5
             ),
             meta_nodes=lambda: [NODE],
             refresh=nothing,

@@ -161,6 +161,7 @@ class Bench:
         self.worker = Worker("collector", "m1")
         self.nearly_full = False
         self.held = False
+        self.kept: set[bytes] = set()
         self.collector = self.make()
 
     def make(self) -> Collector:
@@ -179,6 +180,7 @@ class Bench:
             worker=self.worker,
             nearly_full=lambda: self.nearly_full,
             held=lambda: self.held,
+            kept=lambda: self.kept,
             orphans=self.orphans,
         )
 
@@ -201,6 +203,24 @@ def run(tmp_path: Path, scenario: Callable[[Bench], Awaitable[None]]) -> None:
         await scenario(Bench(cluster, nodes))
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize("resumed", [False, True])
+def test_segments_that_a_metadata_backup_needs_stay(tmp_path: Path, *, resumed: bool) -> None:
+    async def scenario(b: Bench) -> None:
+        one, two = segment(1), segment(2)
+        b.disks.fill(one, two)
+        b.shards.shards[0].noted, b.kept = {one, two}, {one}
+        if resumed:
+            await b.cluster.replica.propose(commands.OpenRound(segments=(one, two)))
+        b.collector.free([one])
+        await b.collector.collect(sweep=True)
+        assert b.disks.all() == {one}
+        b.kept = set()
+        await b.collector.collect(sweep=False)
+        assert b.disks.all() == set()
+
+    run(tmp_path, scenario)
 
 
 def test_unreferenced_candidates_are_freed_and_other_segments_stay(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -17,6 +17,7 @@ from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.data.fragments import Segment
 from cfs.fs.root.storage.segments.rechunker import Rechunker
+from cfs.fs.root.storage.segments.retained import NoRoom
 from cfs.fs.root.storage.segments.survey import SegmentUsage
 from tests.unit.fs.client.world import Peer, World, run
 
@@ -30,7 +31,7 @@ async def _spend(_count: int) -> None:
 PACE = cast("Any", SimpleNamespace(spend=_spend))
 
 
-def rechunker(world: World, files: Files) -> Rechunker:
+def rechunker(world: World, files: Files, replacing: Any = nullcontext) -> Rechunker:
     """Create the worker that frees space by rewriting chunks, set to take every partly used one."""
 
     @asynccontextmanager
@@ -51,7 +52,12 @@ def rechunker(world: World, files: Files) -> Rechunker:
                 usage.needs[extent.at] = 0 if extent.length < extent.raw else extent.stored
         return usages
 
-    return Rechunker(client=client, shards=cast("Any", SimpleNamespace(call=call)), measure=measure)
+    return Rechunker(
+        client=client,
+        shards=cast("Any", SimpleNamespace(call=call)),
+        measure=measure,
+        replacing=replacing,
+    )
 
 
 def partial(world: World, ino: int) -> int:
@@ -95,6 +101,27 @@ def test_rechunking_keeps_data_and_times_and_leaves_no_partial_chunks() -> None:
             before.atime_ns,
         )
         assert await b.read_file("/f") == await a.read_file("/f") == content
+
+    run(scenario)
+
+
+def test_every_chunk_that_is_replaced_is_kept_first() -> None:
+    async def scenario(world: World) -> None:
+        root = await world.client("root", inline=0, inline_awaited=0)
+        ino, _ = await cut_and_patched(root)
+
+        def chunks() -> set[tuple[bytes, int]]:
+            extents, _ = read.layout(world.shared.state, ino, 0, 1 << 30, 1 << 30)
+            return {(extent.segment, extent.at) for extent in extents}
+
+        def refuse(_segments: Any) -> Any:
+            raise NoRoom("the list is full")
+
+        before, kept = chunks(), set[bytes]()
+        assert not await rechunker(world, root, refuse).rewrite([ino], PACE)
+        assert chunks() == before
+        await rechunker(world, root, lambda s: nullcontext(kept.update(s))).rewrite([ino], PACE)
+        assert set() < {segment for segment, _ in before - chunks()} <= kept
 
     run(scenario)
 

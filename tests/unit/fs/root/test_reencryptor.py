@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -28,6 +29,7 @@ from cfs.fs.root.runtime.jobs.pace import Pace
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.storage.segments.reencryptor import Reencryptor
 from cfs.fs.root.storage.segments.relocator import DataPath
+from cfs.fs.root.storage.segments.retained import NoRoom
 from tests.model.shard_world import World
 from tests.unit.core.meta.test_meta_files import commit, file
 from tests.unit.fs.data import storage_twin
@@ -112,6 +114,7 @@ class Cluster:
             shards=fake,
             data=DataPath(reader, uploader, trio.lowlevel.checkpoint),
             threads=self.storage.threads,
+            replacing=self.replacing,
         )
         job: Any = SimpleNamespace(
             number=1,
@@ -130,6 +133,9 @@ class Cluster:
         except* Crash:
             self.steps_left = -1
         return None, context.cursor
+
+    def replacing(self, _segments: object) -> Any:
+        return nullcontext()
 
     # --- files
 
@@ -180,6 +186,23 @@ def test_wherever_a_leader_dies_the_next_one_finishes(steps: int, *, keeps_curso
         assert result is not None
         assert result["retired_keys"] >= 1
         await cluster.check(files)
+
+    run(main)
+
+
+def test_nothing_is_replaced_that_cannot_be_kept_for_the_metadata_backup() -> None:
+    def refuse(segments: object) -> Any:
+        assert segments is None
+        raise NoRoom("the disks are full")
+
+    async def main() -> None:
+        cluster = Cluster()
+        await cluster.fill()
+        cluster.replacing = refuse  # type: ignore[method-assign,assignment]
+        before = list(cluster.world.kvs[0].scan(b"e", b"f"))
+        with pytest.raises(NoRoom):
+            await cluster.run()
+        assert list(cluster.world.kvs[0].scan(b"e", b"f")) == before
 
     run(main)
 

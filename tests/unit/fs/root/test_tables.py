@@ -18,10 +18,11 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import records
 from cfs.fs.bucket.port import Account
 from cfs.fs.root.access import api_tokens, gateways, nfs, s3, smb
-from cfs.fs.root.backups import catalog
+from cfs.fs.root.backups import catalog, checks, restores
 from cfs.fs.root.reports import stored
 from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.storage.segments import retained
 from cfs.fs.root.storage.tier import settings as tier_settings
 from tests.unit.fs.root.fakes import SeededEntropy
 
@@ -55,6 +56,9 @@ VALUES = {
         revision=1, state=tier.TierState.ACTIVE, tier_id=b"t", pins=(tier.Pin(ino=5, path="/a"),)
     ),
     "backups": catalog.Contents(destinations=[DESTINATION], manifest_keys={"m": b"k"}),
+    "backup-checks": [checks.Checked(target=DESTINATION.target, damaged={2: "f"}, verified_ms=3)],
+    "restore": restores.Attempt(fence=2, phase=restores.Phase.FAILED),
+    "kept-segments": retained.Kept(generation=2, wanted=True, segments={b"s": 1}, everything=2),
     "reports": stored.Settings(prices=reports.Prices(disk_tb_month=1.5), webhook_url="u"),
     "capacity": stored.History(samples=(reports.Sample(at_ms=1, used=2, free=3),)),
     "alerts": stored.Notified(started_ms={"k": 1}, counts={"k": 2}, at_ms=3),
@@ -69,6 +73,9 @@ TABLES = {
         gateways.REGISTRY,
         tier_settings.CONFIG,
         catalog.CATALOG,
+        checks.CHECKS,
+        restores.ATTEMPT,
+        retained.KEPT,
         stored.SETTINGS,
         stored.HISTORY,
         stored.NOTIFIED,
@@ -79,7 +86,7 @@ TABLES = {
 class SlowReplica:
     """A leader whose proposals take a second, and are applied even if the proposer gives up."""
 
-    def __init__(self, level=5):
+    def __init__(self, level=6):
         self.state, self.level, self.log = MemoryStore(), level, []
 
     def require(self):

@@ -74,6 +74,8 @@ class Expiry:
 
     async def run_once(self) -> None:
         """Apply the lifecycle rules of each bucket not swept for a day. Raises CfsError."""
+        if self._files.client.router.cluster_map().held:  # the metadata was restored
+            return
         now_ms = self._clock.time_ns() // 1_000_000
         for listed in await self._buckets.all(self._access.table):
             try:

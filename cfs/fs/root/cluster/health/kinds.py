@@ -468,6 +468,19 @@ BACKUP_FAILED = Kind(
     fact="the last backup failed or is damaged",
     action="see the error in cfs backup status",
 )
+BACKUP_DAMAGED = Kind(
+    name="backup_damaged",
+    severity=WARNING,
+    fact="a backup is damaged or lost, which can stop pruning",
+    action="see cfs backup status; take a new backup, then remove the damaged one",
+)
+BACKUP_KEEPS_SPACE = Kind(
+    name="backup_keeps_space",
+    severity=WARNING,
+    after_s=DAY_S,
+    fact="space is not freed, because the last metadata backup needs the old data",
+    action="run cfs admin backup, or cfs admin forget-backup",
+)
 BACKUP_RESTORING = Kind(
     name="backup_restoring",
     severity=INFO,
@@ -501,6 +514,13 @@ RESTORE_UNFINISHED = Kind(
     after_s=HOUR_S,
     fact="after a metadata restore, some files are unreadable until their data is located",
     action="start all storage nodes, and follow the progress with cfs admin jobs",
+)
+RESTORE_HELD = Kind(
+    name="restore_held",
+    severity=WARNING,
+    after_s=HOUR_S,
+    fact="after a metadata restore, replication and all deletions wait for an administrator",
+    action="save any newer files from the second site or backups, then run cfs admin release",
 )
 RESTORE_LOSSES = Kind(
     name="restore_losses",

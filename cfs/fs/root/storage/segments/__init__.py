@@ -10,5 +10,6 @@ dispatcher     hands that copying to the storage nodes
 rechunker      rewrites file ranges that use only a small part of their chunks
 rewriter       re-encodes segments with the current erasure profile
 reencryptor    re-encrypts data with a new volume key and retires the old keys
+retained       keeps the chunks that the newest metadata backup needs after a rewrite
 relinker       locates, after a restore, the chunks that have moved since the backup
 """

@@ -20,13 +20,14 @@ WITHDRAWING is, and the root state machine lets a round enter only one of the tw
 rounds in order, so only one round at a time is in a phase before OWED.
 
 After a restore, the newest segments look like garbage. While their chunks are being relinked
-(`cfs.fs.root.storage.segments.relinker`), no candidates are gathered and open condemnations are
-withdrawn.
+(`relinker`), and until the hold is released (`cfs.core.root.restore_hold`), no candidates are
+gathered and open condemnations are withdrawn. Segments that a metadata backup needs (`retained`)
+count as referenced.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from itertools import islice
 from typing import TypeVar
 
@@ -86,7 +87,7 @@ A client normally commits within this time of an index lookup; see also `dedupe.
 """
 COMMAND_S = 15.0
 DELETE_S = 30.0
-HELD = "nothing is freed until the data of restored files has been located"
+HELD = "nothing is freed for now; cfs status and cfs admin jobs show why"
 
 
 class Collector:
@@ -105,10 +106,11 @@ class Collector:
         period_s: float = PERIOD_S,
         nearly_full: Callable[[], bool] = lambda: False,
         held: Callable[[], bool] = lambda: False,
+        kept: Callable[[], Collection[bytes]] = tuple,
     ) -> None:
         """Create the garbage collector of stored data segments.
 
-        `held` returns True while collection must be suspended.
+        `held` returns True while collection must be suspended. `kept` is `Retained.segments`.
         """
         self._replica = replica
         self._view = view
@@ -120,6 +122,7 @@ class Collector:
         self._period_s = period_s
         self._nearly_full = nearly_full
         self._held = held
+        self._kept = kept
         self.on_collected: Callable[[Iterable[bytes]], None] | None = None
         """Called with the segments that a round has permanently deleted."""
         self._wake = trio.Event()
@@ -206,7 +209,7 @@ class Collector:
             await self._withhold(candidates)
         for start in range(0, len(candidates), self._round_size):
             batch = candidates[start : start + self._round_size]
-            await self._collect_batch(await self._sweep.unreferred(batch))
+            await self._collect_batch(await self._garbage(batch))
             if self._held():
                 return
 
@@ -239,17 +242,22 @@ class Collector:
         queued = list(self._queued)[:limit]
         for segment in queued:
             del self._queued[segment]
-        free = dict.fromkeys(await self._sweep.unreferred(queued))
+        free = dict.fromkeys(await self._garbage(queued))
         for _ in range(PASS_ROUNDS_MAX):
             if len(free) >= limit:
                 break
             page = await self._sweep.noted(min(self._round_size, limit - len(free)))
             # A candidate stays listed while another shard refers to it. Stop at a page of those.
-            if not (new := await self._sweep.unreferred([s for s in page if s not in free])):
+            if not (new := await self._garbage([s for s in page if s not in free])):
                 break
             free.update(dict.fromkeys(new))
         orphans = await self._find_orphans(max(ORPHANS_MIN, limit - len(free)), sweep=sweep)
-        return list(free | dict.fromkeys(await self._sweep.unreferred(orphans)))
+        return list(free | dict.fromkeys(await self._garbage(orphans)))
+
+    async def _garbage(self, segments: list[bytes]) -> list[bytes]:
+        unreferred = await self._sweep.unreferred(segments)
+        kept = self._kept()
+        return [segment for segment in unreferred if segment not in kept]
 
     async def _find_orphans(self, limit: int, *, sweep: bool) -> list[bytes]:
         if not self._nodes_search:
@@ -271,7 +279,8 @@ class Collector:
         phase = record.phase
         if phase == Phase.CONDEMNING:
             free = [] if self._held() else await self._condemn(record)
-            if free and len(free) == len(record.segments) and await self._is_confirmed(record):
+            is_free = bool(free) and len(free) == len(record.segments) and not self._held()
+            if is_free and await self._is_confirmed(record):
                 await self._advance(number, Phase.DELETING, self._storage_nodes())
                 phase, free = Phase.DELETING, []
             else:
@@ -302,10 +311,11 @@ class Collector:
         self._worker.state = "condemning"
         command = shard_commands.Condemn(round=record.number, segments=record.segments)
         answers = await self._on_all_shards(command, results.Condemned)
+        kept = self._kept()  # a rewrite records its segments before it drops their references
         return [
             segment
             for position, segment in enumerate(record.segments)
-            if all(answer.live[position] == 0 for answer in answers)
+            if segment not in kept and all(answer.live[position] == 0 for answer in answers)
         ]
 
     async def _is_confirmed(self, record: RoundRecord) -> bool:

@@ -5,7 +5,8 @@ while a file uses any of its bytes. Splitting it takes a client's keys, so the r
 client here, with the same leases as any mount. Under the WRITE lease it reads such ranges and
 writes the same bytes back, preserving the timestamps. Only the space usage changes visibly.
 
-Chunks that snapshots use are skipped, because the old chunk would be kept beside the new one.
+Chunks that snapshots use are skipped, because the old chunk would be kept beside the new one. The
+old chunks of the others stay while a metadata backup needs them (`retained`).
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from cfs.core.meta.live import is_thin
 from cfs.fs.client.files import Files
 from cfs.fs.root.runtime.jobs.pace import Pace
 from cfs.fs.root.runtime.sweep import Shards
+from cfs.fs.root.storage.segments.retained import NoRoom, Replacing
 from cfs.fs.root.storage.segments.survey import SegmentUsage
 
 _LOG = structlog.get_logger()
@@ -49,6 +51,7 @@ class Rechunker:
         client: Callable[[], AbstractAsyncContextManager[Files]],
         shards: Shards,
         measure: Callable[[Iterable[bytes]], Awaitable[dict[bytes, SegmentUsage]]],
+        replacing: Replacing,
     ) -> None:
         """Set up the rewriting of files that use only part of their stored chunks.
 
@@ -57,6 +60,7 @@ class Rechunker:
         self._client = client
         self._shards = shards
         self._look_at = measure
+        self._replacing = replacing
 
     async def rewrite(self, inos: Iterable[int], pace: Pace) -> int:
         """Rechunk files and return the bytes written. An FsError skips only its own file."""
@@ -69,6 +73,9 @@ class Rechunker:
                     written += await self._file(files, ino, pace)
                 except FsError as error:  # the file was deleted meanwhile
                     _LOG.info("not_rechunked", ino=ino, error=str(error))
+                except NoRoom as error:
+                    _LOG.info("not_rechunked", ino=ino, error=str(error))
+                    break
         return written
 
     async def _file(self, files: Files, ino: int, pace: Pace) -> int:
@@ -81,8 +88,9 @@ class Rechunker:
                     for piece in range(start, min(stop, size), PIECE_BYTES):
                         length = min(stop, size, piece + PIECE_BYTES) - piece
                         await pace.spend(2 * length)
-                        if not await self._rewrite_range(files, handle, piece, length):
-                            return written  # it is in use after all
+                        async with self._replacing(await self._segments(ino, piece, length)):
+                            if not await self._rewrite_range(files, handle, piece, length):
+                                return written  # it is in use after all
                         written += length
                 at = end
                 if at >= size or written >= FILE_BYTES:
@@ -97,6 +105,16 @@ class Rechunker:
             group_of(shard), META_LAYOUT, request, timeout_s=CALL_TIMEOUT_S
         )
         return reply.extents, reply.end, reply.attr.size
+
+    async def _segments(self, ino: int, at: int, length: int) -> set[bytes]:
+        """Return the segments that hold a range of a file."""
+        segments: set[bytes] = set()
+        stop = at + length
+        while at < stop:
+            extents, at, size = await self._layout(ino, at)
+            segments.update(e.segment for e in extents if e.segment and e.offset < stop)
+            stop = min(stop, size)
+        return segments
 
     async def _thin(self, extents: Iterable[Extent]) -> set[tuple[bytes, int]]:
         """Return those chunks of a file's extents whose bytes are mostly unreferenced.

@@ -3,7 +3,7 @@
 Every shard lists the extent pages that refer to chunks under older keys, both live pages (including
 the trash) and those of snapshots. The chunks are decrypted, encrypted with the new key and stored
 like any others, and the pages are switched (`cfs.core.meta.reencryption`). The collector frees the
-segments that become unreferenced.
+segments that become unreferenced, once no metadata backup needs them (`retained`).
 
 Once a pass finds nothing, the shards start rejecting extents under the older keys. If one more pass
 also finds nothing, the root group deletes those keys.
@@ -34,7 +34,7 @@ from cfs.core.levels import Newer
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import queries
 from cfs.core.meta.reencryption import OldKeyQuery, OldPage
-from cfs.core.root import commands
+from cfs.core.root import commands, restore_hold
 from cfs.core.root.records import get_counters
 from cfs.core.root.settings import read_settings
 from cfs.core.root.sites import read_site
@@ -45,6 +45,7 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.storage.segments.relocator import DataPath, Relocator
+from cfs.fs.root.storage.segments.retained import Replacing
 from cfs.net import native
 from cfs.net.ports import Threads
 
@@ -83,6 +84,7 @@ class Reencryptor:
         shards: Shards,
         data: DataPath,
         threads: Threads,
+        replacing: Replacing,
     ) -> None:
         self._replica = replica
         self._vault = vault
@@ -91,6 +93,7 @@ class Reencryptor:
         self._relocator = Relocator(shards=shards, data=data)
         self._uploader = data.uploader
         self._threads = threads
+        self._replacing = replacing
         self.kind = JobKind(
             name="reseal",
             run=self.run,
@@ -101,6 +104,7 @@ class Reencryptor:
 
     def _check(self, _spec: dict[str, Any]) -> None:
         levels.require(LEVEL, self._replica.require().level, "re-encrypting data")
+        restore_hold.require_released(self._replica.state, "re-encrypting data")
         site = read_site(self._replica.state)
         if site is not None:
             raise Refused(
@@ -181,6 +185,8 @@ class Reencryptor:
             if chunk_id not in work.cache and chunk_id not in work.unreadable
         ]
         await work.context.pace(2 * sum(extent.stored for extent in missing))
+        async with self._replacing(None):  # wait for room before writing anything
+            pass
         encrypted = await self._read(work, missing)
         if encrypted:
             level = self._replica.require().level
@@ -199,7 +205,8 @@ class Reencryptor:
             return 0
         command = shard_commands.Reencrypt(pages=tuple(page.key for page in pages), chunks=chunks)
         try:
-            await self._shards.command(group_of(ShardId(shard)), command, timeout_s=COMMAND_S)
+            async with self._replacing(None):
+                await self._shards.command(group_of(ShardId(shard)), command, timeout_s=COMMAND_S)
         except Condemned as error:
             self._uploader.forget(error.detail.get("segments", ()))
             raise Unavailable("a new segment was collected meanwhile: retrying") from error

@@ -11,7 +11,9 @@ from cfs.core.api import admin, tier
 from cfs.core.api.methods import STORE_TIER_CLAIM
 from cfs.core.api.tier import Claim, Pin, Target, TierConfig, TierPolicy, TierState
 from cfs.core.errors import DeadlineExceeded, FsError, NotFound, Refused, Unavailable
+from cfs.core.root import restore_hold, sites
 from cfs.fs.bucket.port import parse_url
+from cfs.fs.root.backups import hold
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.paths import Paths, is_directory
@@ -110,7 +112,12 @@ class TierCommands:
         claim = before.tier_id if same_service else b""
         if given(Target) and await self._claim(target, claim) != before.tier_id:
             raise Refused(f"{target.url} holds another tier there; check --s3-endpoint")
+        if request.take_over and sites.read_site(self._replica.state) is not None:
+            # The release would also roll back the secondary, which this option does not say.
+            restore_hold.require_released(self._replica.state, "a cluster with a second site")
         await self._settings.change(change)
+        if request.take_over:
+            await hold.release(self._replica)
         return admin.Done()
 
     async def _claim(self, target: Target, tier_id: bytes) -> bytes:

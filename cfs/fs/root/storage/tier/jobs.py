@@ -17,6 +17,7 @@ from cfs.core.api import tier
 from cfs.core.api.methods import STORE_TIER_DISOWN, STORE_TIER_FENCE
 from cfs.core.api.tier import TierConfig, TierState
 from cfs.core.errors import Malformed, Refused, Unavailable
+from cfs.core.root import restore_hold
 from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
@@ -150,6 +151,7 @@ class TierJobs:
             context.advance(length)
 
     async def _remove(self, job: Job, context: JobContext) -> dict[str, Any]:
+        restore_hold.require_released(self._replica.state, "the removal of the tier")
         config = await self._settings.change(_start_recalling)
         if config.state == TierState.NONE:
             return {"bytes": context.done}

@@ -7,7 +7,6 @@ another site, which may have a tier of its own.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 
 import msgspec
 import trio
@@ -16,8 +15,6 @@ from cfs.core import levels
 from cfs.core.api.tier import TierConfig, TierState
 from cfs.core.errors import NotFound, Refused
 from cfs.core.formats import Format
-from cfs.core.kv import Writer
-from cfs.core.root import records
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
@@ -56,15 +53,6 @@ class Settings:
         self.changed.set()
         self.changed = trio.Event()
         return after
-
-
-def mark_restored(state: Writer, vault: Vault, now_ms: int) -> None:
-    """Stop a root group that is being restored from a backup from deleting the tier's objects."""
-    with suppress(NotFound):
-        config = require_tier(CONFIG.read(vault, state))
-        revision = max(config.revision + 1, now_ms)
-        config = msgspec.structs.replace(config, restored=True, revision=revision)
-        records.put_secret(state, CONFIG.name, vault.wrap_named(CONFIG.name, CONFIG.encode(config)))
 
 
 def require_tier(config: TierConfig) -> TierConfig:

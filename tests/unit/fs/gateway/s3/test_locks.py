@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
+import msgspec
 import pytest
 
 from cfs.core.errors import FsError, Unavailable
@@ -177,6 +178,23 @@ def test_lifecycle_rules_leave_locked_versions(users: Users, locked: str, lock: 
     assert {
         item["VersionId"] for item in s3.list_object_versions(Bucket=locked)["Versions"]
     } == kept
+
+
+def test_lifecycle_rules_wait_after_a_metadata_restore(users: Users, locked: str) -> None:
+    s3, expiry = users.ann, users.served.gateway.expiry
+    s3.put_object(Bucket=locked, Key="old")
+    rules = {"Rules": [{"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}}]}
+    s3.put_bucket_lifecycle_configuration(Bucket=locked, LifecycleConfiguration=rules)
+    router = expiry._files.client.router
+    for held in (True, False):
+        cluster_map = msgspec.structs.replace(router.cluster_map(), held=held)
+        with (
+            mock.patch.object(expiry, "_clock") as clock,
+            mock.patch.object(router, "cluster_map", return_value=cluster_map),
+        ):
+            clock.time_ns.return_value = time.time_ns() + 3 * 86_400 * 10**9
+            users.served.do(expiry.run_once)
+        assert s3.list_objects_v2(Bucket=locked)["KeyCount"] == held
 
 
 def test_a_repeated_completion_locks_what_the_first_left_unlocked(users: Users, locked) -> None:

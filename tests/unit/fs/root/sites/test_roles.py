@@ -23,7 +23,7 @@ from cfs.core.api.site import Demote
 from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
-from cfs.core.root import records
+from cfs.core.root import records, restore_hold
 from cfs.core.root.sites import SECRET_FOLLOWS, SetSite, SiteRecord, SiteRole, set_site
 from cfs.fs.root.sites.failback import Failback
 from cfs.fs.root.sites.failover import Failover
@@ -316,6 +316,26 @@ def test_an_interrupted_failover_can_be_finished_or_undone(
             if not await interrupted(at):
                 assert at > 10
                 return
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_restored_primary_neither_replicates_nor_hands_over() -> None:
+    async def main() -> None:
+        a, b = await pair(Faults())
+        a.write("newer")
+        await b.poll()
+        a.data.remove("newer")
+        restore_hold.begin(a.state, 1)
+        await b.poll()
+        with pytest.raises(Refused, match="cfs admin release"):
+            await take_over(b)
+        await take_over(b, accept_loss=True)
+        assert "newer" in b.data
+        assert (restore_hold.is_rolled_back(a.state), restore_hold.is_rolled_back(b.state)) == (
+            True,
+            False,
+        )
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 

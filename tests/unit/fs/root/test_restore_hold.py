@@ -1,0 +1,75 @@
+"""The hold after a restore lasts until it is released, at every feature level."""
+
+import pytest
+
+from cfs.core import levels
+from cfs.core.api import admin
+from cfs.core.errors import Refused
+from cfs.core.kv import MemoryStore
+from cfs.core.root import commands, jobs, records, restore_hold
+from cfs.core.root.machine import RootMachine
+from cfs.core.root.map import read_map
+from cfs.fs.root.backups.hold import RestoreHold
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from tests.unit.fs.root.test_service import Cluster
+from tests.unit.fs.root.test_tables import run
+
+GOLDEN = (
+    "01dc001101ac726573746f72652d686f6c6481a66d6f6d656e7400ac726573746f72652d686f6c64a670617573"
+    "6564a7726573746f7265050500a562797465730000c40000d92464656c6574696f6e73207761697420666f7220"
+    "6366732061646d696e2072656c65617365a080"
+)
+
+
+class Restored:
+    """A leader whose state is a copy of a cluster's, at some level and on hold."""
+
+    def __init__(self, source, level):
+        self.state, self.level = MemoryStore(), level
+        self.state.write(list(source.scan(b"\0", b"\xff")), sync=False)
+        records.bump(self.state, level=level)
+        restore_hold.begin(self.state, 5)
+
+    def require(self):
+        return self
+
+    def now_ms(self):
+        return 7
+
+    async def propose(self, command):
+        levels.check(command, self.level)
+        return RootMachine().apply(self.state, 1, commands.encode(command)).unwrap()
+
+
+@pytest.mark.parametrize("level", [1, 5, 6])
+def test_only_the_release_ends_the_hold(tmp_path, level):
+    async def story():
+        await (cluster := Cluster(tmp_path / "m1")).make()
+        leader = Restored(cluster.replica.state, level)
+        hold, runner = RestoreHold(leader), Jobs(node="m1", replica=leader, clock=None)
+        runner.register(hold.kind)
+        before = read_map(leader.state)
+        assert before.held == (level == 6)
+        assert "cfs admin release" in hold.problems()[0]
+        for state in ("running", "cancelled"):
+            with pytest.raises(Refused, match="cfs admin release"):
+                await runner.control(restore_hold.read(leader.state).number, state=state)
+        release = hold.table[admin.RestoreRelease]
+        assert (await release(admin.RestoreRelease(), "")).released
+        assert not (await release(admin.RestoreRelease(), "")).released
+        after = read_map(leader.state)
+        assert (hold.problems(), after.held) == ((), False)
+        assert after == before or after.epoch > before.epoch
+
+    run(story)
+
+
+def test_a_release_from_before_a_recovery_does_not_end_its_hold():
+    """The log of a surviving node is applied after its state has been put on hold."""
+    state = MemoryStore()
+    restore_hold.begin(state, 5)
+    [first] = jobs.read_jobs(state)
+    assert records.encode(first).hex() == GOLDEN
+    restore_hold.begin(state, 6)
+    assert not restore_hold.release(state, commands.ReleaseHold(number=first.number, now_ms=7))
+    assert restore_hold.is_held(state)
