@@ -44,7 +44,7 @@ $(VENV)/clients/.installed: tests/system/clients.lock
 	$(VENV)/clients/bin/pip install -qq --no-compile --require-hashes -r $<
 	touch $@
 
-up: setup
+up: setup docs
 	$(BIN)/cfs up --state $(STATE) --mount $(MOUNT) $(UP_OPTIONS)
 
 down:
@@ -65,7 +65,7 @@ check: setup
 # Two lanes run at once, because system tests mostly wait. The background lane runs mypy, BESIDE and
 # THEN, and prints its result last. It has its own temporary directory: every pytest that starts
 # would close a shared one to other users. Choose THEN so that both lanes end at about the same time.
-test: setup $(VENV)/clients/.installed actionlint
+test: setup docs $(VENV)/clients/.installed actionlint
 	@sh packaging/packages.sh test
 	$(BIN)/ruff check cfs tests bench tools
 	@{ export PYTEST_DEBUG_TEMPROOT=$$(mktemp -dt b.XXXX); $(BIN)/mypy; others=$$?; \
@@ -134,6 +134,14 @@ bench: setup
 
 include tools/targets.mk
 
+# The manual as a site with search, which the console serves. A broken link fails the build.
+.PHONY: docs
+docs: cfs/fs/console/manual/index.html
+
+cfs/fs/console/manual/index.html: $(VENV)/.installed mkdocs.yml tests/README.md \
+    $(wildcard *.md docs/*.* docs/design/* man/* tools/site/*.py)
+	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build || { rm -rf $(@D); exit 1; }
+
 man: $(VENV)/.installed
 	$(BIN)/python -m cfs.cli.manual man
 
@@ -154,4 +162,4 @@ offers: $(VENV)/.installed
 clean:
 	@if mountpoint -q $(MOUNT); then \
 	  echo "$(MOUNT) is mounted: run 'make down' first, then 'make clean'" >&2; exit 1; fi
-	rm -rf $(VENV) engine/target build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) cfs/fs/console/manual engine/target build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -6,7 +6,7 @@ VERSION :=
 
 .PHONY: dist-tools release-tools actionlint seaweedfs dist lintian release publish download verify ci
 
-dist-tools: setup
+dist-tools: setup docs
 	@sh packaging/packages.sh dist
 
 release-tools: dist-tools

@@ -162,7 +162,14 @@ def test_other_hosts_origins_and_files_are_refused(api):
         assert api.send("GET", target, host="localhost:1")[0] == 200
         assert api.send("GET", target, host="127.0.0.1.rebound.invalid")[0] == 421
         assert api.send("GET", target, origin="http://other.invalid")[0] == 403
-    for target in ("/../handler.py", "/%2e%2e/handler.py", f"/{PRIVATE}", "/metrics"):
+    for target in (
+        "/../handler.py",
+        "/%2e%2e/handler.py",
+        f"/{PRIVATE}",
+        "/metrics",
+        "/manual/../handler.py",
+        "/manual//etc/passwd",
+    ):
         assert api.send("GET", target)[0] == 404
     assert "default-src 'none'" in api.send("GET", "/")[1]["content-security-policy"]
 
@@ -253,6 +260,18 @@ def test_the_audit_log_covers_every_caller_and_keeps_names_as_text(cluster, api)
 
 
 @pytest.mark.acceptance
+def test_the_console_links_to_a_manual_with_search_and_the_commands(cluster):
+    link = sign_in_link(cluster, "reader", "viewer")["link"]
+    with chromium() as browser, visit(browser, link) as page:
+        with page.expect_popup() as opened:
+            page.get_by_role("link", name="Manual").click()
+        manual = opened.value
+        manual.get_by_role("textbox", name="Search").press_sequentially("undelete")
+        manual.locator("a.md-search-result__link[href*='commands/cfs-undelete']").first.click()
+        manual.get_by_text("Restore a deleted file or directory from the trash.").first.wait_for()
+        assert manual.evaluate("() => sessionStorage.getItem('session')") is None
+
+
 def test_every_view_shows_hostile_names_as_text_and_fits_a_phone(cluster, api):
     link = sign_in_link(cluster, "cat", "administrator")["link"]
     phone = {"viewport": {"width": 375, "height": 700}, "color_scheme": "dark"}
@@ -279,7 +298,7 @@ def test_every_view_shows_hostile_names_as_text_and_fits_a_phone(cluster, api):
             page.go_back()
         show(page, "jobs")
         page.keyboard.press("Tab")
-        for _ in range(len(VIEWS) + 3):
+        for _ in range(len(VIEWS) + 4):
             if page.locator(":focus").inner_text() != "Start scrub":
                 page.keyboard.press("Tab")
         page.keyboard.press("Enter")

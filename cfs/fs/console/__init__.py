@@ -10,6 +10,7 @@ handler      checks, authorises and dispatches HTTP requests
 local_tokens ends a browser's tokens when a console on loopback stops
 routing      the declaration of a route, and the context of a call
 api/         the routes
+manual_site  serves the manual
 openapi      generates the OpenAPI description from the routes
 cluster      the connection to the cluster
 performance  recent throughput and latency

@@ -1,9 +1,9 @@
 """Checks, authorises and dispatches the console's HTTP requests.
 
-Only the page's own files and the OpenAPI description are public. Every route needs a bearer token,
-which the root leader checks each time, so a revocation is immediate. There are no cookies, so
-another site cannot make a browser act for its user. A request for an unknown host name is refused,
-which defeats DNS rebinding. No route returns the contents of a stored file.
+Only the page's own files, the manual and the OpenAPI description are public. Every route needs a
+bearer token, which the root leader checks each time, so a revocation is immediate. There are no
+cookies, so another site cannot make a browser act for its user. A request for an unknown host name
+is refused, which defeats DNS rebinding. No route returns the contents of a stored file.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import msgspec
 
 from cfs.core.api import admin, audit
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, NotFound, Refused, Retryable
-from cfs.fs.console import openapi
+from cfs.fs.console import manual_site, openapi
 from cfs.fs.console.api import access, data, files, health, operations
 from cfs.fs.console.cluster import QUICK_S, Cluster
 from cfs.fs.console.local_tokens import LocalTokens
@@ -80,6 +80,8 @@ class Handler:
             self._check_origin(request.headers)
             if request.path in self._public and request.method in {"GET", "HEAD"}:
                 return _response(200, *self._public[request.path])
+            if request.path.startswith(manual_site.PREFIX) and request.method in {"GET", "HEAD"}:
+                return manual_site.answer(request.path)
             routes = {route.method: route for route in ROUTES if route.path == request.path}
             if not routes:
                 return refuse(404, "there is no such route; see /openapi.json")

@@ -159,7 +159,9 @@ function sidebar() {
     h("button.skip", { onclick: () => document.querySelector("main").focus() }, "Skip to content"),
     h("div.brand", h("img", { src: "icon.svg", alt: "" }),
       h("div", h("strong", cluster.status?.cluster ?? "CFS"), note("CFS console"))),
-    h("nav", { "aria-label": "Views" }, Object.entries(SECTIONS).map(section)),
+    h("nav", { "aria-label": "Views" }, Object.entries(SECTIONS).map(section),
+      h("p", "Help"),
+      h("a", { href: "manual/", target: "_blank", rel: "noopener" }, icon("manual"), "Manual")),
     h("div.account", h("div", h("strong", name), note(role)),
       tool("Switch theme", "theme", toggleTheme), tool("Sign out", "leave", signOut)));
 }

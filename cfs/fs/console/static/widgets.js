@@ -23,6 +23,7 @@ const ICONS = {
   info: `${CIRCLE}M12 11v6M12 7.5v.01`,
   directory: "M3 6h6l2 2h10v11H3z",
   file: "M6 3h8l4 4v14H6zM14 3v4h4",
+  manual: "M12 6c-2-2-6-2-9-1v14c3-1 7-1 9 1c2-2 6-2 9-1V5c-3-1-7-1-9 1zM12 6v14",
   theme: "M20 14A8 8 0 1 1 10 4a7 7 0 0 0 10 10",
   leave: "M10 4H5v16h5M10 12h10M16 8l4 4-4 4",
 };

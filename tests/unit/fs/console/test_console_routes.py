@@ -23,7 +23,7 @@ from cfs.fs.node.processes import ProcessError
 from tests.unit.cli.test_manual import accept
 from tests.unit.fs.root.test_admin import example
 
-PAGE = Path(__file__).parents[3] / "docs/admin-api.md"
+PAGE = Path(__file__).parents[4] / "docs/admin-api.md"
 
 
 @pytest.mark.parametrize("route", [r for r in ROUTES if r.command], ids=lambda r: r.path)
