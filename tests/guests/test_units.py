@@ -171,11 +171,21 @@ def test_remount_stays_in_the_unit(guest):
     assert guest.show("cfs-mount", "NRestarts") == "0"
 
 
-def test_a_daemon_killed_right_after_a_remount_is_restarted(guest):
-    for _ in range(3):
-        guest.run("cfs remount /cfs; kill -KILL $(systemctl show -P MainPID cfs-mount)")
-        wait_for_data(guest, "/cfs")
-        until(lambda: guest.succeeds("systemctl is-active cfs-mount"), seconds=60, what="active")
+def test_a_killed_daemon_is_replaced_inside_the_unit(guest):
+    restarts = guest.show("cfs-mount", "NRestarts")
+    kill = "kill -KILL $(systemctl show -P MainPID cfs-mount)"
+    for before in ("systemctl restart cfs-mount", "true", "cfs remount /cfs", "cfs remount /cfs"):
+        guest.run(f"{before}; exec 3</cfs/data; {kill}; cmp /root/data - <&3; stat -f /cfs")
+        daemon = guest.output("cut -d' ' -f1 /var/lib/cfs/client/run.pid")
+        assert guest.show("cfs-mount", "MainPID") == daemon
+        assert guest.show("cfs-mount", "SubState") == "running"
+    assert guest.show("cfs-mount", "NRestarts") in {restarts, "0"}
+
+
+def test_the_unit_mounts_again_when_all_its_processes_are_killed(guest):
+    guest.run("systemctl kill --signal=KILL cfs-mount")
+    wait_for_data(guest, "/cfs")
+    until(lambda: guest.succeeds("systemctl is-active cfs-mount"), seconds=60, what="active")
 
 
 def test_stopping_a_busy_mount_stores_everything_and_leaves_a_sealed_directory(guest):

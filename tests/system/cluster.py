@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 from cfs.fs.gateway.fuse.attachment import device_of
+from cfs.fs.node.daemons import keeper_of
 from tests.contract import offers
 from tests.system.warm import Warm
 
@@ -91,6 +92,11 @@ def until(condition, *, seconds, what):
         time.sleep(0.1)
 
 
+def keeper_pid(mount):
+    """Return the process that restarts a mount's daemon, waiting for it to start."""
+    return until(lambda: keeper_of(mount), seconds=30, what=f"a keeper holds {mount}")
+
+
 class Cluster:
     """A `cfs up` cluster in its own directory, managed with the program `command`."""
 
@@ -140,6 +146,11 @@ class Cluster:
         pid = self.pid(name)
         assert pid, f"{name} is not running"
         os.kill(pid, number)
+
+    def kill_machine(self, name, mount):
+        """Kill a mount's keeper and daemon, so that no other daemon takes over."""
+        for pid in (keeper_pid(mount), self.pid(name)):
+            os.kill(pid, signal.SIGKILL)
 
     def kill_all(self):
         """Send SIGKILL to every process of the cluster and wait for them to exit."""

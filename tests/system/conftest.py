@@ -21,6 +21,7 @@ TOGETHER = (
     "programs",
     "races",
     "remount",
+    "revival",
     "two_mounts",
     "workloads",
     "s3",

@@ -122,7 +122,7 @@ def test_synced_data_survives_power_loss_of_every_node(powered, tmp_path):
         for record in records:
             log.write(record)
             os.fsync(log.fileno())
-        cluster.kill("client")
+        cluster.kill_machine("client", cluster.mount)
         lose_power(cluster, images)
         with contextlib.suppress(OSError):
             log.close()

@@ -84,7 +84,7 @@ def _end(cluster, *, everything):
         cluster.kill_all()
     else:
         pid = cluster.pid("client")
-        cluster.kill("client", signal.SIGKILL)
+        cluster.kill_machine("client", cluster.mount)
         until(lambda: not Path(f"/proc/{pid}").exists(), seconds=30, what="the client ends")
     subprocess.run(["umount", "-l", str(cluster.mount)], check=False, capture_output=True)
 

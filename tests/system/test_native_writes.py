@@ -155,6 +155,6 @@ def test_acknowledged_records_survive_the_leader_and_then_the_mount(cluster, pyt
     with log.running():
         cluster.kill(shard_leader(cluster))
         log.wait_for_bursts()
-        cluster.kill("client")
+        cluster.kill_machine("client", cluster.mount)
         assert isinstance(log.writer.exception(timeout=120), OSError)
     log.verify(python_mount)

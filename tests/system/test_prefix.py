@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.system import history
-from tests.system.cluster import cfs, full, run, until
+from tests.system.cluster import cfs, full, keeper_pid, run, until
 
 CLIENTS = full(5, 3)
 ROUNDS = full(40, 1)
@@ -25,8 +25,9 @@ class Writer:
         self.mount = cluster.mount.with_name(self.name)
         cluster.second_mount(self.mount)
 
-    def pid(self):
-        return self.cluster.pid(f"client-{self.name}")
+    def pids(self):
+        """Return the mount's keeper and daemon, which a crash of the machine ends together."""
+        return [keeper_pid(self.mount), self.cluster.pid(f"client-{self.name}")]
 
     def mount_again(self):
         """Mount again after the daemon was killed."""
@@ -139,7 +140,7 @@ def test_a_killed_client_leaves_a_prefix(cluster, writers, number):
         writer.begin(
             1000 * index + number,
             **kill_point(rng),
-            pids=[writer.pid()],
+            pids=writer.pids(),
             made_by=cluster.mount if index == 1 else None,
         )
     for writer in writers:

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import os
-import signal
 import socket
 import subprocess
 import sys
@@ -114,7 +113,7 @@ def test_sync_makes_everything_durable(client, cluster):
     for number in range(50):
         (point / f"s{number}").write_bytes(b"%d" % number * 1000)
     cfs("sync", point)
-    os.kill(pid_of(directory), signal.SIGKILL)
+    cluster.kill_machine(directory.name, point)
     for number in range(50):
         assert (cluster.mount / f"s{number}").read_bytes() == b"%d" % number * 1000
     until(lambda: not os.path.ismount(point), seconds=20, what="the mount stays")

@@ -13,7 +13,7 @@ import pytest
 from cfs.fs.gateway.fuse.attachment import device_of
 from cfs.fs.node import processes
 from tests.contract import offers
-from tests.system.cluster import cfs, run, until
+from tests.system.cluster import cfs, keeper_pid, run, until
 
 WRITER = """
 import itertools, sys
@@ -91,6 +91,13 @@ def test_a_silent_cluster_gets_everything_once_it_answers(cluster, client, stopp
     assert (cluster.mount / f"of {client[0].parent.name}" / "file").read_text() == "written late"
 
 
+def end_for_good(client, number):
+    """Signal a mount's keeper and its daemon, so that no other daemon takes over."""
+    point, directory = client
+    for pid in (keeper_pid(point), processes.running(directory)):
+        os.kill(pid, number)
+
+
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_no_writes_reach_the_directory_below_a_dead_mount(client, number):
     """Programs get errors on a dead mount until it is mounted again or unmounted."""
@@ -100,7 +107,7 @@ def test_no_writes_reach_the_directory_below_a_dead_mount(client, number):
         assert writer.stdout.readline() == b"up\n"
         until((point / "3").exists, seconds=30, what="nothing is written")
         run("sync", point / "3")  # a killed client may lose what was not synced
-        os.kill(processes.running(directory), number)
+        end_for_good(client, number)
         assert writer.wait(30) in {errno.ENOTCONN, errno.ECONNABORTED}
     until(lambda: processes.running(directory) is None, seconds=30, what="the daemon stays")
     assert "not connected" in run("touch", point / "later", check=False).stderr
@@ -108,7 +115,7 @@ def test_no_writes_reach_the_directory_below_a_dead_mount(client, number):
     names = {entry.name for entry in point.iterdir()}
     assert "3" in names
     assert "later" not in names
-    os.kill(processes.running(directory), number)
+    end_for_good(client, number)
     done = cfs("umount", point, check=False)
     if number == signal.SIGTERM:
         assert done.returncode == 0, done  # it had stored everything

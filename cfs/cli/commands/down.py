@@ -7,7 +7,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from cfs.cli.commands.umount import clear_dead
+from cfs.cli.commands.umount import await_revival, clear_dead
 from cfs.cli.location import ExistingState
 from cfs.cli.output.report import Json, report
 from cfs.cli.serving import last_mountpoint
@@ -40,6 +40,9 @@ def down(
     launcher.stop(state / "admin")
     clients = [n for n in names if n.startswith(("client", "gateway"))]
     nodes = [n for n in names if n not in clients]
+    for name in clients:
+        if (point := _mountpoint(state / name)) is not None:
+            await_revival(point)
     # List them first: an idle mount daemon exits when it is detached, and must be reported too.
     stopped = [name for name in clients if processes.running(state / name) is not None]
     for name in stopped:

@@ -18,7 +18,7 @@ import typer
 
 from cfs.cli import mount_options
 from cfs.cli.cache_options import CacheDir, CacheSize
-from cfs.cli.commands.umount import PROBE_TIMEOUT_S, clear_dead, is_gone, probe_mount
+from cfs.cli.commands.umount import PROBE_TIMEOUT_S, await_revival, clear_dead, is_gone, probe_mount
 from cfs.cli.embedded_s3 import EmbeddedGateway
 from cfs.cli.location import Client
 from cfs.cli.metrics_option import Metrics
@@ -32,10 +32,13 @@ from cfs.core.errors import DeadlineExceeded, FsError, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
+from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.gateway.fuse.attachment import MountOptions, device_of, others_allowed
+from cfs.fs.gateway.fuse.kernel import keeper
 from cfs.fs.gateway.fuse.kernel import mount as kernel_mount
 from cfs.fs.gateway.fuse.kernel.handover import HandoverSocket, InheritedMount, take
 from cfs.fs.gateway.fuse.kernel.metering import Meter
+from cfs.fs.gateway.fuse.kernel.revival import KeeperLink
 from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
 from cfs.fs.gateway.fuse.seal import seal
 from cfs.fs.gateway.unstored import PROBE_S, UnstoredServer
@@ -44,6 +47,7 @@ from cfs.fs.node import processes
 from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.client_node import ClientNode
 from cfs.fs.node.configuration import Configuration
+from cfs.fs.node.daemons import daemons, keeper_of, normalized, was_revived
 from cfs.fs.node.discovery import mount_of
 from cfs.fs.node.process import configuration_of, run_until_signal
 
@@ -114,8 +118,6 @@ def mount(
     Returns when the mount is usable. A dead mount at the same path is replaced. A mount by a
     non-root user is private to that user unless /etc/fuse.conf contains user_allow_other.
     """
-    if not take_over:
-        _check(mountpoint)
     view = View(
         read_only=read_only, root_squash=root_squash, noatime=noatime, suid=suid, dev=dev,
         subdir=subdir, exclusive=exclusive, cache=CacheSettings.parse(cache_dir, cache_size),
@@ -125,6 +127,8 @@ def mount(
     if take_over and (not foreground or binding == "pyfuse3"):
         raise Refused("--take-over needs --foreground and the kernel binding; use cfs remount")
     if foreground:
+        if not take_over and keeper.VARIABLE not in os.environ:
+            take_over = _has_recovered(mountpoint, directory, view, binding, metrics)
         _serve(directory, mountpoint, view, binding, startup, take_over=take_over, metrics=metrics)
     else:
         start(mountpoint, directory, view, binding=binding, metrics=metrics, startup=startup)
@@ -180,21 +184,50 @@ def _check(mountpoint: Path) -> None:
         raise Refused(f"{mountpoint} is not empty; choose an empty directory")
 
 
+def _arguments(
+    mountpoint: Path, directory: Path, view: View, binding: str, metrics: str
+) -> list[str]:
+    """Return the command line of a mount's daemon."""
+    arguments = ["mount", "--foreground", "--dir", str(directory.absolute()), *view.words()]
+    if binding:
+        arguments += ["--binding", binding]
+    if metrics:
+        arguments += ["--metrics", metrics]
+    return [*arguments, resolved(mountpoint)]
+
+
+def _has_recovered(
+    mountpoint: Path, directory: Path, view: View, binding: str, metrics: str
+) -> bool:
+    """Return whether this very mount has outlived its daemon, so that it need not be made again.
+
+    Waits for a new daemon that is starting. Raises Refused if that has other options, or if there
+    is none and the path cannot be mounted on.
+    """
+    revived = None
+    if mount_at(mountpoint) is not None and keeper_of(mountpoint, directory) is not None:
+        await_revival(mountpoint, keeper.OUTAGE_S)
+        revived = next(filter(was_revived, daemons(mountpoint)), None)
+    if revived is None:
+        _check(mountpoint)
+    elif revived.arguments != normalized(_arguments(mountpoint, directory, view, binding, metrics)):
+        raise Refused(
+            f"{mountpoint} has outlived its daemon, and is still mounted with other options; "
+            f"'cfs umount {mountpoint}' unmounts it"
+        )
+    return revived is not None
+
+
 def start(
     mountpoint: Path, directory: Path, view: View, *, binding: str = "", metrics: str = "",
     startup: Startup | None = None,
 ) -> None:  # fmt: skip
     """Mount in the background; the mount is usable on return. Raises Refused, ProcessError."""
-    _check(mountpoint)
+    if _has_recovered(mountpoint, directory, view, binding, metrics):
+        return
+    arguments = _arguments(mountpoint, directory, view, binding, metrics)
     check_configuration(directory, mountpoint, view)
     point = resolved(mountpoint)
-    arguments = ["mount", "--foreground", "--dir", str(directory.absolute())]
-    arguments += view.words()
-    if binding:
-        arguments += ["--binding", binding]
-    if metrics:
-        arguments += ["--metrics", metrics]
-    arguments.append(point)
     output = directory / "log" / "mount.log"
     covers_dead_mount = device_of(point) is not None
     startup = startup or Startup()
@@ -225,20 +258,22 @@ def _serve(
     *, take_over: bool, metrics: str,
 ) -> None:  # fmt: skip
     configuration = check_configuration(directory, mountpoint, view)
+    point = resolved(mountpoint)
+    arguments = _arguments(mountpoint, directory, view, binding, metrics)
+    link = KeeperLink(Path(resolved(directory)), point, arguments)
+    binding = "kernel" if link.is_revival else binding or configuration.client.binding
+    inherits = take_over or link.is_revival
     metrics = metrics or configuration.metrics.listen
     meter = Meter()
-    serve_mount = _load_binding(
-        binding or configuration.client.binding, directory, meter if metrics else None
-    )
-    point = resolved(mountpoint)
+    serve_mount = _load_binding(binding, directory, link, meter if metrics else None)
     taken: list[InheritedMount] = []
 
-    async def adopt() -> ClientState:
-        taken.append(await take(directory))
-        processes.claim(directory)
+    async def adopt(node: ClientNode) -> ClientState:
+        taken.append(await _inherit(directory, link, node.files.client.recovery_log))
         return taken[0].state.files
 
     async def run(nursery: trio.Nursery) -> None:
+        nursery.start_soon(link.require_keeper)
         # Inside another CFS mount, the immutable attribute would apply to every machine.
         if startup.seal and mount_at(point) is None and mount_of(Path(point)) is None:
             seal(point)
@@ -246,7 +281,7 @@ def _serve(
         node.process.metrics = metrics
         await node.observe(
             nursery, functools.partial(clients.mount, meter=meter),
-            timeout_s=HANDOVER_S if take_over else 0,
+            timeout_s=HANDOVER_S if inherits else 0,
         )  # fmt: skip
         reader = node.process.member.role == Role.READER
         if reader and view.exclusive:
@@ -254,25 +289,16 @@ def _serve(
                 "this client may only read, so it cannot mount exclusively; omit --exclusive"
             )
         files = await node.start(
-            nursery, adopt if take_over else None, exclusive=view.exclusive, wait_s=startup.wait_s
+            nursery,
+            functools.partial(adopt, node) if inherits else None,
+            exclusive=view.exclusive,
+            wait_s=keeper.OUTAGE_S if link.is_revival else startup.wait_s,
         )
         if taken:
             root = taken[0].state.root
         else:
             root = await _root_of(files, view.subdir) if view.subdir else ROOT_INO
-        subdir = view.subdir.strip("/")
-        options = MountOptions(
-            allow_other=others_allowed(),
-            read_only=view.read_only or reader,
-            name=f"cfs:{node.process.view.map.name}" + (f"/{subdir}" if subdir else ""),
-            root=root,
-            root_squash=view.root_squash,
-            noatime=view.noatime,
-            suid=view.suid,
-            dev=view.dev,
-            exclusive=view.exclusive,
-            kernel_flags=startup.kernel_flags(),
-        )
+        options = _options(view, startup, node.process.view.map.name, root, reader=reader)
         files.client.access_times.enabled = not (options.read_only or options.noatime)
         desk = UnstoredServer(
             directory, files.client, root, probe=functools.partial(_probe, node),
@@ -288,11 +314,42 @@ def _serve(
         beside = EmbeddedGateway(node, directory)
         if not options.read_only and not options.exclusive:
             nursery.start_soon(beside.run)
+        if link.is_revival:  # last, because commands take the pid file to mean that it serves
+            processes.claim(directory)
         await serve_to_the_end(serve, on_ready, nursery.cancel_scope.cancel)
         await beside.stop()
         nursery.cancel_scope.cancel()
 
-    run_until_signal(directory, run, name="client", claim=not take_over)
+    run_until_signal(directory, run, name="client", claim=not inherits)
+
+
+def _options(
+    view: View, startup: Startup, cluster: str, root: int, *, reader: bool
+) -> MountOptions:
+    """Return the options for the kernel and the binding; `reader` clients may not write."""
+    subdir = view.subdir.strip("/")
+    return MountOptions(
+        allow_other=others_allowed(),
+        read_only=view.read_only or reader,
+        name=f"cfs:{cluster}" + (f"/{subdir}" if subdir else ""),
+        root=root,
+        root_squash=view.root_squash,
+        noatime=view.noatime,
+        suid=view.suid,
+        dev=view.dev,
+        exclusive=view.exclusive,
+        kernel_flags=startup.kernel_flags(),
+    )
+
+
+async def _inherit(directory: Path, link: KeeperLink, log: RecoveryLog) -> InheritedMount:
+    """Take the mount over from a dead daemon or from a live one."""
+    if link.is_revival:
+        return await link.recover(log)
+    taken = await take(directory)
+    link.inherit(log, taken)
+    processes.claim(directory)
+    return taken
 
 
 async def _probe(node: ClientNode) -> None:
@@ -330,14 +387,18 @@ async def _root_of(files: Files, path: str) -> int:
 
 
 def _load_binding(
-    binding: str, directory: Path, meter: Meter | None
+    binding: str, directory: Path, link: KeeperLink, meter: Meter | None
 ) -> Callable[..., Awaitable[None]]:
-    """Return the serve function of a FUSE binding, importing only that binding."""
+    """Return the serve function of a FUSE binding, importing only that binding.
+
+    In a systemd service, the kernel binding returns in a child process; see `KeeperLink`.
+    """
     if binding not in BINDINGS:
         raise Refused(f"{binding} is not a FUSE binding; choose {' or '.join(BINDINGS)}")
     if binding == "kernel":
+        link.become_child()
         return functools.partial(
-            kernel_mount.serve_mount, handover=_handover_socket(directory), meter=meter
+            kernel_mount.serve_mount, handover=_handover_socket(directory), keeper=link, meter=meter
         )
     module = importlib.import_module("cfs.fs.gateway.fuse.libfuse.mount")
     served: Callable[..., Awaitable[None]] = module.serve_mount

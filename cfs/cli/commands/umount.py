@@ -24,7 +24,7 @@ from cfs.fs.gateway.fuse.attachment import abort, detach
 from cfs.fs.gateway.fuse.mount_table import KIND, Mount, mount_at, mounts, resolved
 from cfs.fs.gateway.unstored import GIVE_UP, Unstored, query_unstored
 from cfs.fs.node import processes
-from cfs.fs.node.daemons import Daemon, daemons, is_connected
+from cfs.fs.node.daemons import Daemon, daemons, is_connected, keeper_of, was_revived
 
 STALL_TIMEOUT_S = 90.0
 """How long to wait for a mount daemon that makes no progress storing dirty data."""
@@ -40,6 +40,8 @@ BUSY_S = 1.0
 """How long to retry EBUSY: any request, such as `df`, makes a mount briefly busy."""
 DISCONNECT_S = 30.0
 """How long a daemon may take to stop serving after SIGTERM: it flushes the page cache first."""
+REVIVAL_S = 10.0
+"""How long unmounting waits for a dead daemon's successor, which needs the cluster."""
 NAMES_MAX = 5
 """Maximum number of file names in one message."""
 _POLL_S = 0.05
@@ -89,6 +91,7 @@ def unmount(
     Raises Refused, DeadlineExceeded, and CfsError when not everything written is stored.
     """
     point = Path(resolved(mountpoint))
+    await_revival(point, FORCED_S if force else REVIVAL_S)
     mount = mount_at(point)
     serving = daemons(point)
     if mount is None and not serving:
@@ -109,6 +112,32 @@ def unmount(
         elif not _wait_until_stored(mountpoint, daemon, STALL_TIMEOUT_S, lazy=lazy):
             raise DeadlineExceeded(_timeout_message(mountpoint, daemon))
         _check_exit(mountpoint, daemon)
+
+
+def await_revival(mountpoint: Path, timeout_s: float = REVIVAL_S) -> None:
+    """If a mount's daemon has died, wait for the next; after the timeout, disconnect the mount.
+
+    The new daemon knows what was lost, and ends the dead one's session when it is unmounted.
+    """
+    keeper = keeper_of(mountpoint)
+    if keeper is None:
+        return
+    deadline = time.monotonic() + timeout_s
+    while processes.alive(keeper) and not _is_served(mountpoint):
+        if time.monotonic() > deadline + FORCED_S:
+            return
+        if time.monotonic() > deadline:
+            with contextlib.suppress(OSError):
+                os.kill(keeper, signal.SIGTERM)
+        time.sleep(_POLL_S)
+
+
+def _is_served(mountpoint: Path) -> bool:
+    """Return whether a mount has a daemon that has finished starting, without accessing it."""
+    return any(
+        not was_revived(daemon) or processes.running(daemon.directory) == daemon.pid
+        for daemon in daemons(mountpoint)
+    )
 
 
 def _check_exit(mountpoint: Path, daemon: Daemon) -> None:
@@ -139,13 +168,13 @@ def is_gone(mountpoint: Path) -> bool:
 
     Such a mount usually returns ENOTCONN. But a daemon that was killed while the kernel held a page
     for it never exits, and any access hangs until the FUSE connection is aborted. A mount that has
-    a daemon is not probed, because a pending request would keep it busy.
+    a daemon, or a keeper that starts one, is not probed: a pending request would keep it busy.
     """
     mount = mount_at(mountpoint)
     if mount is None or mount.kind != KIND:
         return False
     point = Path(mount.point)
-    if any(is_connected(daemon.pid) for daemon in daemons(point)):
+    if any(is_connected(daemon.pid) for daemon in daemons(point)) or keeper_of(point):
         return False
     result = probe_mount(point, PROBE_TIMEOUT_S)
     if result is None:

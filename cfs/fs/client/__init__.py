@@ -26,6 +26,8 @@ tree_copy       clones or restores a tree by reference
 entry_copier    copies and removes single entries for `tree_copy`
 paths           path-based operations for Python callers
 handover        passes the session, open files and locks to another process
+recovery_log    what a new process needs if this one is killed, in shared memory
+recovery        continues the session of a killed process
 handles         the table of open files and directories
 claim           the shared or exclusive claim on the whole file system
 client          assembles, starts and closes the components

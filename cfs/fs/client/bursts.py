@@ -124,6 +124,7 @@ class Bursts:
         grant = self._grant(fh, handle, journal)
         key = self._cipher().native[grant.key_version]
         quorum = [(self._links[n], msgspec.msgpack.encode(a)) for n, a in journal.quorum.items()]
+        self._client.recovery_log.dirtied(handle.file.ino)
         try:
             outcome = cfs_engine.serve_burst(device, first, grant, key, quorum)
         except OSError as error:
@@ -192,6 +193,8 @@ class Bursts:
             client.buffer.add(file.flush_more())
             journal.whole = False
             journal.close()
+        elif not file.dirty:
+            client.recovery_log.cleaned(file.ino)
 
     def _fail(self, reason: str) -> None:
         LOG.debug("burst_failed", reason=reason)

@@ -10,6 +10,7 @@ of open files again, and leaves dirty files suspect.
 from __future__ import annotations
 
 import errno
+import functools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -40,6 +41,7 @@ from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
 from cfs.fs.client.receive_buffer import ReceiveBuffer
+from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.client.shards.router import Router, new_session
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S, Session
 from cfs.fs.data.waits import Waits
@@ -92,7 +94,7 @@ class Client:
         self.inodes = Inodes(self.limits.inodes)
         self.fences = Fences()
         self.router = Router(pool, view, self.limits)
-        self.queue = Queue(self.inodes, self.limits)
+        self.queue = Queue(self.inodes, self.limits, self.recovery_log)
         self.session = Session(self.router, self.fences, self, self.queue, self.limits)
         self.leases = Leases(self.inodes, self.session, self.fences, self.limits)
         self.leases.let_go = self._prepare_release
@@ -106,6 +108,7 @@ class Client:
             self.inodes, self.session, self.leases, self.fences, self.limits, self.queue.in_flight
         )
         self.ownership = Ownership(
+            recovery_log=self.recovery_log,
             inodes=self.inodes, leases=self.leases, session=self.session, cache=self.cache,
             fences=self.fences, buffer=self.buffer, limits=self.limits,
         )  # fmt: skip
@@ -145,6 +148,11 @@ class Client:
         self.on_expired: list[Callable[[int], None]] = []
         """Callbacks for each shard in which the session, with its leases and locks, expires."""
         self._ended = trio.Event()
+
+    @functools.cached_property
+    def recovery_log(self) -> RecoveryLog:
+        """The record from which another process can continue this client; a mount starts it."""
+        return RecoveryLog()
 
     def count_io_error(self) -> None:
         """Count an I/O error that reached a program; a canary upgrade watches the total."""

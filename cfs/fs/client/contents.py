@@ -343,7 +343,7 @@ class Contents:
         try:
             self.client.ownership.losses.report(handle.file.ino)
         except FsError:
-            handle.errors_seen = handle.file.error_count
+            handle.see_errors()
             raise
         handle.report()
 

@@ -70,7 +70,7 @@ class Directories:
 
     def try_releasedir(self, handle: int) -> bool:
         """Close a directory handle without waiting; always succeeds."""
-        self._directories.pop(handle, None)
+        self._handles.close_directory(handle)
         return True
 
     async def fsyncdir(self, handle: int) -> None:

@@ -13,6 +13,7 @@ import trio
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.trees import CloneTree, ControlJob
+from cfs.fs.client import recovery
 from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.attributes import Attributes
 from cfs.fs.client.buffers.file import File
@@ -85,7 +86,7 @@ class Files:
 
         Callers must then not change files in place, and must link new files only when complete.
         """
-        handles = self._handles = Handles()
+        handles = self._handles = Handles(client.recovery_log)
         snapshots = self._snapshots = Snapshots(client)
         self.trash = snapshots.trash
         self.annexes = Annexes(client)
@@ -914,9 +915,19 @@ class Files:
         """Resume the session after an aborted handover to another process."""
         self._handover.keep_on()
 
+    def state(self) -> ClientState:
+        """Return the session, open files and locks as they are now, for a recovery log."""
+        return self._handover.state()
+
+    async def recover(self) -> None:
+        """Settle what a killed process has left in the cluster; call after `take_over`."""
+        await recovery.settle(self.client, self._locks)
+
     def take_over(self, handed: ClientState) -> None:
         """Import another client process's session and open files.
 
         Call this before any other operation.
         """
         self._handover.take_over(handed)
+        if handed.unstored is not None:
+            recovery.distrust(self.client, handed.unstored)

@@ -20,6 +20,7 @@ import msgspec
 
 from cfs.core.errors import FsError
 from cfs.fs.client.buffers.file import File
+from cfs.fs.client.recovery_log import Event, RecoveryLog
 
 
 class Handle(msgspec.Struct):
@@ -28,6 +29,8 @@ class Handle(msgspec.Struct):
     file: File
     flags: int
     errors_seen: int
+    fh: int
+    log: RecoveryLog
     opener: int = 0
     """The id of the thread that opened the file, if the gateway knows it."""
     fence: str = ""
@@ -45,12 +48,17 @@ class Handle(msgspec.Struct):
             self.fence_reported = True
             raise FsError(errno.EIO, self.fence)
 
+    def see_errors(self) -> bool:
+        """Count the file's losses as reported by this handle; return whether any was new."""
+        if self.errors_seen == self.file.error_count:
+            return False
+        self.errors_seen = self.file.error_count
+        self.log.put(Event.LOSS_SEEN, self.fh)
+        return True
+
     def report(self) -> None:
         """Raise EIO after a lost lock, or for lost data that this handle has not yet reported."""
-        unreported, self.errors_seen = (
-            self.errors_seen != self.file.error_count,
-            self.file.error_count,
-        )
+        unreported = self.see_errors()
         self.check_fence()
         if unreported:
             raise FsError(errno.EIO, str(self.file.error))
@@ -72,7 +80,8 @@ class Directory(msgspec.Struct):
 class Handles:
     """All open file and directory handles of a client."""
 
-    def __init__(self) -> None:
+    def __init__(self, log: RecoveryLog) -> None:
+        self._log = log
         self.files: dict[int, Handle] = {}
         self.directories: dict[int, Directory] = {}
         self.next = 1
@@ -93,12 +102,16 @@ class Handles:
         """Allocate a handle for a file; the caller has already incremented `file.opens`."""
         fh = self.next
         self.next = fh + 1
-        self.files[fh] = Handle(file=file, flags=flags, errors_seen=file.error_count)
+        self.files[fh] = Handle(
+            file=file, flags=flags, errors_seen=file.error_count, fh=fh, log=self._log
+        )
+        self._log.put(Event.OPENED, fh, file.ino, flags)
         return fh
 
     def close(self, fh: int) -> File:
         """Remove a file's handle, and return the file."""
         file = self.files.pop(fh).file
+        self._log.put(Event.CLOSED, fh)
         if file.fenced:
             file.fenced = tuple(other for other in file.fenced if other != fh)
         return file
@@ -112,6 +125,7 @@ class Handles:
                 f"inode {file.ino}: its locks were lost; close the file and open it again"
             )
             file.fenced += (fh,)
+            self._log.put(Event.FENCED, fh)
         file.end_loan()
         if handle.writes and file.suspect:
             file.forfeited = True
@@ -144,7 +158,13 @@ class Handles:
         fh = self.next
         self.next = fh + 1
         self.directories[fh] = Directory(ino)
+        self._log.put(Event.OPENED_DIRECTORY, fh, ino)
         return fh
+
+    def close_directory(self, fh: int) -> None:
+        """Remove a directory's handle, if it exists."""
+        if self.directories.pop(fh, None) is not None:
+            self._log.put(Event.CLOSED, fh)
 
     def is_written(self, ino: int) -> bool:
         """Return whether a file is open for writing on this client."""

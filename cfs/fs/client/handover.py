@@ -76,6 +76,8 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     """
     unreported: tuple[int, ...] = ()
     """Those of `losses` that no fsync has reported."""
+    unstored: tuple[int, ...] | None = None
+    """None unless the old process was killed; then the inodes whose changes were at risk."""
 
 
 class Handover:
@@ -106,13 +108,25 @@ class Handover:
         except CfsError:
             self.keep_on()
             raise
+        return self.state()
+
+    def state(self) -> ClientState:
+        """Return the session, open files and locks as they are now."""
+        client = self.client
         return ClientState(
             session=client.session.id,
             numbering=client.session.numbering(),
             files=tuple(_opened_file(fh, h) for fh, h in self._handles.files.items()),
             directories=tuple((fh, d.ino) for fh, d in self._handles.directories.items()),
             locks=tuple(
-                LockState(ino, flock, owner, locks.ranges, tuple(locks.fhs), locks.unsure)
+                LockState(
+                    ino,
+                    flock,
+                    owner,
+                    locks.ranges,
+                    tuple(locks.fhs),
+                    locks.unsure or locks.busy > 0,
+                )
                 for ino in client.locks.locked()
                 for (flock, owner), locks in client.locks.of(ino).items()
             ),
@@ -140,7 +154,11 @@ class Handover:
             client.ownership.losses.note(ino, FsError(errno.EIO, LOST_EARLIER))
         for opened in handed.files:
             handles.files[opened.fh] = Handle(
-                file=self._file_of(opened), flags=opened.flags, errors_seen=0
+                file=self._file_of(opened),
+                flags=opened.flags,
+                errors_seen=0,
+                fh=opened.fh,
+                log=client.recovery_log,
             )
             if opened.fenced:
                 handles.fence(opened.fh)

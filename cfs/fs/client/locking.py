@@ -95,6 +95,7 @@ class Locking:
             waits=wait,
         )
         record.busy += 1
+        self.client.recovery_log.locked(ino, key, record)
         try:
             if not await self._take(op, record, wait=wait):
                 await self._wait_and_take(op, record)
@@ -146,6 +147,7 @@ class Locking:
             raise
         if fh is not None:
             record.fhs.add(fh)
+        self.client.recovery_log.locked(ino, key, record)
         return True
 
     async def getlk(
@@ -390,6 +392,7 @@ class Locking:
                 lane = await client.session.data_lane(shard_of(Ino(ino)), deadline)
             table.report(ino, lane)
             record.ranges = record.reported = set_range(record.ranges, start, end, _NONE, 0)
+            client.recovery_log.locked(ino, key, record)
             waiting = lane.enqueue(op)
             with trio.move_on_at(deadline) as scope:
                 await waiting.done.wait()

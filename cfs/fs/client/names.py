@@ -479,6 +479,7 @@ class Names:
             request_id=request_id,
             keeps_versions=self._keeps_versions(),
         )
+        self._check_complete(ino)
         linked = await client.local.link(op, client.deadline())
         if linked is not None:
             return self.view(linked)
@@ -500,9 +501,16 @@ class Names:
         self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
     ) -> Attr | None:
         """Create a hard link if that needs no waiting."""
+        self._check_complete(ino)
         op = meta.Link(ino=ino, parent=parent, name=name, caller=caller)
         attr = self.client.local.try_link(op)
         return None if attr is None else self.view(attr)
+
+    def _check_complete(self, ino: int) -> None:
+        """Raise EIO once before an inode gets a new name, if it has lost changes unnoticed."""
+        error = self.client.delegations.failed.pop(ino, None)
+        if error is not None and ino in self.client.ownership.losses.unreported:
+            raise error
 
     # --- removing, renaming
 
@@ -712,6 +720,7 @@ class Names:
         moved = await self._find(parent, name)
         if moved is None:
             raise FsError(errno.ENOENT)
+        self._check_complete(moved)
         await client.commit(moved)
 
         async def send(target: int, *, exactly: bool) -> tuple[Attr, ...]:

@@ -214,19 +214,33 @@ async def connect(
     handed = await adopt() if adopt is not None else None
     own = session.session if handed is None else handed.session
     await files.start(nursery, session=own)
+    await _enter(files, nursery, handed, exclusive=exclusive, beside=beside)
+    return files
+
+
+async def _enter(
+    files: Files,
+    nursery: trio.Nursery,
+    handed: ClientState | None,
+    *,
+    exclusive: bool,
+    beside: bool,
+) -> None:
+    """Continue another process's session, if any, and claim the file system."""
     if handed is not None:
         files.take_over(handed)
     claim = Claim(files.client, exclusive=exclusive)
+    if handed is not None and handed.unstored is not None:
+        await files.recover()
     try:
         await claim.take()
     except CfsError as error:
         if beside and isinstance(error, FsError) and error.errno == errno.EBUSY:
             files.beside_exclusive = True
-            return files
+            return
         await files.close()
         raise
     nursery.start_soon(claim.keep)
-    return files
 
 
 def _start_engine(process: Process, nursery: trio.Nursery, fetcher: Fetcher) -> None:

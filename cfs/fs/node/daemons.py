@@ -1,4 +1,4 @@
-"""Finding the processes that serve a mount point, by their command lines."""
+"""Finding the processes that serve or keep a mount point, by their command lines."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from cfs.fs.gateway.fuse.kernel import keeper
 from cfs.fs.gateway.fuse.mount_table import resolved
 from cfs.fs.node import processes
 
@@ -59,6 +60,31 @@ def all_daemons() -> list[Daemon]:
         for pid, words in processes.command_lines()
         if b"mount" in words and b"--foreground" in words
     ]
+
+
+def keeper_of(mountpoint: Path, directory: Path | None = None) -> int | None:
+    """Return the process that restarts the daemon of a mount point, for one client or any."""
+    point = os.fsencode(resolved(mountpoint))
+    for pid, words in processes.command_lines():
+        match words:
+            case [_, b"-I", b"-S", program, _, _, _, client, kept, b""] if (
+                kept == point
+                and program.endswith(b"/keeper.py")
+                and (directory is None or client == os.fsencode(resolved(directory)))
+                and is_connected(pid)
+            ):
+                return pid
+    return None
+
+
+def was_revived(daemon: Daemon) -> bool:
+    """Return whether a keeper has started this daemon in place of a dead one."""
+    return keeper.VARIABLE in processes.environment_of(daemon.pid)
+
+
+def normalized(arguments: list[str]) -> list[str]:
+    """Return a `cfs mount` command line in the form of `Daemon.arguments`."""
+    return _daemon(os.getpid(), arguments).arguments
 
 
 def is_own(pid: int) -> bool:

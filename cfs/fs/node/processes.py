@@ -140,7 +140,7 @@ def start(
             env={**os.environ, **(environment or {}), supervisor.BACKGROUND: "1"},
         )
     deadline = time.monotonic() + timeout_s
-    while running(directory) != process.pid:
+    while (pid := running(directory)) is None or process.pid not in {pid, _parent(pid)}:
         code = process.poll()
         if code is not None and code < 0 and tries > 1:
             return start(
@@ -158,7 +158,15 @@ def start(
             log = output or "the journal"
             raise ProcessError(f"'cfs {' '.join(arguments)}' did not start; see {log}")
         time.sleep(_POLL_S)
-    return process.pid
+    return pid
+
+
+def _parent(pid: int) -> int | None:
+    """Return a process's parent. In a service, a mount daemon is the child of its keeper."""
+    try:
+        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+    except OSError:
+        return None
 
 
 def stop(directory: Path, *, timeout_s: float) -> bool:

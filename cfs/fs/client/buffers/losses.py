@@ -15,6 +15,7 @@ import trio
 
 from cfs.core.api.session import LOSSES_SHOWN_S, LossReport
 from cfs.core.errors import CfsError, FsError
+from cfs.fs.client.recovery_log import Event, RecoveryLog
 
 UNREPORTED_MAX = 1 << 18
 """Maximum number of inodes with a loss that awaits an fsync: 16 times the client's cache."""
@@ -25,7 +26,8 @@ EXAMPLES = 3
 class Losses:
     """One client's lost changes and locks. Its length is the number of inodes that lost changes."""
 
-    def __init__(self) -> None:
+    def __init__(self, recovery_log: RecoveryLog) -> None:
+        self._log = recovery_log
         self.inos: set[int] = set()
         """Inodes with changes that were acknowledged to the application but not stored."""
         self.count = 0
@@ -47,6 +49,7 @@ class Losses:
         self.count += 1
         if not self.are_final:
             return
+        self._log.put(Event.LOST, ino)
         self.inos.add(ino)
         self.unreported[ino] = error
         if len(self.unreported) > UNREPORTED_MAX:
@@ -62,6 +65,7 @@ class Losses:
         """For an fsync, raise EIO if the inode has a loss that no fsync has reported."""
         error = self.unreported.pop(ino, None)
         if error is not None:
+            self._log.put(Event.LOSS_SYNCED, ino)
             raise FsError(errno.EIO, str(error))
 
     def report_all(self) -> None:

@@ -26,6 +26,7 @@ from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.limits import Limits
+from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.client.shards.session import Session
 from cfs.net.log import LOG
 
@@ -52,11 +53,13 @@ class Ownership:
         fences: Fences,
         buffer: Buffer,
         limits: Limits,
+        recovery_log: RecoveryLog,
     ) -> None:
         self.inodes = inodes
         self.files: OrderedDict[File, None] = OrderedDict()
         """The state objects of all files, ordered by when the files last became idle."""
-        self.losses = Losses()
+        self.recovery_log = recovery_log
+        self.losses = Losses(recovery_log)
         self.unclean: dict[File, None] = {}
         """Files that may have uncommitted data."""
         self._leases = leases
@@ -94,7 +97,12 @@ class Ownership:
     def discard(self, file: File) -> None:
         """Discard a file's dirty data after it has been declared lost."""
         self._buffer.add(file.discard())
+        self.mark_clean(file)
+
+    def mark_clean(self, file: File) -> None:
+        """Record that a file has no uncommitted data."""
         self.unclean.pop(file, None)
+        self.recovery_log.cleaned(file.ino)
 
     def settle(self, file: File) -> None:
         """Drop the state of a closed, clean file; write-leased files are retained up to a limit."""
@@ -115,7 +123,7 @@ class Ownership:
 
     def _forget(self, file: File) -> None:
         del self.files[file]
-        self.unclean.pop(file, None)
+        self.mark_clean(file)
         file.inode.file = None
         file.inode.pins -= 1
 

@@ -110,6 +110,7 @@ class Writeback:
     def wrote(self, file: File, change: int) -> None:
         """Register a written file for write-back, and add `change` bytes to the dirty total."""
         self._buffer.add(change)
+        self._ownership.recovery_log.dirtied(file.ino)
         if file not in self._unclean:
             file.dirty_since = trio.current_time()
             self._unclean[file] = None
@@ -127,6 +128,7 @@ class Writeback:
 
     async def sync(self, file: File, deadline: float) -> None:
         """Return once every byte written before the call is durable. Raises as `flush`."""
+        written_ns = file.written_ns
         if file.journal is not None and file.journal.closing is not None:
             await self._end_journal(file.journal, deadline)
         journal = file.journal or self._begin_journal(file)
@@ -135,6 +137,8 @@ class Writeback:
             await self.flush(file, deadline, synced=True)
             if errors == file.error_count:
                 file.synced_epoch = epoch
+        elif not file.dirty and file.written_ns == written_ns:
+            self._ownership.recovery_log.cleaned(file.ino)  # the journal has it all
 
     async def flush(
         self,
@@ -367,7 +371,7 @@ class Writeback:
     def _cleaned(self, file: File) -> None:
         """Update the set of dirty files after a completed flush."""
         if not file.dirty:
-            self._unclean.pop(file, None)
+            self._ownership.mark_clean(file)
         else:
             file.dirty_since = trio.current_time()
 
@@ -545,7 +549,7 @@ class Writeback:
         if file in self._flushing or now < file.flush_after:
             return
         if not file.unclean:
-            self._unclean.pop(file, None)
+            self._ownership.mark_clean(file)
             return
         large = file.dirty.size >= self._limits.flush_at
         old = now - file.dirty_since >= self._limits.flush_age_s

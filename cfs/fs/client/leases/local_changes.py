@@ -308,7 +308,11 @@ class LocalChanges:
             return True
         is_directory = source.kind == stat.S_IFDIR
         moved = self._held(source.ino, lane)
-        if moved is None or (is_directory and old is not new):
+        if (
+            moved is None
+            or (is_directory and old is not new)
+            or source.ino in self._delegations.failed
+        ):
             return None
         if (
             old is not new

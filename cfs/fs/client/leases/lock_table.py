@@ -78,7 +78,8 @@ class LockTable:
         return [ino for ino, inode in self._inodes.items() if inode.locks]
 
     def tidy(self, ino: int, key: Owner, record: OwnerLocks) -> None:
-        """Drop an owner's lock record if it is empty."""
+        """Log an owner's changed lock record, and drop it if it is empty."""
+        self._ownership.recovery_log.locked(ino, key, record)
         if record.ranges or record.reported or record.busy or record.unsure:
             return
         inode = self._inodes.get(ino)

@@ -36,6 +36,7 @@ from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.leases.in_flight import InFlight, Touched
 from cfs.fs.client.limits import Limits
+from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.client.shards.dependencies import describe
 from cfs.fs.client.shards.lane import Lane, PendingOp
 from cfs.net.log import LOG
@@ -62,7 +63,8 @@ class QueueListener(Protocol):
 class Queue:
     """Operations acknowledged to applications but not yet confirmed by their shards."""
 
-    def __init__(self, inodes: Inodes, limits: Limits) -> None:
+    def __init__(self, inodes: Inodes, limits: Limits, recovery_log: RecoveryLog) -> None:
+        self.recovery_log = recovery_log
         self.listener: QueueListener
         self.in_flight = InFlight(inodes)
         self._inodes = inodes
@@ -102,6 +104,7 @@ class Queue:
             inode = self._inodes[ino]
             if inode.pending is None:
                 inode.pins += 1
+                self.recovery_log.queued(ino)
             inode.pending = waiting
 
     def _on_reply(self, waiting: PendingOp) -> None:
@@ -129,6 +132,7 @@ class Queue:
                 inode.local_only = False
                 if inode.pending is waiting:
                     _clear_pending(inode)
+                    self.recovery_log.applied(ino)
                     self.listener.completed(inode, attr)
             return
         error = FsError(errno.EIO, f"{type(op).__name__} was lost: {failure}")
@@ -138,6 +142,8 @@ class Queue:
                 _clear_pending(inode)
             inode.local_only = False
             self.listener.lost(ino, error, expired=waiting.unleased)
+            if inode.pending is None:
+                self.recovery_log.applied(ino)
 
     # --- waiting
 

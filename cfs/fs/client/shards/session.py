@@ -30,6 +30,7 @@ from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.queue import Queue
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Holder
+from cfs.fs.client.recovery_log import Event
 from cfs.fs.client.shards.lane import Lane, SequenceNumbers
 from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.shard_session import ShardSession
@@ -243,7 +244,11 @@ class Session:
         nursery = self._nursery
         numbers = self._numberings[shard] = numbers or SequenceNumbers()
 
+        log = self._queue.recovery_log
+        log.put(Event.NUMBERED, shard, numbers.next)
+
         async def send(request: meta.Mutate) -> meta.MutateReply:
+            log.put(Event.NUMBERED, shard, numbers.next)
             while True:
                 deadline = trio.current_time() + self._limits.timeout_s
                 try:

@@ -34,6 +34,7 @@ class Inodes:
         "_readers",
         "_root",
         "ends",
+        "on_cache",
         "on_forget",
         "reowned",
         "sticky",
@@ -60,6 +61,8 @@ class Inodes:
         self.sticky: set[int] = set()
         self.writes_back = False
         """The write-back cache is enabled, so the kernel ignores sizes from the daemon."""
+        self.on_cache: Callable[[int], None] = lambda _ino: None
+        """Called with each inode that the kernel is about to refer to."""
         self.on_forget: Callable[[int], None] = lambda _ino: None
         """Called with each inode that the kernel no longer refers to."""
 
@@ -72,7 +75,9 @@ class Inodes:
 
     def looked_up(self, ino: int) -> None:
         """Increment an inode's lookup count for an entry returned to the kernel."""
-        self._counts[ino] = self._counts.get(ino, 0) + 1
+        count = self._counts[ino] = self._counts.get(ino, 0) + 1
+        if count == 1:
+            self.on_cache(ino)
 
     def forget(self, forgotten: Iterable[tuple[int, int]]) -> None:
         """Decrement lookup counts, and discard the state of inodes that reach zero."""

@@ -29,5 +29,7 @@ turns         shares /dev/fuse with the native engine, which answers reads
 syncing       lets the native engine serve bursts of small writes and fsyncs
 mountpoint    mounts with mount(2) or fusermount3, and unmounts
 handover      passes a live mount to another process
+keeper        the process that holds the connection, and restarts a dead daemon
+revival       the daemon's link to its keeper, and its recovery of a dead daemon's mount
 mount         serves `Files` at a mount point
 """

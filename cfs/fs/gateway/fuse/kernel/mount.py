@@ -18,6 +18,7 @@ from cfs.core.errors import Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.client import NoKernel
 from cfs.fs.client.files import Files
+from cfs.fs.client.handover import ClientState
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.gateway.fuse.attachment import MountOptions, abort, device_of, raise_readahead
 from cfs.fs.gateway.fuse.callers import ROOT_NODE, Callers, is_elsewhere, with_root_node
@@ -33,11 +34,13 @@ from cfs.fs.gateway.fuse.kernel.handover import (
     InheritedMount,
     State,
 )
+from cfs.fs.gateway.fuse.kernel.message import HEAD_BYTES
 from cfs.fs.gateway.fuse.kernel.metering import Meter
 from cfs.fs.gateway.fuse.kernel.mountpoint import Mountpoint, attach
 from cfs.fs.gateway.fuse.kernel.notify import Notifier
 from cfs.fs.gateway.fuse.kernel.operations import Operations
 from cfs.fs.gateway.fuse.kernel.relay import Relay
+from cfs.fs.gateway.fuse.kernel.revival import KeeperLink, at_most_once
 from cfs.fs.gateway.fuse.kernel.session import IDMAP, LOCKS, WANTED
 from cfs.fs.gateway.fuse.kernel.syncing import SyncingSession
 from cfs.fs.gateway.fuse.known_inodes import Inodes
@@ -56,6 +59,7 @@ async def serve_mount(
     *,
     options: MountOptions,
     handover: HandoverSocket | None = None,
+    keeper: KeeperLink | None = None,
     taken: InheritedMount | None = None,
     attached: Mountpoint | None = None,
     meter: Meter | None = None,
@@ -66,6 +70,7 @@ async def serve_mount(
     Another process may take the mount over through `handover`; this process then exits without
     returning. The successor passes the state that it received as `taken`. `meter` collects request
     metrics. A caller that needs the FUSE connection mounts it first and passes it as `attached`.
+    With `keeper`, another daemon continues the mount if this process is killed.
 
     All changes are committed on return. A mount that was not unmounted stays in place and fails
     with ENOTCONN, so that nothing is written to the directory below; if `options.signals` is off,
@@ -79,11 +84,12 @@ async def serve_mount(
     else:
         mounted = Mountpoint(mountpoint, taken.device, guard=taken.guard)
     device = device_of(mountpoint)
-    operations, session, notifier = build(files, mounted.device, options, meter)
+    revived = keeper is not None and keeper.is_revival
+    operations, session, notifier = build(files, mounted.device, options, meter, revived=revived)
     invalidator = operations.replies.invalidator
     if taken is not None:
         operations.restore(taken.state)
-    transfer = MountTransfer(files, operations, session, notifier)
+    transfer = MountTransfer(files, operations, session, notifier, keeper)
     try:
         async with trio.open_nursery() as nursery:
             invalidator.start(nursery)
@@ -91,12 +97,15 @@ async def serve_mount(
             nursery.start_soon(operations.replies.prefetcher.run)
             if options.signals:
                 await nursery.start(_end_on_signal, nursery.cancel_scope, mounted.write_back)
+            await nursery.start(transfer.insure, mounted.device)
             nursery.start_soon(raise_readahead, mountpoint, device, operations.initialized)
             task_status.started()
             if handover is not None:
                 await nursery.start(handover.run, session.pause)
             if taken is not None:
                 transfer.resume(taken.state)
+                for ino in taken.state.tainted if revived else ():  # mappings ask for nothing
+                    nursery.start_soon(invalidator.settled, ino)
             async with trio.open_nursery() as waiting:
                 while await session.serve(waiting):
                     assert handover is not None
@@ -108,6 +117,8 @@ async def serve_mount(
             nursery.cancel_scope.cancel()
     finally:
         with trio.CancelScope(shield=True):
+            if keeper is not None:
+                keeper.end()
             files.attach(NoKernel())
             await invalidator.stop(functools.partial(abort, device))
             await trio.to_thread.run_sync(mounted.leave if options.signals else mounted.unmount)
@@ -115,12 +126,18 @@ async def serve_mount(
 
 
 def build(
-    files: Files, device: int, options: MountOptions, meter: Meter | None = None
+    files: Files,
+    device: int,
+    options: MountOptions,
+    meter: Meter | None = None,
+    *,
+    revived: bool = False,
 ) -> tuple[Operations, Relay, Notifier]:
     """Build the handlers, session and notifier for a FUSE connection."""
     inodes = Inodes(options.root)
     inodes.report_to(files.client.unlinked)
     files.tell_processes_apart(is_elsewhere)
+    inodes.on_cache = files.client.recovery_log.cached
     notifier = Notifier(device)
     entries = Entries(with_root_node(options.root, notifier.expire))
     invalidator = Invalidator(
@@ -135,6 +152,8 @@ def build(
     if options.exclusive:
         wanted = wanted | Init.WRITEBACK_CACHE
     table = operations.table()
+    if revived:
+        table = at_most_once(table)
     if options.read_only:
         table = restrictions.read_only(table)
     if options.root != ROOT_INO:
@@ -177,15 +196,48 @@ async def _end_on_signal(
 
 
 class MountTransfer:
-    """Prepares a mount for handover to another daemon, and resumes it on either side."""
+    """Prepares a mount for another daemon, by handover or after a crash, and resumes it."""
 
     def __init__(
-        self, files: Files, operations: Operations, session: Relay, notifier: Notifier
+        self,
+        files: Files,
+        operations: Operations,
+        session: Relay,
+        notifier: Notifier,
+        keeper: KeeperLink | None = None,
     ) -> None:
         self._files = files
         self._operations = operations
         self._session = session
         self._notifier = notifier
+        self._keeper = keeper
+
+    async def insure(self, device: int, *, task_status: trio.TaskStatus[None]) -> None:
+        """Keep the mount recoverable after a crash, until cancelled; start before serving."""
+        keeper, log = self._keeper, self._files.client.recovery_log
+        if keeper is None or not keeper.start_log(log, self._current()):
+            task_status.started()
+            return
+        self._session.read_heads_into(log.head(HEAD_BYTES))
+        self._operations.on_agreed = functools.partial(keeper.hold, log, self._current, device)
+        if self._operations.initialized.is_set():
+            self._operations.on_agreed()
+        task_status.started()
+        await keeper.run(log, self._current)
+
+    def _current(self) -> State:
+        return self._state(self._files.state())
+
+    def _state(self, files: ClientState) -> State:
+        replies = self._operations.replies
+        return State(
+            files=files,
+            agreed=self._operations.flags,
+            counts=replies.inodes.counts(),
+            tainted=replies.inodes.with_pages(),
+            root=replies.root or ROOT_INO,
+            unanswered=self._session.unanswered,
+        )
 
     async def prepare(self, successor: Hello) -> State:
         """Drain requests, commit, invalidate kernel caches and return the handover state.
@@ -214,20 +266,17 @@ class MountTransfer:
         # the successor will not receive recalls for these leases, so expire the kernel's caches now
         await trio.to_thread.run_sync(self._notifier.drop_attributes, [ROOT_NODE, *counts])
         await operations.replies.entries.wait_expired()
-        return State(
-            files=handed,
-            agreed=operations.flags,
-            counts=counts,
-            tainted=operations.replies.inodes.with_pages(),
-            root=operations.replies.root or ROOT_INO,
-            unanswered=unanswered,
-        )
+        if self._keeper is not None:
+            self._keeper.pause()
+        return self._state(handed)
 
     def abort(self) -> None:
         """Resume service after a failed mount handover.
 
         The next `serve` restarts blocked requests.
         """
+        if self._keeper is not None:
+            self._keeper.resume()
         self._files.keep_on()
         self._operations.replies.prefetcher.paused = False
 

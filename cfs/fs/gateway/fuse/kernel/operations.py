@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 
 import trio
 
@@ -40,6 +41,8 @@ class Operations:
         """The flags negotiated in FUSE INIT."""
         self.initialized = trio.Event()
         """Set when FUSE INIT is answered; waiters run only after the reply is sent."""
+        self.on_agreed: Callable[[], None] = lambda: None
+        """Called once the flags are known, before any other request is served."""
 
     def restore(self, state: State) -> None:
         """Restore the kernel-facing state that the previous mount daemon handed over."""
@@ -63,6 +66,7 @@ class Operations:
         replies.entries.enabled = bool(
             flags & Init.HAS_EXPIRE_ONLY and not permissions.callers.squash
         )
+        self.on_agreed()
 
     def table(self) -> dict[int, Handler]:
         """Return the FUSE handlers by opcode. Opcodes without a handler fail with ENOSYS."""

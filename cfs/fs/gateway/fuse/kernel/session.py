@@ -177,6 +177,10 @@ class Session:
             await self._serve()
         return self._reading.cancelled_caught
 
+    def read_heads_into(self, head: memoryview) -> None:
+        """Receive the first `HEAD_BYTES` of each request in this buffer; call before `serve`."""
+        self._head = head
+
     def pause(self) -> None:
         """Read no more FUSE requests until `serve` is called again."""
         self._reading.cancel()

@@ -1,0 +1,156 @@
+"""Continues the session of a client whose process was killed, from its recovery log.
+
+The new process keeps the session, and so the locks and unlinked open files. Unlike after a
+handover, the old process may have left work behind, which is settled before any other operation:
+
+* One operation in each shard acknowledges all earlier sequence numbers, so that a delayed request
+  of the old process is refused. It is a `Release`, before which the shard replays fsync journals.
+* Every owner's locks are reported again, because some were granted locally or were in flight. If
+  the session has expired meanwhile, they are lost instead, as after a stall.
+* Changes that were not known to be durable are reported as lost, although some may have arrived.
+  The program that made them goes on, so the next change in a directory that lost one fails, and
+  so does the next rename or link of a file that did: it might replace a complete file.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterable
+
+import msgspec
+
+from cfs.core.api import meta
+from cfs.core.api.locking import OFFSET_MAX
+from cfs.core.api.meta import LockKind
+from cfs.core.errors import FsError
+from cfs.core.ids import Ino, shard_of
+from cfs.core.meta.records import Range
+from cfs.fs.client.client import Client
+from cfs.fs.client.handover import ClientState, LockState, OpenFileState
+from cfs.fs.client.locking import Locking
+from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.client.recovery_log import Event, Record
+from cfs.net.log import LOG
+from cfs.net.tasks import open_tasks
+
+TICKETS_MAX = 1 << 32
+"""More lock waits than a process can begin between two checkpoints."""
+_UNKNOWN = (Range(0, OFFSET_MAX, int(LockKind.NONE), 0),)
+"""Stands for the shard's record of an owner's locks, and differs from any real one."""
+
+
+class _Replay:
+    """A client's state while the events of its recovery log are applied."""
+
+    def __init__(self, state: ClientState) -> None:
+        self.numbering = dict(state.numbering)
+        self.files = {file.fh: file for file in state.files}
+        self.directories = dict(state.directories)
+        self.locks = {(lock.ino, lock.flock, lock.owner): lock for lock in state.locks}
+        self.next_handle = state.next_handle
+        self.losses, self.unreported = set(state.losses), set(state.unreported)
+        self.dirty, self.queued = set(state.unstored or ()), set[int]()
+        self.lost_at: dict[int, int] = {}
+        """By inode, the position in the log of its latest loss."""
+        self.seen_at: dict[int, int] = {}
+        """By handle, the position at which it was opened or last reported a loss."""
+
+    def apply(self, at: int, record: Record) -> None:  # noqa: C901, PLR0912 - one case for each
+        event, subject, value, flags, body = record
+        match event:
+            case Event.OPENED:
+                self.files[subject] = OpenFileState(subject, value, flags)
+                self.seen_at[subject] = at
+                self.next_handle = subject + 1
+            case Event.OPENED_DIRECTORY:
+                self.directories[subject] = value
+                self.next_handle = subject + 1
+            case Event.CLOSED:
+                self.files.pop(subject, None)
+                self.directories.pop(subject, None)
+            case Event.DIRTY:
+                self.dirty.add(subject)
+            case Event.CLEAN:
+                self.dirty.discard(subject)
+            case Event.QUEUED:
+                self.queued.add(subject)
+            case Event.APPLIED:
+                self.queued.discard(subject)
+            case Event.NUMBERED:
+                self.numbering[subject] = value
+            case Event.LOCKS:
+                lock = msgspec.msgpack.decode(body, type=LockState)
+                self.locks[lock.ino, lock.flock, lock.owner] = lock
+            case Event.LOST:
+                self.losses.add(subject)
+                self.unreported.add(subject)
+                self.lost_at[subject] = at
+            case Event.LOSS_SYNCED:
+                self.unreported.discard(subject)
+            case Event.LOSS_SEEN if subject in self.files:
+                self.files[subject] = msgspec.structs.replace(self.files[subject], error=0)
+                self.seen_at[subject] = at
+            case Event.FENCED:
+                self.files[subject] = msgspec.structs.replace(self.files[subject], fenced=True)
+            case _:
+                pass
+
+    def open_files(self) -> Iterable[OpenFileState]:
+        for fh, file in self.files.items():
+            unseen = self.lost_at.get(file.ino, -1) > self.seen_at.get(fh, -1)
+            yield msgspec.structs.replace(file, error=errno.EIO) if unseen else file
+
+
+def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
+    """Return a dead client's state, given its last checkpoint and the events since."""
+    now = _Replay(state)
+    for at, record in enumerate(events):
+        now.apply(at, record)
+    for file in now.files.values():
+        if file.ino < SNAPSHOT_BIT:
+            now.numbering.setdefault(shard_of(Ino(file.ino)), 1)
+    return msgspec.structs.replace(
+        state,
+        numbering=now.numbering,
+        files=tuple(now.open_files()),
+        directories=tuple(now.directories.items()),
+        locks=tuple(lock for lock in now.locks.values() if lock.ranges or lock.unsure),
+        next_handle=now.next_handle,
+        next_ticket=state.next_ticket + TICKETS_MAX,
+        losses=tuple(now.losses),
+        unreported=tuple(now.unreported),
+        unstored=tuple(now.dirty | now.queued),
+    )
+
+
+def distrust(client: Client, unstored: Iterable[int]) -> None:
+    """Report the changes at risk as lost, and have all locks reported to the shards again."""
+    for ino in unstored:
+        error = FsError(errno.EIO, f"inode {ino}: its daemon died before it had stored all changes")
+        LOG.error("data_lost", ino=ino, error=str(error))
+        client.ownership.losses.note(ino, error)
+        client.delegations.failed[ino] = error
+        if (file := client.inodes.file(ino)) is not None:
+            file.fail(error)
+    for ino in client.locks.locked():
+        for record in client.locks.of(ino).values():
+            record.reported = _UNKNOWN
+
+
+async def settle(client: Client, locks: Locking) -> None:
+    """Finish what the dead process has left in the shards. Raises DeadlineExceeded."""
+    deadline = client.deadline()
+
+    async def cut_off(shard: int) -> None:
+        await client.session.mutate(shard, meta.Release(inos=()), deadline=deadline)
+
+    async def restore_locks(ino: int) -> None:
+        await client.locks.settle(ino, deadline)
+        await locks.drop_orphaned(ino)
+
+    async with open_tasks() as tasks:
+        for shard in client.session.numbering():
+            tasks.start_soon(cut_off, shard)
+    async with open_tasks() as tasks:
+        for ino in client.locks.locked():
+            tasks.start_soon(restore_locks, ino)

@@ -1,0 +1,199 @@
+"""A log in shared memory from which a new process recovers a client whose process was killed.
+
+It holds no data, only what `handover.ClientState` needs and which inodes have changes at risk. It
+is a checkpoint followed by events, each written before its effect is acknowledged or sent. Only a
+mount starts the log; until then, recording does nothing.
+
+    0      the head of the gateway's last request, which the gateway reads to this place
+    128    u8 format version, u8 the half that is in use
+    4096   two halves, each a sequence of records; unwritten parts take no memory
+
+    record   u64 subject, u64 value, u32 flags, 3 bytes padding, u8 `Event`
+             after CHECKPOINT and LOCKS follow `value` bytes of msgpack
+
+The writer can die at any instruction, so a record's last byte is written last and after its
+msgpack, and a new checkpoint is complete in the other half before that half is put to use.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+from collections.abc import Iterator
+from enum import IntEnum
+from struct import Struct
+from typing import NamedTuple
+
+import msgspec
+
+from cfs.core.formats import Format
+from cfs.fs.client.inodes.inode import Owner, OwnerLocks
+
+_FORMAT = Format("the recovery log of a mount", "the mount is disconnected; mount it again")
+HALF_BYTES = 512 << 20
+"""Enough for the checkpoint of twenty million cached inodes."""
+EVENT_BYTES_MIN = 1 << 20
+"""A new checkpoint is due when the events outgrow both this size and the last checkpoint."""
+_VERSION_AT, _HALF_AT, _START = 128, 129, 4096
+_BYTES = _START + 2 * HALF_BYTES
+_RECORD = Struct("=QQI3xB")
+_SIZE = _RECORD.size
+
+
+class Event(IntEnum):
+    """The kind of a record, with the meaning of its subject, value and flags."""
+
+    CHECKPOINT = 1
+    OPENED = 2
+    """A handle, its inode and its open flags."""
+    OPENED_DIRECTORY = 3
+    """A handle and its inode."""
+    CLOSED = 4
+    """A handle of a file or a directory."""
+    CACHED = 5
+    """An inode that the kernel may have cached from now on."""
+    DIRTY = 6
+    """An inode with data that is not durable, until CLEAN."""
+    CLEAN = 7
+    QUEUED = 8
+    """An inode with queued metadata operations, until APPLIED."""
+    APPLIED = 9
+    NUMBERED = 10
+    """A shard and the session's first unused sequence number there."""
+    LOCKS = 11
+    """An inode, and one owner's locks on it."""
+    LOST = 12
+    """An inode that has lost changes."""
+    LOSS_SYNCED = 13
+    """An inode whose loss an fsync has reported."""
+    LOSS_SEEN = 14
+    """A handle that has reported its file's loss."""
+    FENCED = 15
+    """A handle that has lost a lock."""
+
+
+class Record(NamedTuple):
+    """One entry of a recovery log."""
+
+    event: Event
+    subject: int
+    value: int
+    flags: int
+    body: bytes
+
+
+def create() -> int:
+    """Return the descriptor of a new, empty recovery log. Raises OSError."""
+    descriptor = os.memfd_create("cfs-recovery-log")
+    try:
+        os.ftruncate(descriptor, _BYTES)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def read(descriptor: int) -> Iterator[Record]:
+    """Yield a log's checkpoint and the events since. Raises Newer for another format."""
+    version, half = os.pread(descriptor, 2, _VERSION_AT)
+    if version != _FORMAT.version:
+        raise _FORMAT.later(version)
+    with mmap.mmap(descriptor, _BYTES) as memory:
+        at = _START + half * HALF_BYTES
+        while True:
+            subject, value, flags, event = _RECORD.unpack_from(memory, at)
+            if not event:
+                return
+            start = at + _SIZE
+            at = start + (value if event in {Event.CHECKPOINT, Event.LOCKS} else 0)
+            yield Record(Event(event), subject, value, flags, memory[start:at])
+
+
+class RecoveryLog:
+    """The writing side of one client's recovery log."""
+
+    def __init__(self) -> None:
+        self._memory: mmap.mmap | None = None
+        self._at = self._due_at = 0
+        self._dirty: set[int] = set()
+        self._queued: set[int] = set()
+
+    def start(self, descriptor: int, checkpoint: bytes) -> None:
+        """Record into a new log or a dead process's, before any change. Raises OSError."""
+        self._memory = mmap.mmap(descriptor, _BYTES)
+        self.checkpoint(checkpoint)
+        self._memory[_VERSION_AT] = _FORMAT.version
+
+    def head(self, size: int) -> memoryview:
+        """Return the place for the head of the gateway's current request."""
+        assert self._memory is not None
+        assert size <= _VERSION_AT
+        return memoryview(self._memory)[:size]
+
+    @property
+    def checkpoint_is_due(self) -> bool:
+        """Whether the events take enough memory to be replaced by a checkpoint."""
+        return self._at > self._due_at
+
+    def checkpoint(self, state: bytes) -> None:
+        """Replace the log's contents with the client's encoded state."""
+        memory = self._memory
+        assert memory is not None
+        old = memory[_HALF_AT]
+        start = self._at = _START + (1 - old) * HALF_BYTES
+        memory.madvise(mmap.MADV_REMOVE, start, HALF_BYTES)  # a dead writer may have left a part
+        self._put_body(Event.CHECKPOINT, 0, state)
+        for event, inos in ((Event.DIRTY, self._dirty), (Event.QUEUED, self._queued)):
+            for ino in inos:
+                self.put(event, ino)
+        memory[_HALF_AT] = 1 - old
+        memory.madvise(mmap.MADV_REMOVE, _START + old * HALF_BYTES, HALF_BYTES)
+        self._due_at = self._at + max(EVENT_BYTES_MIN, min(self._at - start, HALF_BYTES // 8))
+
+    def put(self, event: Event, subject: int, value: int = 0, flags: int = 0) -> None:
+        """Record an event."""
+        if self._memory is not None:
+            _RECORD.pack_into(self._memory, self._at, subject, value, flags, event)
+            self._at += _SIZE
+
+    def cached(self, ino: int) -> None:
+        """Record that an inode is about to be passed to the kernel."""
+        self.put(Event.CACHED, ino)
+
+    def dirtied(self, ino: int) -> None:
+        """Record that a file has data that a crash would lose."""
+        if ino not in self._dirty and self._memory is not None:
+            self._dirty.add(ino)
+            self.put(Event.DIRTY, ino)
+
+    def cleaned(self, ino: int) -> None:
+        """Record that a file's data is durable, or no longer needed."""
+        if ino in self._dirty:
+            self._dirty.remove(ino)
+            self.put(Event.CLEAN, ino)
+
+    def queued(self, ino: int) -> None:
+        """Record that an inode has metadata changes that a crash would lose."""
+        if self._memory is not None:
+            self._queued.add(ino)
+            self.put(Event.QUEUED, ino)
+
+    def applied(self, ino: int) -> None:
+        """Record that an inode has no queued metadata operations left."""
+        if ino in self._queued:
+            self._queued.remove(ino)
+            self.put(Event.APPLIED, ino)
+
+    def locked(self, ino: int, key: Owner, locks: OwnerLocks) -> None:
+        """Record an owner's locks on a file, and whether the shard may know them differently."""
+        if self._memory is not None:
+            unsure = locks.unsure or locks.busy > 0
+            state = (ino, *key, locks.ranges, locks.fhs, unsure)
+            self._put_body(Event.LOCKS, ino, msgspec.msgpack.encode(state))
+
+    def _put_body(self, event: Event, subject: int, body: bytes) -> None:
+        assert self._memory is not None
+        start = self._at + _SIZE
+        self._memory[start : start + len(body)] = body
+        self.put(event, subject, len(body))
+        self._at += len(body)

@@ -1,0 +1,390 @@
+"""A mount whose daemon is killed: what programs keep, what they are told, and how it ends."""
+
+import contextlib
+import errno
+import fcntl
+import mmap
+import os
+import random
+import signal
+import socket
+import sqlite3
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from cfs.fs.gateway.fuse.attachment import device_of
+from cfs.fs.gateway.fuse.kernel import keeper
+from cfs.fs.node import processes
+from cfs.fs.node.daemons import daemons, keeper_of
+from tests.system.cluster import cfs, full, keeper_pid, run, until
+
+WITHOUT_RESEND = """
+from cfs.cli.main import main
+from cfs.fs.gateway.fuse.kernel import mount
+mount.WANTED &= ~mount.Init.HAS_RESEND
+main()
+"""
+"""A daemon that treats the kernel as one before Linux 6.9, and so do its successors."""
+WAITER = "import fcntl, sys; f = open(sys.argv[1]); print(flush=True); fcntl.flock(f, 2)"
+
+
+class Mount:
+    """A test's own mount of its own directory; `there` is that directory on another mount."""
+
+    def __init__(self, cluster, point, name):
+        self.point, self.client, self.there = point, cluster.join(name), cluster.mount / name
+        self.arguments = ("mount", "--dir", self.client, "--subdir", name, point)
+        self.there.mkdir()
+        point.mkdir()
+
+    @property
+    def daemon(self):
+        return processes.running(self.client)
+
+    @property
+    def keeper(self):
+        return keeper_pid(self.point)
+
+    def kill(self):
+        """Kill the daemon, and return its pid."""
+        pid = self.daemon
+        os.kill(pid, signal.SIGKILL)
+        return pid
+
+    def await_successor(self, pid):
+        until(lambda: self.daemon not in {None, pid}, seconds=60, what="a new daemon serves")
+        os.statvfs(self.point)
+
+    def crash(self):
+        self.await_successor(self.kill())
+
+    def foreground(self, *program, **options):
+        """Run `cfs mount --foreground`, and return the process once it or its child serves."""
+        before = self.daemon
+        program = program or ("-m", "cfs.cli.main")
+        command = [sys.executable, *program, *self.arguments, "--foreground"]
+        process = subprocess.Popen(command, **options)
+        until(lambda: device_of(str(self.point)), seconds=60, what="it is mounted")
+        self.await_successor(before)
+        return process
+
+    def processes(self):
+        """Return the pids of the mount's daemons and keepers."""
+        named = os.fsencode(self.client)
+        return [pid for pid, words in processes.command_lines() if named in words]
+
+
+@pytest.fixture
+def unmounted(cluster, tmp_path):
+    mount = Mount(cluster, tmp_path / "mnt", tmp_path.name.replace("_", "-"))
+    yield mount
+    cfs("umount", "--force", mount.point, check=False)
+    until(lambda: not mount.processes(), seconds=30, what="the daemon and its keeper exit")
+
+
+@pytest.fixture
+def mount(unmounted):
+    cfs(*unmounted.arguments)
+    return unmounted
+
+
+@pytest.fixture
+def opened():
+    """A function that opens a file for reading and writing, until the end of the test."""
+    descriptors = []
+
+    def open_file(path, data=b""):
+        descriptors.append(os.open(path, os.O_RDWR | os.O_CREAT))
+        if data:
+            os.write(descriptors[-1], data)
+            os.fsync(descriptors[-1])
+        return descriptors[-1]
+
+    yield open_file
+    for descriptor in descriptors:
+        with contextlib.suppress(OSError):
+            os.close(descriptor)
+
+
+def error_of(function, *arguments):
+    try:
+        function(*arguments)
+    except OSError as error:
+        return error.errno
+    return 0
+
+
+def is_locked(path, lock=fcntl.flock):
+    with path.open("r+b") as file:
+        return error_of(lock, file, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
+
+
+def is_blocked(pid):
+    """Return whether a process or thread waits for the reply to a FUSE request."""
+    return "request_wait_answer" in Path(f"/proc/{pid}/wchan").read_text()
+
+
+@contextlib.contextmanager
+def waiting_for_lock(path):
+    with subprocess.Popen([sys.executable, "-c", WAITER, path], stdout=subprocess.PIPE) as waiter:
+        try:
+            waiter.stdout.readline()
+            until(lambda: is_blocked(waiter.pid), seconds=30, what="the lock is requested")
+            os.statvfs(path)  # the daemon reads requests in order
+            yield waiter
+        finally:
+            waiter.kill()
+
+
+def test_programs_that_lost_nothing_notice_nothing(mount, opened, tmp_path):
+    here, there = mount.point, mount.there
+    (here / "dir").mkdir()
+    for number in range(400):
+        (here / "dir" / f"{number:0100}").touch()
+    log, nameless = opened(here / "log", b"first"), opened(here / "gone", b"nameless")
+    (here / "gone").unlink()
+    mapping = mmap.mmap(opened(here / "mapped", b"old"), 3)
+    flocked, ranges = opened(here / "flocked", b"x"), opened(here / "ranges", b"x")
+    fcntl.flock(flocked, fcntl.LOCK_EX)
+    (tmp_path / "bound").mkdir()
+    run("mount", "--bind", here / "dir", tmp_path / "bound")
+    try:
+        with os.scandir(here / "dir") as listing, waiting_for_lock(here / "flocked") as waiter:
+            names = [next(listing).name]
+            assert mapping[:] == b"old"
+            cfs("sync", here)
+            fcntl.lockf(ranges, fcntl.LOCK_EX, 10)  # granted without the shard
+            for _ in range(20):  # the last ones are only in a journal
+                os.write(log, b".")
+                os.fsync(log)
+            mount.crash()
+            os.write(log, b"last")
+            os.fsync(log)
+            assert (
+                os.pread(log, 99, 0) == (there / "log").read_bytes() == b"first%slast" % (b"." * 20)
+            )
+            assert os.pread(nameless, 99, 0) == b"nameless"
+            names += [entry.name for entry in listing]
+            assert sorted(names) == sorted(os.listdir(tmp_path / "bound"))  # noqa: PTH208
+            assert len(names) == 400
+            assert is_locked(there / "flocked")
+            assert is_locked(there / "ranges", fcntl.lockf)
+            os.pwrite(opened(there / "mapped"), b"new", 0)
+            until(lambda: mapping[:] == b"new", seconds=10, what="the mapping follows")
+            fcntl.flock(flocked, fcntl.LOCK_UN)
+            assert waiter.wait(30) == 0
+    finally:
+        mapping.close()
+        run("umount", "-il", tmp_path / "bound")
+    assert "Rss" in (status := Path(f"/proc/{mount.keeper}/status").read_text())
+    assert int(status.split("RssAnon:")[1].split()[0]) < 8 << 10, "KiB in the keeper"
+
+
+def test_lost_changes_are_reported_once(cluster, mount, opened, stopped):
+    here, (stop, resume) = mount.point, stopped
+    (here / "dir").mkdir()
+    kept, held = opened(here / "dir/kept", b"kept"), opened(here / "dir/held", b"old")
+    os.close(os.dup(opened(here / "dir/closed", b"old")))
+    large = random.Random(1).randbytes(100_000)
+    stop()
+    os.pwrite(held, large, 0)
+    with (here / "dir/closed").open("r+b") as file:
+        file.write(large)
+    assert os.pread(held, 3, 0) == large[:3]
+    pid = mount.kill()
+    resume()
+    mount.await_successor(pid)
+    assert error_of(os.fsync, kept) == 0
+    assert [error_of(os.fsync, held) for _ in range(2)] == [errno.EIO, 0]
+    assert os.pread(held, 3, 0) == (mount.there / "dir/held").read_bytes()[:3]
+    assert os.fstat(held).st_size == (mount.there / "dir/held").stat().st_size
+    assert error_of(os.rename, here / "dir/closed", here / "dir/kept") == errno.EIO
+    mount.crash()  # what is reported stays reported, and the rest stays due
+    assert error_of(os.fsync, held) == 0
+    assert error_of(os.fsync, opened(here / "dir/closed")) == errno.EIO
+    status = ("status", "--dir", cluster.state / "admin")
+    name = mount.there.name
+    until(lambda: name in cfs(*status, check=False).stdout, seconds=30, what="the status tells")
+
+
+@pytest.mark.acceptance
+def test_a_descriptor_whose_lock_was_taken_meanwhile_fails(mount, opened):
+    locked, other = opened(mount.point / "locked", b"x"), opened(mount.point / "other", b"x")
+    fcntl.flock(locked, fcntl.LOCK_EX)
+    late = mount.keeper
+    os.kill(late, signal.SIGSTOP)
+    try:
+        pid = mount.kill()
+        with (mount.there / "locked").open("r+b", buffering=0) as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            file.write(b"y")
+    finally:
+        os.kill(late, signal.SIGCONT)
+    mount.await_successor(pid)
+    for _ in range(2):
+        assert error_of(os.pwrite, locked, b"z", 0) == errno.EIO
+        assert error_of(os.pread, locked, 1, 0) == errno.EIO
+        assert os.pread(other, 1, 0) == b"x"
+        mount.crash()
+    assert (mount.point / "locked").read_bytes() == b"y"
+
+
+@pytest.mark.parametrize("resends", [pytest.param(True, marks=pytest.mark.acceptance), False])
+def test_requests_in_flight_end_although_the_dead_daemon_lingers(
+    cluster, unmounted, opened, resends
+):
+    """A read holds a page, for which a cache notification waits in a thread that cannot die."""
+    mount, data = unmounted, random.Random(2).randbytes(200_000)
+    opened(mount.there / "file", data)
+    first = mount.foreground(*(() if resends else ("-c", WITHOUT_RESEND)))
+    storage = [cluster.pid(name) for name in cluster.nodes("storage")]
+    reading = opened(mount.point / "file")
+    with ThreadPoolExecutor() as pool:
+        try:
+            for pid in storage:
+                os.kill(pid, signal.SIGSTOP)
+            read = pool.submit(os.pread, reading, 100, 0)
+            time.sleep(0.5)
+            change = pool.submit((mount.there / "file").chmod, 0o600)
+            tasks = Path(f"/proc/{first.pid}/task")
+            until(
+                lambda: any(") D " in (task / "stat").read_text() for task in tasks.iterdir()),
+                seconds=10,
+                what="the notification waits",
+            )
+            mount.kill()
+        finally:
+            for pid in storage:
+                os.kill(pid, signal.SIGCONT)
+        first.wait(30)
+        change.result(60)
+        assert read.result(60) == data[:100]  # the kernel repeats a failed readahead
+    with waiting_for_lock_of(opened, mount) as waiter:
+        mount.crash()
+        assert (waiter.poll() is None) if resends else waiter.wait(30)
+
+
+def waiting_for_lock_of(opened, mount):
+    fcntl.flock(opened(mount.point / "lock", b"x"), fcntl.LOCK_EX)
+    return waiting_for_lock(mount.point / "lock")
+
+
+def test_a_crash_loop_ends_in_a_dead_mount(mount):
+    assert mount.keeper
+    killed = {mount.kill()}
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(error_of, os.statvfs, mount.point)
+        while keeper_of(mount.point):
+            for pid in {daemon.pid for daemon in daemons(mount.point)} - killed:
+                killed.add(pid)
+                os.kill(pid, signal.SIGKILL)
+        assert waiting.result(30) in {errno.ENOTCONN, errno.ECONNABORTED}
+    assert len(killed) == keeper.CRASHES_MAX
+    assert "times in a row" in (mount.client / "log/mount.log").read_text()
+    assert "gone already" in cfs("umount", mount.point, check=False).stderr
+
+
+@pytest.mark.acceptance
+def test_every_daemon_has_a_keeper(mount, opened):
+    """After a remount, a refused one, the keeper's death, and a supervisor's restart."""
+    held = opened(mount.point / "file", b"data")
+    cfs("remount", mount.point)
+    mount.crash()
+    cfs("remount", mount.point)
+    os.kill(old := mount.keeper, signal.SIGKILL)
+    until(lambda: mount.keeper != old, seconds=30, what="the keeper is replaced")
+    mount.kill()
+    cfs(*mount.arguments)
+    assert "other options" in cfs(*mount.arguments, "--noatime", check=False).stderr
+    supervised = mount.foreground()
+    assert mount.daemon == supervised.pid
+    mount.crash()
+    supervised.wait(30)
+    assert os.pread(held, 9, 0) == b"data"
+    until(lambda: len(mount.processes()) == 2, seconds=30, what="earlier keepers exit")
+
+
+@pytest.mark.acceptance
+@pytest.mark.parametrize("command", ["cfs umount", "umount -il", "umount -if"])
+def test_unmounting_right_after_a_crash_leaves_no_process(mount, command):
+    mount.kill()
+    run(*command.split(), mount.point)
+    until(lambda: not mount.processes(), seconds=10, what="the processes exit")
+    cfs(*mount.arguments)
+
+
+@pytest.mark.acceptance
+def test_systemd_always_knows_a_live_main_process(unmounted, tmp_path):
+    mount = unmounted
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(str(tmp_path / "notify"))
+        systemd.settimeout(60)
+        service = {"NOTIFY_SOCKET": str(tmp_path / "notify"), keeper.NOTIFY_ACCESS: "all"}
+        started = mount.foreground(env=os.environ | service)
+        assert mount.keeper == started.pid
+        assert systemd.recv(99) == b"MAINPID=%d" % mount.daemon
+        assert systemd.recv(99).startswith(b"READY=1")
+        mount.crash()
+        assert systemd.recv(99) == b"MAINPID=%d" % mount.daemon
+        cfs("umount", mount.point)
+        assert started.wait(30) == 0
+
+
+def append_and_count(directory, done):
+    """Append numbered lines and make directories; return those that certainly were stored."""
+    certain, number = [], 0
+    descriptor = os.open(directory / "lines", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    while not done:
+        number += 1
+        with contextlib.suppress(OSError):
+            os.write(descriptor, b"%d\n" % number)
+            os.fsync(descriptor)
+            certain.append(number)
+    os.close(descriptor)
+    return certain
+
+
+def commit_rows(path, done):
+    """Insert rows in transactions, reconnecting after errors; return the committed ones."""
+    committed, number = [], 0
+    while not done:
+        with (
+            contextlib.suppress(sqlite3.OperationalError),
+            contextlib.closing(sqlite3.connect(path, timeout=60, isolation_level=None)) as database,
+        ):
+            database.execute("PRAGMA synchronous = EXTRA")
+            while not done:
+                number += 1
+                database.execute("INSERT INTO rows VALUES (?, ?)", (str(path), number))
+                committed.append((str(path), number))
+                time.sleep(0.02)
+    return committed
+
+
+@pytest.mark.acceptance
+def test_nothing_durable_is_lost_or_repeated_under_random_kills(mount):
+    rng, done = random.Random(3), []
+    with contextlib.closing(sqlite3.connect(mount.there / "db")) as database:
+        database.execute("CREATE TABLE rows (path, number)")
+    with ThreadPoolExecutor() as pool:
+        lines = pool.submit(append_and_count, mount.point, done)
+        rows = [pool.submit(commit_rows, top / "db", done) for top in (mount.point, mount.there)]
+        try:
+            for number in range(full(100, 12)):
+                time.sleep(rng.random() + (keeper.STABLE_S if number % 5 == 0 else 0))
+                mount.crash()
+        finally:
+            done.append(True)
+    stored = [int(line) for line in (mount.there / "lines").read_bytes().split()]
+    assert stored == sorted(set(stored))
+    assert set(stored) >= set(lines.result()) != set()
+    with contextlib.closing(sqlite3.connect(mount.there / "db")) as database:
+        assert database.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+        found = set(database.execute("SELECT * FROM rows"))
+    for committed in rows:
+        assert found >= set(committed.result()) != set()

@@ -1,0 +1,135 @@
+"""Tests that a recovery log describes its client at any moment, and what a successor does."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import random
+from collections.abc import Iterator
+
+import msgspec
+import pytest
+import trio
+
+from cfs.core.errors import FsError
+from cfs.core.levels import Newer
+from cfs.fs.client import recovery, recovery_log
+from cfs.fs.client.files import Files
+from cfs.fs.client.handover import ClientState
+from cfs.fs.client.recovery_log import Event, RecoveryLog
+from tests.unit.fs.client.world import World, run
+
+
+@pytest.fixture
+def memory() -> Iterator[int]:
+    descriptor = recovery_log.create()
+    yield descriptor
+    os.close(descriptor)
+
+
+def replayed(memory: int) -> ClientState:
+    checkpoint, *events = recovery_log.read(memory)
+    return recovery.replay(msgspec.msgpack.decode(checkpoint.body, type=ClientState), events)
+
+
+def essentials(state: ClientState) -> tuple[object, ...]:
+    locks = {(k.ino, k.flock, k.owner): (k.ranges, set(k.fhs)) for k in state.locks if k.ranges}
+    return (
+        state.numbering,
+        set(state.files),
+        set(state.directories),
+        locks,
+        state.next_handle,
+        set(state.losses),
+        set(state.unreported),
+    )
+
+
+async def random_call(rng: random.Random, files: Files, handles: dict[int, int]) -> None:
+    name = b"f%d" % rng.randrange(4)
+    if not handles or rng.random() < 0.2:
+        fh, attr = await files.create_file(1, name, 0o644, os.O_RDWR)
+        handles[fh] = attr.ino
+        return
+    fh = rng.choice(list(handles))
+    start, kind = rng.randrange(9), rng.randrange(3)
+    match rng.randrange(9):
+        case 0:
+            del handles[fh]
+            await files.release(fh)
+        case 1 | 2:
+            await files.write(fh, start, b"data")
+        case 3:
+            await files.fsync(fh)
+        case 4 | 5:
+            await files.setlk(handles[fh], fh, start, start + 2, kind, 7, wait=False, fh=fh)
+        case 6:
+            await files.unlink(1, name)
+        case 7:
+            directory = await files.opendir(1)
+            if kind:
+                await files.releasedir(directory)
+        case _:
+            files.client.ownership.fail(files.handle(fh).file, FsError(errno.EIO))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_log_equals_the_client_after_every_call(memory: int, seed: int) -> None:
+    async def scenario(world: World) -> None:
+        rng, files, handles = random.Random(seed), await world.client("a"), {}
+        client, other = files.client, await world.client("b")
+        client.recovery_log.start(memory, msgspec.msgpack.encode(files.state()))
+        for _ in range(200):
+            with contextlib.suppress(FsError):
+                await random_call(rng, files, handles)
+            if rng.random() < 0.1:
+                with contextlib.suppress(FsError):
+                    await other.getattr(rng.choice([1, *handles.values()]))
+            if rng.random() < 0.05:
+                client.recovery_log.checkpoint(msgspec.msgpack.encode(files.state()))
+            state = replayed(memory)
+            assert essentials(state)[1:] == essentials(files.state())[1:]
+            assert state.unstored is not None
+            at_risk = {file.ino for file in client.ownership.files if file.dirty}
+            at_risk |= {ino for ino, inode in client.inodes.items() if inode.pending}
+            assert at_risk <= set(state.unstored)
+        await trio.sleep(5)
+        assert replayed(memory).unstored == ()
+        assert essentials(replayed(memory)) == essentials(files.state())
+
+    run(scenario)
+
+
+def test_golden_bytes_and_a_writer_that_dies_within_a_record(memory: int) -> None:
+    log = RecoveryLog()
+    log.start(memory, b"state")
+    log.put(Event.OPENED, 1, 2, 3)
+    start = 4096 + recovery_log.HALF_BYTES
+    golden = bytes.fromhex(
+        "0000000000000000 0500000000000000 00000000 000000 01 7374617465"
+        "0100000000000000 0200000000000000 03000000 000000 02"
+    )
+    assert os.pread(memory, 2, 128) == b"\1\1"
+    assert os.pread(memory, len(golden), start) == golden
+    os.pwrite(memory, golden[-24:-1], start + len(golden))
+    os.pwrite(memory, golden * 3, 4096)  # half of a checkpoint
+    assert [record.event for record in recovery_log.read(memory)] == [
+        Event.CHECKPOINT,
+        Event.OPENED,
+    ]
+    RecoveryLog().start(memory, b"other")
+    assert [record.body for record in recovery_log.read(memory)] == [b"other"]
+    os.pwrite(memory, b"\2", 128)
+    with pytest.raises(Newer):
+        list(recovery_log.read(memory))
+
+
+def test_checkpoints_bound_the_memory(memory: int) -> None:
+    log = RecoveryLog()
+    log.start(memory, b"state")
+    for ino in range(200_000):
+        log.cached(ino)
+        if log.checkpoint_is_due:
+            log.checkpoint(b"state")
+    assert os.fstat(memory).st_blocks * 512 <= 4 * recovery_log.EVENT_BYTES_MIN
