@@ -9,21 +9,16 @@ Protocol timers (Raft ticks, heartbeats, lease renewals) and event-driven tasks 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import NoReturn, Protocol
+from typing import NoReturn
 
 import trio
 
 from cfs.core.errors import CfsError, Retryable
 from cfs.net.log import LOG
+from cfs.net.workers import Worker, listed
 
 REPEAT_LOG_S = 60.0
 """The time after which an unchanged error of a worker is logged again."""
-
-
-class Reporting(Protocol):
-    """A worker whose last error appears in `cfs status` and in metrics."""
-
-    last_error: str
 
 
 async def run_periodically(
@@ -34,7 +29,7 @@ async def run_periodically(
     wait_first: bool = False,
     retry_s: float | None = None,
     tolerate: tuple[type[Exception], ...] = (CfsError,),
-    worker: Reporting | None = None,
+    worker: Worker | None = None,
     **log_fields: object,
 ) -> NoReturn:
     """Run `step` until cancelled, with a pause of `interval_s` after each run.
@@ -42,24 +37,28 @@ async def run_periodically(
     An error listed in `tolerate` is logged as `failure_event` and kept in `worker.last_error` until
     a step succeeds; `retry_s` then replaces the interval. Any other error ends the loop, as does
     every error of a step that names no `failure_event` because it handles its own failures.
+
+    `worker` is listed while the loop runs (`cfs.net.workers`). Only a loop that is part of another
+    worker's attempt, such as a keepalive, tolerates errors without one.
     """
     interval = interval_s if callable(interval_s) else lambda: interval_s
     logged, logged_at = "", 0.0
-    if wait_first:
-        await trio.sleep(interval())
-    while True:
-        try:
-            await step()
-        except tolerate as error:
-            if not failure_event:
-                raise
-            failure = str(error) or type(error).__name__
-            if failure != logged or trio.current_time() >= logged_at + REPEAT_LOG_S:
-                log = LOG.info if isinstance(error, Retryable) else LOG.warning
-                log(failure_event, error=failure, **log_fields)
-                logged, logged_at = failure, trio.current_time()
-        else:
-            failure = logged = ""
-        if worker is not None:
-            worker.last_error = failure
-        await trio.sleep(retry_s if failure and retry_s is not None else interval())
+    with listed(worker):
+        if wait_first:
+            await trio.sleep(interval())
+        while True:
+            try:
+                await step()
+            except tolerate as error:
+                if not failure_event:
+                    raise
+                failure = str(error) or type(error).__name__
+                if failure != logged or trio.current_time() >= logged_at + REPEAT_LOG_S:
+                    log = LOG.info if isinstance(error, Retryable) else LOG.warning
+                    log(failure_event, error=failure, **log_fields)
+                    logged, logged_at = failure, trio.current_time()
+            else:
+                failure = logged = ""
+            if worker is not None:
+                worker.last_error = failure
+            await trio.sleep(retry_s if failure and retry_s is not None else interval())

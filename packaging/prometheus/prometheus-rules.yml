@@ -465,6 +465,13 @@ groups:
         annotations:
           summary: "The file system is read-only while a backup is restored"
           description: "if cfs backup restore has stopped, run it again; cfs status shows the details"
+      - alert: CfsWorkerFailing
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="worker_failing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="worker_failing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A background worker keeps failing"
+          description: "see its error in cfs admin jobs --workers, and that node's log; cfs status shows the details"
       - alert: CfsSnapshotsLate
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="snapshots_late"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="snapshots_late"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 15m

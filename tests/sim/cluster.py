@@ -23,8 +23,8 @@ from cfs.core.root import commands, records
 from cfs.core.root.sites import SECRET_FOLLOWS
 from cfs.fs.membership.directory import Membership
 from cfs.fs.root.bootstrap import map_after
+from cfs.fs.root.cluster.health.detector import lacks_fragments
 from cfs.fs.root.runtime.vault import Vault
-from cfs.fs.root.storage.placement.repair_scheduler import lacks_fragments
 from tests.sim.clocks import EPOCH_NS
 from tests.sim.engine import inside
 from tests.sim.loans import FakeEngine
@@ -452,7 +452,7 @@ class Cluster:
             return self._pending_repairs(leading.node.root_server)
 
     def _pending_repairs(self, server: Any) -> str | None:
-        scheduler = server._leadership._scheduler
+        scheduler = server.storage.scheduler
         for record in server.replica.nodes():
             if record.node.role == Role.STORAGE and record.node.name in self.machines:
                 report = scheduler.store_of(record.node.node_id)

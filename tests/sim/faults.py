@@ -544,5 +544,5 @@ class Nemesis(Changes):
         while trio.current_time() < until:
             for machine in self.cluster.metas():
                 if machine.node is not None:
-                    machine.node.root_server.collector.wake()
+                    machine.node.root_server.storage.collector.wake()
             await trio.sleep(0.3 * rng.random())

@@ -144,7 +144,7 @@ async def changes_during_seeding(scene: Scene) -> None:
     async def interfere(growth: ShardGrowth, shards: range, command: Any, *rest: Any) -> None:
         await send(growth, shards, command, *rest)
         if type(command).__name__ == "Seed" and names:
-            await scene.cluster.root_server().snapshots.delete(names.pop())
+            await scene.cluster.root_server().namespace.snapshots.delete(names.pop())
             await trio.sleep(1.0)
 
     with patch.object(ShardGrowth, "_send", interfere):
@@ -164,7 +164,7 @@ async def leader_dies_at_every_step(scene: Scene) -> None:
             left[0] -= 1
         if left[0] == 0:
             nodes = (m for m in cluster.metas() if m.node)
-            next(m for m in nodes if m.node.root_server._growth is growth).cut_power(None)
+            next(m for m in nodes if m.node.root_server.namespace.growth is growth).cut_power(None)
             await trio.sleep_forever()
 
     with patch.object(ShardGrowth, "_send", die):

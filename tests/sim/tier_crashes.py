@@ -92,7 +92,7 @@ class Crashes:
 
 
 def _state_of(machine: Any) -> str:
-    return str(machine.node.root_server.tiering._readable_config().state)
+    return str(machine.node.root_server.storage.tiering._readable_config().state)
 
 
 async def crash_at_every_step(scene: Scene, victims: str) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import cfs.fs
+import cfs.fs.root
 
 ROOT = Path(__file__).parents[2]
 LAYERS = ["core", "net", "fs", "cli"]
@@ -29,7 +30,7 @@ LASTING = {
     "root/runtime/leadership.py",
     "root/cluster/members.py",
     "root/reports/service.py",
-    "root/server.py",
+    "root/runtime/runtime.py",
     "store/scrubber.py",
     "store/service.py",
 }
@@ -108,15 +109,23 @@ def test_imports_have_no_cycle(*, types: bool) -> None:
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which names one
 
 
-def test_packages_inside_fs_import_only_earlier_packages():
-    order = [line.split()[0] for line in cfs.fs.__doc__.splitlines()[2:]]
-    assert sorted(order) == sorted(p.parent.name for p in ROOT.glob("cfs/fs/*/__init__.py"))
+@pytest.mark.parametrize("package", [cfs.fs, cfs.fs.root], ids=lambda package: package.__name__)
+def test_subpackages_import_only_earlier_ones(package):
+    """A package's docstring lists its parts in the order in which they may import each other."""
+    top, prefix = Path(package.__file__).parent, f"{package.__name__}."
+    order = [line.split()[0].rstrip("/") for line in package.__doc__.split("\n\n")[-1].splitlines()]
+    part_of = {
+        path: path.relative_to(top).parts[0].removesuffix(".py")
+        for path in top.rglob("*.py")
+        if path != top / "__init__.py"
+    }
+    assert sorted(order) == sorted(set(part_of.values()))
     upward = [
         (ids(path), name)
-        for index, package in enumerate(order)
-        for path in (ROOT / "cfs/fs" / package).rglob("*.py")
+        for path, part in part_of.items()
         for name in imported(ast.parse(path.read_text()), types=True)
-        if name.startswith("cfs.fs.") and name.split(".")[2] in order[index + 1 :]
+        if name.startswith(prefix)
+        and name.removeprefix(prefix).split(".")[0] in order[order.index(part) + 1 :]
     ]
     assert upward == []
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -28,11 +30,13 @@ from cfs.cli.output.screen import Console
 from cfs.core.api import admin
 from cfs.core.api.admin import Job
 from cfs.core.api.methods import ROOT_ADMIN
-from cfs.core.errors import DeadlineExceeded, Refused, Retryable
+from cfs.core.errors import DeadlineExceeded, Malformed, Refused, Retryable
 from cfs.fs.display.escaping import one_line, quoted
 from cfs.fs.gateway.fuse.control_requests import ControlRequest
+from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_rate, rate_text
 from cfs.fs.root.runtime.jobs.progress import progress_text
+from cfs.net.clocks import format_duration
 
 POLL_S = 0.5
 WATCH_S = 1.0
@@ -60,14 +64,24 @@ OnMount = Annotated[
 app = typer.Typer(help="Follow, pause, resume, cancel or throttle a job.", no_args_is_help=True)
 Number = Annotated[int, typer.Argument(help="Job id, as shown by `cfs admin jobs`.")]
 
+ListWorkers = Annotated[
+    bool, typer.Option("--workers", help="List the permanent background workers instead.")
+]
+
 
 def list_jobs(
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
     watch: Annotated[bool, typer.Option("--watch", help="Refresh until Ctrl-C.")] = False,  # noqa: FBT002
     every: Annotated[bool, typer.Option("--all", help="Include finished jobs.")] = False,  # noqa: FBT002
+    workers: ListWorkers = False,  # noqa: FBT002
 ) -> None:
-    """List background jobs with their progress and last error."""
+    """List background jobs with their progress and last error, and any failing workers."""
+    if workers:
+        if every:
+            raise ConfigurationError("--all applies to jobs, not to --workers: leave it out")
+        _list_workers(directory, watch=watch, as_json=as_json)
+        return
     if watch:
         watching.watch(
             lambda: fetch_jobs(directory),
@@ -81,6 +95,9 @@ def list_jobs(
         typer.echo(json.dumps(_plain_jobs(all_jobs), indent=2))
         return
     Console(wide=WIDTH).print(_table(all_jobs, every=every))
+    with suppress(Refused):  # the leader runs an older release
+        if failing := [worker for worker in _fetch_workers(directory) if worker.failing_s]:
+            Console(wide=WIDTH).print(_worker_table(failing))
 
 
 @app.command()
@@ -378,6 +395,42 @@ _DONE = {"pause": "paused", "resume": "resumed", "cancel": "cancelled", "rate": 
 def fetch_jobs(directory: Path) -> tuple[Job, ...]:
     """Fetch all jobs that the cluster has on record, oldest first."""
     return call_admin(directory, admin.JobList()).jobs
+
+
+def _list_workers(directory: Path, *, watch: bool, as_json: bool) -> None:
+    def plain(workers: Iterable[admin.WorkerRow]) -> Any:
+        return [admin.plain(worker) for worker in workers]
+
+    fetch = partial(_fetch_workers, directory)
+    if watch:
+        watching.watch(fetch, _worker_table, plain, every_s=WATCH_S, as_json=as_json)
+    if as_json:
+        typer.echo(json.dumps(plain(fetch()), indent=2))
+    else:
+        Console(wide=WIDTH).print(_worker_table(fetch()))
+
+
+def _fetch_workers(directory: Path) -> tuple[admin.WorkerRow, ...]:
+    try:
+        return call_admin(directory, admin.WorkerList()).workers
+    except Malformed:
+        raise Refused(
+            "the root leader runs an older release, which lists its workers in cfs status --json"
+        ) from None
+
+
+def _worker_table(workers: Sequence[admin.WorkerRow]) -> Table:
+    table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
+    for column in ("node", "worker", "state", "progress", "last error"):
+        table.add_column(column, no_wrap=column not in ("progress", "last error"))
+    for worker in workers:
+        state = (
+            f"failing for {format_duration(worker.failing_s)}" if worker.failing_s else worker.state
+        )
+        table.add_row(
+            *map(one_line, (worker.node, worker.name, state, worker.progress, worker.last_error))
+        )
+    return table
 
 
 def _table(jobs: Sequence[Job], *, every: bool) -> Table | str:

@@ -23,7 +23,8 @@ from cfs.cli.output import data_paths, gateways, tier, transports
 from cfs.cli.output.screen import Console, styled
 from cfs.cli.output.totals import size
 from cfs.core import levels
-from cfs.core.api.root import NodeStatus, Status, WorkerStatus
+from cfs.core.api.root import NodeStatus, Status
+from cfs.core.api.workers import WorkerStatus
 from cfs.fs.display.escaping import one_line
 from cfs.fs.display.totals import totals, with_domains
 

@@ -15,6 +15,7 @@
     store         fragments and the dedupe index (any process -> storage node)
     root          sessions, enrolment, heartbeats, the map (any process -> root leader)
     admin         administrative commands and their replies (administrator -> root leader)
+    workers       the status of background workers (any node or gateway -> root leader)
     rollout       canary upgrades (upgrade agent -> root leader)
     snapshots     listing and taking snapshots (root leader -> shard leader)
     sorted_names  listing a large directory in key order (S3 gateway -> shard leader)

@@ -6,6 +6,8 @@ from typing import Literal
 
 import msgspec
 
+from cfs.core.api.workers import WorkerStatus
+
 GATEWAYS_LEVEL = 4
 """The cluster feature level needed for NFS exports, gateway heartbeats and IP failover.
 
@@ -68,6 +70,7 @@ class GatewayHeartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     """Why the gateway cannot configure floating IP addresses."""
     leaving: bool = False
     """Whether this is the last heartbeat before a planned stop."""
+    workers: tuple[WorkerStatus, ...] = ()
 
 
 class GatewayOrders(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

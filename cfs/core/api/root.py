@@ -16,6 +16,7 @@ from cfs.core.api.s3 import Access
 from cfs.core.api.smb import Table as SmbTable
 from cfs.core.api.store import StoreStat
 from cfs.core.api.tier import TierSummary
+from cfs.core.api.workers import WorkerStatus
 
 NOT_REPORTED = -1
 """The placeholder for an RPC reply field that the server's older release does not send."""
@@ -232,6 +233,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Samples of this metadata node's mounts and gateways, with and without the engine."""
     connections: dict[str, int] | None = None
     """Incoming connections by transport, if the node offers RDMA; empty if they are unknown."""
+    workers: tuple[WorkerStatus, ...] = ()
+    """The process's background workers. The cluster status does not repeat them."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -277,16 +280,6 @@ class FreeSpace(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 class GetStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask the cluster leader for the cluster status."""
-
-
-class WorkerStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A background worker's name, node, state, progress and last error."""
-
-    name: str
-    node: str
-    state: str
-    progress: str = ""
-    last_error: str = ""
 
 
 class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

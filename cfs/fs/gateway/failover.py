@@ -29,6 +29,7 @@ from cfs.net import interfaces
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
+from cfs.net.workers import Worker
 
 RETRY_S = 0.2
 ANNOUNCEMENTS = 3
@@ -84,6 +85,7 @@ class Failover:
         await run_periodically(
             self._heartbeat,
             HEARTBEAT_S,
+            worker=Worker("gateway-heartbeat"),
             failure_event="gateway_heartbeat_failed",
             retry_s=RETRY_S,
             tolerate=(CfsError, OSError),

@@ -18,6 +18,7 @@ from cfs.net.certificates import WEB_VALID_S, make_request, new_key
 from cfs.net.identity import load_certificate
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 
@@ -108,7 +109,11 @@ class ClusterCertificate:
             await self._renew()
 
         await run_periodically(
-            step, POLL_S, wait_first=True, failure_event="web_certificate_not_renewed"
+            step,
+            POLL_S,
+            wait_first=True,
+            worker=Worker("web-certificate"),
+            failure_event="web_certificate_not_renewed",
         )
 
     def _now_s(self) -> float:

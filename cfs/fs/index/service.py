@@ -24,12 +24,14 @@ from cfs.core.api.reports import (
     IndexState,
     Rows,
 )
+from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import CfsError, Corrupt, Refused
 from cfs.fs.index import results, tasks
 from cfs.fs.index.child import Child
 from cfs.fs.index.feeder import PERIOD_S, Feeder, Fetch
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 _R = TypeVar("_R", Consumers, Rows)
 
@@ -39,6 +41,23 @@ WAIT_S = 10.0
 """How long a query waits for an update before it settles for an older version, if there is one."""
 REBUILD_PAUSE_S = 300.0
 """The pause after a failed build, unless a query arrives."""
+
+
+class _IndexWorker(Worker):
+    """The worker that updates the index. Its state and progress are those of the feeder."""
+
+    def __init__(self, feeder: Callable[[], Feeder | None]) -> None:
+        super().__init__("index", has_problem=True)
+        self._feeder = feeder
+
+    def status(self, node: str) -> WorkerStatus:
+        if (feeder := self._feeder()) is None:
+            return super().status(node)
+        return replace(
+            super().status(node),
+            state="ready" if feeder.manifest else "building",
+            progress=f"{feeder.scanned_records + feeder.changed_records:,} records read",
+        )
 
 
 class Index:
@@ -52,7 +71,7 @@ class Index:
         shard_count: Callable[[], int],
         mode: Callable[[], IndexMode],
     ) -> None:
-        self.last_error = ""
+        self.worker = _IndexWorker(lambda: self._feeder)
         self._directory = directory
         self._fetch = fetch
         self._shard_count = shard_count
@@ -73,7 +92,9 @@ class Index:
         task_status.started()
         self._wake.set()
         try:
-            await run_periodically(self._step, 0, failure_event="index_update_failed", worker=self)
+            await run_periodically(
+                self._step, 0, failure_event="index_update_failed", worker=self.worker
+            )
         finally:
             self._running = False
             await self.discard()
@@ -93,7 +114,7 @@ class Index:
         return IndexState(
             mode=self._mode(),
             node=node,
-            error=self.last_error,
+            error=self.worker.last_error,
             state="ready" if manifest else "building" if feeder else "stopped",
             age_s=_age_s(feeder) if feeder and manifest else None,
             disk_bytes=manifest.disk_bytes if manifest else 0,

@@ -17,6 +17,7 @@ from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_HEARTBEAT
 from cfs.core.api.root import GroupLoad, Heartbeat, HeartbeatReply, RequestTotals
 from cfs.core.api.store import StoreStat
+from cfs.core.api.workers import WorkerStatus, for_heartbeat
 from cfs.core.errors import CfsError
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.view import ClusterView
@@ -74,6 +75,7 @@ class HeartbeatSender:
         requests: Callable[[], dict[str, RequestTotals]] = dict,
         peers: Callable[[], Iterable[Peer]] = tuple,
         connections: Callable[[], dict[str, int] | None] = lambda: None,
+        workers: Callable[[], Iterable[WorkerStatus]] = tuple,
     ) -> None:
         self._node_id = node_id
         self._view = view
@@ -93,6 +95,7 @@ class HeartbeatSender:
         self._older_mounts = older_mounts
         self._requests = requests
         self._peers = peers
+        self._workers = workers
         self._connections = connections
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -196,6 +199,7 @@ class HeartbeatSender:
             native_clients=_client_names(peer for peer in self._peers() if peer.native),
             python_clients=_client_names(peer for peer in self._peers() if not peer.native),
             connections=self._connections(),
+            workers=for_heartbeat(self._workers()),
         )
 
 

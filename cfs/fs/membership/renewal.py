@@ -25,6 +25,7 @@ from cfs.net.identity import Identity
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Threads, WallClock
+from cfs.net.workers import Worker
 
 POLL_S = 2.0
 RETRY_S = 5.0
@@ -79,7 +80,11 @@ class Renewal:
                 LOG.info("certificate_renewed", serial=f"{identity.subject.serial:x}")
 
         await run_periodically(
-            step, POLL_S, retry_s=RETRY_S, failure_event="certificate_not_renewed"
+            step,
+            POLL_S,
+            retry_s=RETRY_S,
+            worker=Worker("certificate"),
+            failure_event="certificate_not_renewed",
         )
 
     async def _due(self, identity: Identity) -> bool:

@@ -63,6 +63,7 @@ from cfs.net.handlers import Context, Handler
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.tasks import open_tasks
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 
@@ -473,6 +474,7 @@ class MetaService:
             lambda: leader.group.raise_level(self._level()),
             LEVEL_POLL_S,
             tolerate=(Retryable,),
+            worker=Worker("shard-level"),
             failure_event="shard_level_not_raised",
         )
 

@@ -20,8 +20,9 @@ from cfs.core.root.records import JobState
 from cfs.core.root.sites import SiteRole
 from cfs.fs.metrics import reports, table
 from cfs.fs.metrics.page import Page
-from cfs.fs.root.cluster.health.kinds import KINDS, Problem
+from cfs.fs.root.cluster.health.kinds import KINDS
 from cfs.fs.root.cluster.health.replication_lag import Replication
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.server import RootServer
 from cfs.net.periodic import run_periodically
 
@@ -70,10 +71,10 @@ class ClusterMetrics:
         states = Counter(job.state for job in read_jobs(root_server.replica.state))
         for state in (JobState.RUNNING, JobState.PAUSED, JobState.FAILED):
             page.put(table.JOBS, states[state], state)
-        for worker in root_server.workers.values():
+        for worker in root_server.workers.statuses():
             page.put(table.WORKERS, int(bool(worker.last_error)), worker.name)
         with suppress(CfsError):  # the status reports it
-            for backup in root_server.backup_catalog.read().destinations:
+            for backup in root_server.backups.catalog.read().destinations:
                 target = backup.target
                 page.put(
                     table.BACKUP_TIME, backup.taken_ms // 1000, target.location, target.endpoint

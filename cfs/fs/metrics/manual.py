@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from cfs.fs.metrics.alerts import rules, span
 from cfs.fs.metrics.table import TABLE, ExportedBy, Metric, Type
-from cfs.fs.root.cluster.health.kinds import Severity
+from cfs.fs.root.runtime.problems import Severity
 from cfs.net.histogram import BOUNDS_S
 
 _HEAD = """\

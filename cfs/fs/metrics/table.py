@@ -56,6 +56,14 @@ BUILD = Metric(
     exported_by=ExportedBy.EVERY,
     meaning="always 1; the labels give the software version and role",
 )
+WORKER_FAILING = Metric(
+    name="cfs_worker_failing_seconds",
+    type=GAUGE,
+    unit="seconds",
+    labels=("worker",),
+    exported_by=ExportedBy.EVERY,
+    meaning="for how long a background worker has failed; 0 until three attempts in a row fail",
+)
 STARTED = Metric(
     name="process_start_time_seconds",
     type=GAUGE,

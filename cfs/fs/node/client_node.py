@@ -73,6 +73,7 @@ class ClientNode:
     ) -> Files:  # fmt: skip
         """Connect to the cluster, waiting up to `wait_s`, and return a file system client."""
         process = self.process
+        process.workers.adopt()
         if self._disk is not None:
             await self._disk.start(nursery)
         await nursery.start(process.pool.run)

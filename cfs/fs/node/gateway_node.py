@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import structlog
 import trio
 
@@ -18,6 +19,7 @@ from cfs.core.api.gateways import GATEWAYS_LEVEL, GatewayHeartbeat, GatewayOrder
 from cfs.core.api.methods import ROOT_GATEWAY, ROOT_KEYS, ROOT_WEB
 from cfs.core.api.root import GetVolumeKeys, MakeWebCertificate, WebCertificate
 from cfs.core.api.s3 import Access, Key
+from cfs.core.api.workers import for_heartbeat
 from cfs.core.errors import Refused
 from cfs.fs.client.files import Files
 from cfs.fs.gateway import supervisor
@@ -103,6 +105,9 @@ async def _run_services(process: Process, services: Sequence[Service], stopped: 
     async def send(heartbeat: GatewayHeartbeat) -> GatewayOrders:
         if process.view.map.level < GATEWAYS_LEVEL:
             return GatewayOrders()
+        heartbeat = msgspec.structs.replace(
+            heartbeat, workers=for_heartbeat(process.workers.statuses())
+        )
         orders: GatewayOrders = await process.leader.call(
             ROOT_GATEWAY, heartbeat, timeout_s=HEARTBEAT_TIMEOUT_S
         )

@@ -69,6 +69,9 @@ SESSION_RETRY_S = 0.5
 class MetaNode:
     """A metadata node of a cluster."""
 
+    IS_MAIN = True
+    """Whether this is the node's main process, which can hold the root group."""
+
     def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
         self._clients: list[Files] = []
         self.process = process = Process(
@@ -149,6 +152,8 @@ class MetaNode:
             links=SiteLinks(process.directory, lambda: self.root_server.vault),
             number=self._numbers.make,
             outgrown=process.outgrown,
+            workers=process.workers,
+            is_main=self.IS_MAIN and isinstance(process.ports, SystemPorts),
         )
 
     def _data(self, uploader: Uploader) -> DataPath:
@@ -162,8 +167,13 @@ class MetaNode:
             ),
             uploader=uploader,
             ready=self._ensure_session,
-            dispatcher=Dispatcher(calls=self.process.pool, uploader=uploader),
+            dispatcher=Dispatcher(
+                calls=self.process.pool, uploader=uploader, throttle=self._throttle
+            ),
         )
+
+    async def _throttle(self, node: int, count: int) -> None:
+        await self.root_server.storage.throttle.receive(node, count)
 
     def _open(self, directory: Path, *, rebuilt: bool) -> None:
         """Open the metadata node's write-ahead log and state database.
@@ -216,6 +226,7 @@ class MetaNode:
     async def run(self, nursery: trio.Nursery) -> None:
         """Run the metadata node until it is cancelled or hits a fatal error."""
         process = self.process
+        process.workers.adopt()
         reporter = AuditReporter(process.leader, process.view)
         server = await process.listen(with_audit(self.handlers, reporter))
         server.on_denied = lambda peer: report_denial(reporter, peer)
@@ -232,6 +243,7 @@ class MetaNode:
             memory=process.ports.memory_bytes,
             requests=process.usage.totals,
             connections=process.connections,
+            workers=process.workers.statuses,
             older_mounts=lambda: _older_mounts(server.peers),
             peers=lambda: server.peers,
         )
@@ -265,7 +277,6 @@ class MetaNode:
         """Start the services that only the main process of a node runs."""
         nursery.start_soon(self.process.renew)
         if isinstance(self.process.ports, SystemPorts):
-            nursery.start_soon(self.root_server.reports.run)
             nursery.start_soon(self._shard_processes.run)
 
     def _show(self, page: Page) -> None:

@@ -39,6 +39,7 @@ from cfs.net.pool import Pool
 from cfs.net.rpc import OutdatedPeers, Server
 from cfs.net.tls import TlsTransport
 from cfs.net.usage import Usage
+from cfs.net.workers import Workers
 
 if TYPE_CHECKING:
     import cfs_engine
@@ -71,6 +72,7 @@ class Process:
         self.counters = Counters()
         self.outgrown = OutdatedPeers()
         self.usage = Usage()
+        self.workers = Workers(self.member.name)
         self.extra_handlers: dict[str, Handler] = {}
         """RPC handlers that `listen` serves besides those of the role."""
         self._links: LinkReporter | None = None

@@ -24,6 +24,7 @@ from cfs.fs.node.meta_node import MetaNode
 from cfs.fs.node.metrics import MonitoringHandler
 from cfs.fs.node.ports import SystemPorts
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 CERTIFICATE_POLL_S = 1.0
 METRICS_PERIOD_S = 2.0
@@ -40,6 +41,8 @@ class ShardPorts(SystemPorts):
 
 class ShardProcess(MetaNode):
     """A shard process of the metadata node in `directory`."""
+
+    IS_MAIN = False
 
     def __init__(self, directory: Path, ports: ShardPorts, *, send_metrics: bool) -> None:
         self._identity = ports.home.identity()  # read first, so that no renewal is missed
@@ -65,6 +68,7 @@ class ShardProcess(MetaNode):
             step,
             CERTIFICATE_POLL_S,
             tolerate=(CfsError, OSError),
+            worker=Worker("certificate"),
             failure_event="certificate_not_reloaded",
         )
 
@@ -78,7 +82,11 @@ class ShardProcess(MetaNode):
                 main.send(zlib.compress(page, 1), socket.MSG_DONTWAIT)
 
             await run_periodically(
-                step, METRICS_PERIOD_S, tolerate=(OSError,), failure_event="metrics_not_sent"
+                step,
+                METRICS_PERIOD_S,
+                tolerate=(OSError,),
+                worker=Worker("metrics"),
+                failure_event="metrics_not_sent",
             )
 
 

@@ -25,6 +25,7 @@ from cfs.fs.node.process import Process
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
+from cfs.net.workers import Worker
 
 RESTART_S = 2.0
 RESTART_S_MAX = 30.0
@@ -96,6 +97,7 @@ class ShardSupervisor:
                 run_once,
                 lambda: pause_s,
                 tolerate=(CfsError, OSError),
+                worker=Worker("processes", subject=node.name, has_problem=True),
                 failure_event="shard_process_failed",
                 process=node.name,
             )

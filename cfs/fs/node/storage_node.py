@@ -109,11 +109,13 @@ class StorageNode:
             memory=process.ports.memory_bytes,
             requests=process.usage.totals,
             connections=process.connections,
+            workers=process.workers.statuses,
         )
 
     async def run(self, nursery: trio.Nursery) -> None:
         """Run the storage node until cancelled."""
         process = self.process
+        process.workers.adopt()
         await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
         repacker = Repacker(
             calls=process.pool,

@@ -11,6 +11,7 @@ from cfs.fs.data.uploader import Uploader
 from cfs.fs.node.process import Process
 from cfs.net import native
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 POLL_S = 1.0
 """How often a client checks the cluster map for a new key version."""
@@ -46,6 +47,7 @@ class VolumeKeys:
             POLL_S,
             wait_first=True,
             tolerate=(CfsError, KeyError),
+            worker=Worker("volume-keys"),
             failure_event="volume_key_again",
         )
 

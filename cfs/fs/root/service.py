@@ -1,6 +1,6 @@
 """Handles the cluster-control RPCs (`root.*`), such as cluster map queries and node enrolment.
 
-`server` adds those for jobs, quotas and the master key.
+They draw on several features. Each feature declares its other methods itself.
 
 Any metadata node serves `root.map` from its applied state. The other methods are served by the root
 leader, and other nodes raise NotLeader. Replies are linearizable: they depend only on reads after a
@@ -38,7 +38,7 @@ from cfs.fs.root.cluster.health import skew
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.cluster.keys import admission, web_names
-from cfs.fs.root.runtime.dispatcher import AdminCommands
+from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.certificates import LEAF_VALID_S, WEB_NAMES_MAX, WEB_VALID_S, Subject, subject_of
@@ -79,7 +79,6 @@ class RootService:
         vault: Vault,
         detector: Detector,
         status: StatusBuilder,
-        admin: AdminCommands,
         clock: WallClock,
         repairer: Callable[[bytes], int] = lambda _segment: 0,
         number: Number = plain_session_number,
@@ -103,12 +102,11 @@ class RootService:
         self._vault = vault
         self._detector = detector
         self._status_builder = status
-        self._admin_commands = admin
         self._clock = clock
         self._joining = trio.Lock()
         """The lock held while a cluster member name is checked and claimed."""
         self._forgotten: dict[tuple[str, str], Subject] = {}
-        admin.add(api.Readmit, self._readmit)
+        self.table: Table = {api.Readmit: self._readmit}
         self.handlers: Mapping[str, Handler] = {
             "root.map": self._map,
             "root.session": self._session,
@@ -119,7 +117,6 @@ class RootService:
             "root.heartbeat": self._heartbeat,
             "root.status": self._status,
             "root.space": self._space,
-            "root.admin": self._admin,
             "root.findings": self._findings,
             "root.snapshots": self._snapshots,
         }
@@ -371,14 +368,6 @@ class RootService:
             commands.NoteFindings(findings=request.findings, now_ms=self._replica.now_ms())
         )
         return meta.Empty()
-
-    async def _admin(self, context: Context, request: root.Admin, _payload: Any) -> root.AdminReply:
-        self._replica.require()
-        by, actor = context.peer.name, request.actor
-        if actor is not None and actor.via in {"api", "console"}:
-            by = f"{actor.user} ({actor.via})"
-        value = await self._admin_commands.run(request.command, request.arguments, by=by)
-        return root.AdminReply(value=value)
 
     async def _snapshots(
         self, _context: Context, _request: GetSnapshots, _payload: Any

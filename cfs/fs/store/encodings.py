@@ -13,6 +13,7 @@ from cfs.core.api.moving import Encoding
 from cfs.fs.store.committer import Committer
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Threads
+from cfs.net.workers import Worker
 
 PAGE = 1000
 """The entries classified in one step, for which writes to the disk wait about 10 ms."""
@@ -38,4 +39,6 @@ async def track_encoding(
                 await threads.run(disk.classify, encoding, PAGE)
                 pause_s = PAUSE_S
 
-    await run_periodically(step, lambda: pause_s, failure_event="classify_failed")
+    await run_periodically(
+        step, lambda: pause_s, worker=Worker("encodings"), failure_event="classify_failed"
+    )

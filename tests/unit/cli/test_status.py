@@ -15,8 +15,9 @@ from cfs.cli.commands.status import as_plain, with_version_warning
 from cfs.cli.output import overview
 from cfs.cli.output.overview import ROWS_MAX, UNBOUNDED, Overview
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
-from cfs.core.api.root import Heartbeat, NodeStatus, Status, WorkerStatus
+from cfs.core.api.root import Heartbeat, NodeStatus, Status
 from cfs.core.api.store import StoreStat
+from cfs.core.api.workers import WorkerStatus
 from cfs.fs.root.cluster.health import conditions
 
 LONG = "storage-of-the-second-rack-in-the-basement.example.org"

@@ -1,7 +1,5 @@
 """The runner of periodic workers: timing, and the reporting of failures."""
 
-from types import SimpleNamespace
-
 import pytest
 import trio
 from structlog.testing import capture_logs
@@ -9,6 +7,7 @@ from trio.testing import MockClock
 
 from cfs.core.errors import Refused
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 
 def play(outcomes, **options):
@@ -16,7 +15,7 @@ def play(outcomes, **options):
 
     The run ends when the last outcome is raised.
     """
-    worker, steps = SimpleNamespace(last_error=""), []
+    worker, steps = Worker("test"), []
 
     async def step():
         steps.append((trio.current_time(), worker.last_error))

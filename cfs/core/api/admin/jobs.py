@@ -1,4 +1,4 @@
-"""Administrative commands for background jobs."""
+"""Administrative commands for background jobs and workers."""
 
 from __future__ import annotations
 
@@ -96,3 +96,26 @@ class JobControl(Request[JobReply], frozen=True, kw_only=True):
     """The action to take on the background job: `pause`, `resume`, `cancel` or `rate`."""
     rate: int | None = None
     """The new limit for the `rate` action, in bytes per second; 0 means unlimited."""
+
+
+class WorkerRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A background worker of a node or gateway; see `cfs.core.api.workers.WorkerStatus`."""
+
+    name: str
+    node: str
+    state: str
+    progress: str
+    last_error: str
+    failing_s: int
+
+
+class WorkerRows(msgspec.Struct, frozen=True, kw_only=True):
+    """The background workers of all running nodes and gateways, the root leader's first."""
+
+    workers: tuple[WorkerRow, ...]
+
+
+class WorkerList(Request[WorkerRows], frozen=True, kw_only=True):
+    """List the background workers."""
+
+    RULES = Rules("worker_list", role="operator", audited=False)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from cfs.core.api import admin, root
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
 from cfs.core.api.tier import TierSummary
+from cfs.core.api.workers import WorkerStatus
 from cfs.fs.console.performance import PerformanceSample
 from cfs.fs.console.routing import Call, Input, Routes
 from cfs.fs.display.totals import totals, with_domains
@@ -201,7 +202,7 @@ def _node(status: root.NodeStatus, domain: str, leader: int) -> Node:
     )
 
 
-def _worker(call: Call, worker: root.WorkerStatus) -> Worker:
+def _worker(call: Call, worker: WorkerStatus) -> Worker:
     state = worker.state if worker.state.isalpha() else call.private(worker.state) or "working"
     detail = call.private(worker.last_error or worker.progress)
     return Worker(name=worker.name, state=state, failing=bool(worker.last_error), detail=detail)

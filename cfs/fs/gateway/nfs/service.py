@@ -26,6 +26,7 @@ from cfs.net.oncrpc.portmap import Binding, PortMapper, Registration
 from cfs.net.oncrpc.server import Server
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
+from cfs.net.workers import Worker
 
 REGISTER_S = 10.0
 """The interval at which the registration is repeated, in case rpcbind has restarted."""
@@ -53,7 +54,7 @@ class NfsService:
         files.client.ownership.losses.are_final = False
         self.meter: RequestMeter[str] = RequestMeter()
         self.serving = False
-        self.last_error = ""
+        self._worker = Worker("nfs", has_problem=True)
         self._files = files
         self._fetch = fetch
         self._host = host
@@ -76,7 +77,11 @@ class NfsService:
                 ):
                     tasks.start_soon(
                         partial(
-                            run_periodically, step, interval_s, failure_event="nfs_upkeep_failed"
+                            run_periodically,
+                            step,
+                            interval_s,
+                            worker=Worker("nfs-upkeep"),
+                            failure_event="nfs_upkeep_failed",
                         )
                     )
                 self.serving = True
@@ -94,7 +99,7 @@ class NfsService:
             protocol="nfs",
             listen=listen_address(self._host, self._ports[0]),
             clients=tuple(sorted(filter(self._is_client, self.server.clients))),
-            error=self.last_error,
+            error=self._worker.last_error,
         )
 
     async def address_gained(self, address: str) -> None:
@@ -161,7 +166,7 @@ class NfsService:
                     wait_first=True,
                     failure_event="rpcbind_registration_failed",
                     retry_s=1.0,
-                    worker=self,
+                    worker=self._worker,
                 )
             )
         else:

@@ -37,6 +37,7 @@ from cfs.net import interfaces
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
+from cfs.net.workers import Worker
 
 SUPERVISE_S = 0.25
 RESTART_S = 2.0
@@ -64,7 +65,7 @@ class SmbService:
 
         It closes `files` at the end.
         """
-        self.last_error = ""
+        self._worker = Worker("smb", has_problem=True)
         self._files = files
         self._configuration = configuration
         self._options = MountOptions(name=f"cfs:{cluster.name}", signals=False)
@@ -110,7 +111,7 @@ class SmbService:
             protocol="smb",
             listen=listen_address(host, port),
             clients=clients,
-            error=self.last_error,
+            error=self._worker.last_error,
         )
 
     async def address_gained(self, address: str) -> None:
@@ -155,7 +156,13 @@ class SmbService:
     async def _serve_samba(
         self, device: int, stopped: trio.Event, started: Callable[[], None]
     ) -> None:
-        poll = partial(run_periodically, self._poll, POLL_S, failure_event="smb_poll_failed")
+        poll = partial(
+            run_periodically,
+            self._poll,
+            POLL_S,
+            worker=Worker("smb-poll"),
+            failure_event="smb_poll_failed",
+        )
         supervise = partial(
             run_periodically,
             partial(self._supervise, device),
@@ -163,7 +170,7 @@ class SmbService:
             retry_s=RESTART_S,
             failure_event="samba_failed",
             tolerate=(CfsError, OSError),
-            worker=self,
+            worker=self._worker,
         )
         try:
             await self._supervise(device)

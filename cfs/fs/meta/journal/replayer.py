@@ -29,6 +29,7 @@ from cfs.core.raft.quorum import Outcome, joint_vote, unanimous
 from cfs.fs.meta.replicas.group import Group
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 
@@ -147,6 +148,7 @@ class Replayer:
             POLL_S,
             wait_first=True,
             tolerate=(Retryable,),
+            worker=Worker("journal-replay"),
             failure_event="journal_replay_failed",
         )
 

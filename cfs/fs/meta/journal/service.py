@@ -25,6 +25,7 @@ from cfs.fs.meta.transactions.leaders import CALL_S, Leaders
 from cfs.net.handlers import Context, Handler
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import run_all
+from cfs.net.workers import Worker
 
 POLL_S = 0.3
 """How often to drop obsolete fsync journal records and check on recovering replicas."""
@@ -70,7 +71,11 @@ class JournalService:
                 await run_all(finish_recovery, caught_up)
 
         await run_periodically(
-            step, POLL_S, wait_first=True, failure_event="journal_recovery_failed"
+            step,
+            POLL_S,
+            wait_first=True,
+            worker=Worker("journal-recovery"),
+            failure_event="journal_recovery_failed",
         )
 
     def _store(

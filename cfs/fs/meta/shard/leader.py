@@ -59,6 +59,7 @@ from cfs.net.accounts import BOUNDS
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.tasks import try_start
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 _T = TypeVar("_T")
@@ -579,6 +580,7 @@ class ShardLeader:
             wait_first=True,
             shard=self.shard,
             tolerate=(Retryable,),
+            worker=Worker("sessions", subject=f"shard {self.shard}"),
             failure_event="session_sweep_failed",
         )
 

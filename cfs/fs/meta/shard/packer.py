@@ -19,6 +19,7 @@ from cfs.core.meta import commands, read, results
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
+from cfs.net.workers import Worker
 
 BATCH_CHUNKS = 1024
 BATCH_BYTES = 3 << 20
@@ -50,7 +51,6 @@ class Packer:
         self._clock = clock
         self._after_ns = int(after_s * 1e9)
         self.packed_chunks = 0
-        self.last_error = ""
         self._lock = trio.Lock()
         """The lock that lets one metadata shard at a time move inline data into segments.
 
@@ -69,7 +69,7 @@ class Packer:
             step,
             PAUSE_S,
             wait_first=True,
-            worker=self,
+            worker=Worker("packer", subject=f"shard {leader.shard}"),
             retry_s=2 * PAUSE_S,
             shard=leader.shard,
             failure_event="pack_failed",

@@ -26,6 +26,7 @@ from cfs.fs.meta.leases.leases import MARGIN_MS, TERM_MS
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
+from cfs.net.workers import Worker
 
 PAGE_MAX = 1024
 POLL_S = 5.0
@@ -112,7 +113,12 @@ async def maintain(
                 raise Unavailable(f"the trash cannot be indexed: {from_wire(result.error)}")
 
     await run_periodically(
-        step, POLL_S, shard=leader.shard, tolerate=(Retryable,), failure_event="trash_failed"
+        step,
+        POLL_S,
+        shard=leader.shard,
+        tolerate=(Retryable,),
+        worker=Worker("trash", subject=f"shard {leader.shard}"),
+        failure_event="trash_failed",
     )
 
 

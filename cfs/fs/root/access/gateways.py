@@ -7,7 +7,7 @@ removed by a planned stop, so that a later leader also reports one that has died
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Address
 from typing import Annotated, Any
 
@@ -25,6 +25,7 @@ from cfs.core.api.gateways import (
     GatewayOrders,
     GatewayStatus,
 )
+from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
 from cfs.fs.root.cluster.keys import web_names
@@ -93,6 +94,13 @@ class Gateways:
         return tuple(map(gateway, registry.names)), tuple(
             AddressStatus(address=a, gateway=leases.server_of(now, a)) for a in registry.addresses
         )
+
+    def workers(self) -> Iterator[WorkerStatus]:
+        """Yield the background workers of the running gateways."""
+        leases, now = self._leases(), trio.current_time()
+        for name, gateway in sorted(leases.gateways.items()):
+            if leases.is_up(now, name):
+                yield from (replace(worker, node=name) for worker in gateway.heartbeat.workers)
 
     async def _heartbeat(
         self, context: Context, request: GatewayHeartbeat, _payload: Any

@@ -15,7 +15,8 @@ from cfs.core.errors import CfsError
 from cfs.core.formats import Format
 from cfs.fs.bucket.port import Account
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import DAY_S, Problem
+from cfs.fs.root.cluster.health.kinds import DAY_S
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault

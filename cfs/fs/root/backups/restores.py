@@ -10,7 +10,9 @@ because the dedupe index may offer chunks under them to the next restore.
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from typing import Any
 
 import msgspec
 import trio
@@ -21,12 +23,10 @@ from cfs.core.api import admin, meta
 from cfs.core.api import backup as api
 from cfs.core.errors import NotFound, Refused
 from cfs.core.formats import Format
-from cfs.core.kv import Reader
 from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Unload
 from cfs.core.root import commands, quotas, records, sites
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
 from cfs.fs.backup.tree import END
-from cfs.fs.root.access import nfs, s3, smb
 from cfs.fs.root.backups.catalog import Catalog
 from cfs.fs.root.namespace.quotas import Quotas
 from cfs.fs.root.runtime.all_shards import AllShards
@@ -36,7 +36,6 @@ from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import SECRET_CUTS, Vault
 
 COMMAND_S = 15.0
-SECRETS = (s3.ACCESS.name, nfs.EXPORTS.name, smb.SMB.name, SECRET_CUTS)
 ABORT_STEP_S = 5.0
 """How long one request works on an abort."""
 ABORT = "cfs backup restore --abort"
@@ -62,16 +61,6 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
 ATTEMPT = StoredTable("restore", Attempt, _FORMAT)
 
 
-def read_settings(state: Reader, vault: Vault) -> api.Settings:
-    """Return the settings that a backup saves."""
-    secrets = {}
-    for name in SECRETS:
-        with suppress(NotFound):
-            secrets[name] = vault.unwrap_named(state, name)
-    shared = (pair for pair in sites.shared(state) if pair[0][:1] != records.SNAPSHOT_PREFIX)
-    return api.Settings(records=tuple(shared), secrets=secrets)
-
-
 class Restores:
     """Begins, tracks and finishes the restore of a whole file system."""
 
@@ -84,6 +73,7 @@ class Restores:
         shards: AllShards,
         limits: Quotas,
         jobs: Jobs,
+        tables: Callable[[], Iterable[StoredTable[Any]]],
     ) -> None:
         self._replica = replica
         self._vault = vault
@@ -92,7 +82,17 @@ class Restores:
         self._limits = limits
         self._jobs = jobs
         self._attempt = Stored(ATTEMPT, replica, vault)
+        self._tables = tables
         self._lock = trio.Lock()
+
+    def read_settings(self) -> api.Settings:
+        """Return the settings that a backup saves, and that `advance` applies."""
+        state, secrets = self._replica.state, {}
+        for name in self._secrets():
+            with suppress(NotFound):
+                secrets[name] = self._vault.unwrap_named(state, name)
+        shared = (pair for pair in sites.shared(state) if pair[0][:1] != records.SNAPSHOT_PREFIX)
+        return api.Settings(records=tuple(shared), secrets=secrets)
 
     def excluded(self) -> trio.Lock:
         """Return the lock under which a restore begins and ends."""
@@ -187,6 +187,9 @@ class Restores:
                 stopped=attempt.phase == Phase.FAILED,
             )
 
+    def _secrets(self) -> list[str]:
+        return [*(table.name for table in self._tables() if table.in_backup), SECRET_CUTS]
+
     async def _close_shards(self) -> None:
         state = self._replica.state
         if sites.read_site(state) is not None or quotas.read_all(state):
@@ -216,7 +219,7 @@ class Restores:
 
     async def _apply(self, settings: api.Settings) -> None:
         propose = self._replica.propose
-        for name in settings.secrets.keys() & SECRETS:
+        for name in settings.secrets.keys() & self._secrets():
             async with self._vault.changing:
                 blob = self._vault.wrap_named(name, settings.secrets[name])
                 await propose(commands.PutSecret(name=name, blob=blob))

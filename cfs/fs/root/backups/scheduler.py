@@ -36,13 +36,14 @@ from cfs.fs.root.backups.checks import Checks
 from cfs.fs.root.backups.destinations import jobs_of, open_store, schedule_of, target_of
 from cfs.fs.root.backups.service import BackupService
 from cfs.fs.root.backups.verifying import Verifications
-from cfs.fs.root.cluster.health.status import Shards
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.sweep import Shards
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls
+from cfs.net.workers import Worker
 
 KIND = "backup"
 POLL_S = 5.0
@@ -67,23 +68,28 @@ class BackupScheduler:
         view: ClusterView,
         calls: Calls,
     ) -> None:
+        self.worker = Worker("backups")
         self._replica = replica
         self._catalog = catalog
         self._service = service
         self._jobs = jobs
         self._shards = shards
         self._cluster = Cluster(view, calls, self._call)
-        jobs.register(JobKind(name=KIND, run=self._run, key=_key, check=self._check))
         self._checks = checks
         self._verifications = Verifications(
             replica=replica, catalog=catalog, checks=checks, service=service, jobs=jobs
         )
-        jobs.register(self._verifications.kind)
+        self.kinds = (
+            JobKind(name=KIND, run=self._run, key=_key, check=self._check),
+            self._verifications.kind,
+        )
         self.table: Table = {admin.BackupSchedule: self._set}
 
     async def run(self) -> None:
         """Start the backups that are due, until cancelled."""
-        await run_periodically(self._poll, POLL_S, failure_event="backup_not_started")
+        await run_periodically(
+            self._poll, POLL_S, worker=self.worker, failure_event="backup_not_started"
+        )
 
     async def _poll(self) -> None:
         contents = self._catalog.read()

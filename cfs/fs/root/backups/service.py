@@ -24,7 +24,7 @@ from cfs.core.root.jobs import TEXT_MAX
 from cfs.fs.backup.manifest import derive_key
 from cfs.fs.root.backups.catalog import Catalog, Contents, Destination
 from cfs.fs.root.backups.checks import Checks
-from cfs.fs.root.backups.restores import Restores, read_settings
+from cfs.fs.root.backups.restores import Restores
 from cfs.fs.root.cluster.keys.master import fingerprint
 from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.runtime.dispatcher import Table
@@ -56,6 +56,7 @@ class BackupService:
         self._catalog = catalog
         self._checks = checks
         self._worker = worker
+        self._restores = restores
         self._leases: dict[api.Target, tuple[bytes, float]] = {}
         self.methods: Mapping[str, Method] = {
             "root.backup_keys": self.keys,
@@ -153,7 +154,7 @@ class BackupService:
         taken = await self._worker.take(
             name, scope=ROOT_INO, path="/", schedule=_tag(target), local=True
         )
-        settings = read_settings(self._replica.state, self._vault)
+        settings = self._restores.read_settings()
         return api.BackupPoint(
             snapshot=name,
             taken_ms=taken.created_ms,

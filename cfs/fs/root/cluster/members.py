@@ -31,7 +31,7 @@ from cfs.core.errors import CfsError, NoSpace
 from cfs.core.raft.message import Config
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.ports import Group, Host
-from cfs.fs.root.runtime.workers import Worker
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 
@@ -117,10 +117,9 @@ class Members:
         self._leaving = False
         self._disk_full = False
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+    async def run(self) -> None:
         """Reconcile Raft group membership until cancelled."""
         async with trio.open_nursery() as nursery:
-            task_status.started()
             while True:
                 self._create_missing()
                 await self._remove_left()
@@ -128,6 +127,8 @@ class Members:
                     self._busy.add(number)
                     nursery.start_soon(self._apply_step, number, step)
                 self._worker.state = f"changing {len(self._busy)} groups" if self._busy else "idle"
+                if not self._busy:  # a failed change is no longer due
+                    self._worker.last_error = ""
                 await trio.sleep(PERIOD_S)
 
     async def hand_over(self) -> None:

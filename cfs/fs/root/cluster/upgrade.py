@@ -18,10 +18,11 @@ from cfs.core.api.root import NodeStatus
 from cfs.core.errors import Refused, Retryable
 from cfs.core.root import commands, records
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 POLL_S = 1.0
 HEARTBEAT_AGE_S_MAX = 3.0
@@ -117,6 +118,7 @@ class Upgrade:
         rollout: Callable[[], records.JobRecord | None],
     ) -> None:
         self._rollout = rollout
+        self.worker = Worker("level")
         self._replica = replica
         self._nodes = nodes
         self.table: Table = {
@@ -140,7 +142,11 @@ class Upgrade:
                 await self._replica.propose(commands.SetLevel(level=group.level))
 
         await run_periodically(
-            step, POLL_S, tolerate=(Retryable,), failure_event="level_not_raised"
+            step,
+            POLL_S,
+            tolerate=(Retryable,),
+            worker=self.worker,
+            failure_event="level_not_raised",
         )
 
     async def _status(self, _request: admin.UpgradeStatus, _by: str) -> UpgradeProgress:

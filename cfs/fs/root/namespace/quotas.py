@@ -31,10 +31,10 @@ from cfs.core.root.records import get_counters
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
-from cfs.fs.root.runtime.workers import Worker
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.tasks import run_all
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 

@@ -18,7 +18,7 @@ not outlast the locks.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import Any
 
@@ -72,13 +72,20 @@ Lock = Callable[[], AbstractAsyncContextManager[object]]
 class ShardGrowth:
     """Adds metadata shards; runs on the root leader."""
 
-    def __init__(self, *, replica: RootReplica, shards: Shards, jobs: Jobs) -> None:
+    def __init__(
+        self,
+        *,
+        replica: RootReplica,
+        shards: Shards,
+        jobs: Jobs,
+        locks: Callable[[], Sequence[Lock]],
+    ) -> None:
+        """`locks` returns those under which the shard count stays constant, in locking order."""
         self._replica = replica
         self._shards = shards
         self._jobs = jobs
         self._seed_number = 0
-        self.locks: list[Lock] = []
-        """The locks under which the number of shards stays constant, in locking order."""
+        self._locks = locks
         self.busy = False
         """Whether garbage collection must wait."""
         self.kind = JobKind(
@@ -178,7 +185,7 @@ class ShardGrowth:
 
     async def _activate(self, new: range, next_round: int) -> None:
         async with AsyncExitStack() as stack:
-            for lock in self.locks:
+            for lock in self._locks():
                 await stack.enter_async_context(lock())
             await self._replica.settle()
             digest = fingerprint(self._replica.state)

@@ -28,7 +28,7 @@ from cfs.core.root import commands, restore_hold, sites, snapshots
 from cfs.core.root.records import ScheduleRecord, SnapshotPhase
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.runtime.workers import Worker
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 
@@ -51,15 +51,22 @@ REMEMBER_PAUSE_S = 0.05
 class Snapshots:
     """Takes, schedules and deletes snapshots on the root Raft leader."""
 
-    def __init__(self, *, replica: RootReplica, shards: AllShards, worker: Worker) -> None:
+    def __init__(
+        self,
+        *,
+        replica: RootReplica,
+        shards: AllShards,
+        worker: Worker,
+        read_by: Callable[[int], int] = lambda _epoch: 0,
+    ) -> None:
+        """`read_by` returns the job that reads a snapshot and so blocks its deletion, or 0."""
         self._replica = replica
         self._all = shards
         self._worker = worker
         self._wake = trio.Event()
         self._taking = trio.Lock()
         self._in_progress: set[int] = set()
-        self.read_by: Callable[[int], int] = lambda _epoch: 0
-        """Returns the number of a job that reads a snapshot and so blocks its deletion, or 0."""
+        self._read_by = read_by
 
     async def take(
         self, name: str, *, scope: int, path: str, schedule: str = "", local: bool = False
@@ -132,7 +139,7 @@ class Snapshots:
     async def delete(self, name: str, *, local: bool = False) -> None:
         """Delete a snapshot, which is hidden on return. Raises NotFound, Refused."""
         snapshot = self.find(name, local=local)
-        job = self.read_by(snapshot.epoch)
+        job = self._read_by(snapshot.epoch)
         if job:
             raise Refused(
                 f"job {job} reads {name}: wait, or end it with cfs admin job cancel {job}"
@@ -193,7 +200,7 @@ class Snapshots:
             if record.phase == SnapshotPhase.TAKING and epoch not in self._in_progress:
                 await self._replica.propose(commands.SettleSnapshot(epoch=epoch, ready=False))
         for old in () if restore_hold.is_held(state) else snapshots.expired(state, local=local):
-            if self.read_by(old.epoch):
+            if self._read_by(old.epoch):
                 continue
             await self._replica.propose(commands.DeleteSnapshot(epoch=old.epoch))
         for record in snapshots.read_snapshots(state, local=local):

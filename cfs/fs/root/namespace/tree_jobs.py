@@ -97,19 +97,20 @@ class TreeJobs:
         self._jobs = jobs
         self._connect = connect
         self._nursery: trio.Nursery | None = None
-        for name in KINDS:
-            jobs.register(
-                JobKind(name=name, run=self.run, unit="entries", rate=RATE, key=_key, check=_check)
-            )
+        self.kinds = [
+            JobKind(name=name, run=self.run, unit="entries", rate=RATE, key=_key, check=_check)
+            for name in KINDS
+        ]
         self.handlers: Mapping[str, Handler] = {
             "root.take": self._take,
             "root.job": self._job,
             "root.job_control": self._control,
         }
 
-    def begin(self, nursery: trio.Nursery) -> None:
-        """Set the nursery for internal clients, which must outlive a cancelled job."""
-        self._nursery = nursery
+    async def host_clients(self) -> None:
+        """Run the tasks of internal clients, which must outlive a cancelled job."""
+        async with open_tasks() as self._nursery:
+            await trio.sleep_forever()
 
     def reads(self, epoch: int) -> int:
         """Return the number of a background job that is reading a snapshot, or 0."""

@@ -20,13 +20,14 @@ from cfs.core.api import admin
 from cfs.core.api.reports import WebhookState
 from cfs.core.errors import NotFound
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Kind, Problem, Severity
 from cfs.fs.root.reports import webhook
 from cfs.fs.root.reports.stored import Notified, Settings
 from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.problems import Kind, Problem, Severity
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 POLL_S = 5.0
 RETRY_S = 30.0
@@ -69,7 +70,7 @@ class Alerter:
         undecided: Callable[[], Collection[Kind]],
     ) -> None:
         """Create the alerter; `undecided` lists the kinds that this leader has yet to check."""
-        self.last_error = ""
+        self.worker = Worker("webhook", has_problem=True)
         self._node = node
         self._replica = replica
         self._settings = settings
@@ -90,13 +91,15 @@ class Alerter:
         """Send alerts until cancelled."""
         self._leader_seen_at = trio.current_time()
         await run_periodically(
-            self._step, POLL_S, retry_s=RETRY_S, failure_event="alerts_not_sent", worker=self
+            self._step, POLL_S, retry_s=RETRY_S, failure_event="alerts_not_sent", worker=self.worker
         )
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem if the last delivery failed."""
-        if self.last_error:
-            yield Problem(kinds.WEBHOOK_FAILING, f"alerts are not delivered: {self.last_error}")
+        if self.worker.last_error:
+            yield Problem(
+                kinds.WEBHOOK_FAILING, f"alerts are not delivered: {self.worker.last_error}"
+            )
 
     async def _step(self) -> None:
         group = self._replica.group
@@ -168,7 +171,7 @@ class Alerter:
         )
         if self._settings.get() != before:  # a new receiver needs the alerts that already fire
             await self._notified.update(lambda _: Notified())
-            self.last_error = ""
+            self.worker.last_error = ""
         return await self._show(admin.WebhookShow(), by)
 
     async def _show(self, _request: admin.WebhookShow, _by: str) -> WebhookState:
@@ -176,7 +179,7 @@ class Alerter:
         return WebhookState(
             origin=settings.webhook_url and webhook.origin(settings.webhook_url),
             severity=settings.webhook_severity,
-            error=self.last_error,
+            error=self.worker.last_error,
             firing=tuple(kind.alert for kind in kinds.KINDS if kind.name in sent.started_ms),
         )
 

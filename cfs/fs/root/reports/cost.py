@@ -24,12 +24,13 @@ from cfs.core.errors import NotFound, Refused
 from cfs.fs.index.service import Index
 from cfs.fs.index.tasks import Ranking
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.reports import pricing, space
 from cfs.fs.root.reports.stored import Settings
 from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.tables import Stored
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 CHECK_S = 60.0
 RETRY_S = 5.0
@@ -48,7 +49,7 @@ class Costs:
     ) -> None:
         self.latest: CostReport | None = None
         """The result of this leader's last check, for problems and metrics."""
-        self.last_error = ""
+        self.worker = Worker("budgets", has_problem=True)
         self._index = index
         self._settings = settings
         self._status = status
@@ -62,12 +63,14 @@ class Costs:
 
     async def run(self) -> None:
         """Check the budgets until cancelled."""
-        self.latest, self.last_error, self._pause_s = None, "", 0.0
-        await run_periodically(self._check, 0, failure_event="budget_check_failed", worker=self)
+        self.latest, self.worker.last_error, self._pause_s = None, "", 0.0
+        await run_periodically(
+            self._check, 0, failure_event="budget_check_failed", worker=self.worker
+        )
 
     def problems(self) -> Iterator[Problem]:
         """Yield the exceeded budgets. The texts name no directory, because viewers see them."""
-        if self.last_error:
+        if self.worker.last_error:
             yield Problem(kinds.BUDGETS_UNCHECKED, "costs cannot be computed: run cfs admin cost")
         if self.latest is None:
             return

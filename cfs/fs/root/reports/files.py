@@ -23,10 +23,10 @@ from cfs.core.errors import Refused
 from cfs.core.ids import ShardId, group_of
 from cfs.fs.index import tasks
 from cfs.fs.index.service import Index
-from cfs.fs.root.cluster.health.status import Shards
 from cfs.fs.root.reports.stored import Settings
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.runtime.tables import Stored
 
 FETCH_S = 20.0

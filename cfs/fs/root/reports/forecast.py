@@ -17,13 +17,14 @@ from cfs.core.api import admin
 from cfs.core.api.reports import REPORTS_LEVEL, ForecastReport, Sample
 from cfs.core.errors import Refused
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.reports.space import Space
 from cfs.fs.root.reports.stored import History
 from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
@@ -56,6 +57,7 @@ class Forecaster:
         await run_periodically(
             self._record,
             lambda: POLL_S if self.latest else RETRY_S,
+            worker=Worker("forecast"),
             failure_event="capacity_not_recorded",
         )
 

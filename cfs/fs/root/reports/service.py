@@ -1,29 +1,28 @@
-"""Assembles the file index, cost reports, the forecast and the webhook of one metadata node."""
+"""Assembles diagnostics, the file index, cost reports, the forecast and the webhook."""
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 import trio
 
-from cfs.core.api.root import WorkerStatus
-from cfs.core.errors import CfsError
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Kind, Problem
-from cfs.fs.root.cluster.health.status import Shards, StatusBuilder
+from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.reports import space
 from cfs.fs.root.reports.alerting import Alerter
 from cfs.fs.root.reports.cost import Costs
+from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.reports.files import FileCommands
 from cfs.fs.root.reports.forecast import Forecaster
+from cfs.fs.root.reports.insight import Insight
 from cfs.fs.root.reports.stored import HISTORY, NOTIFIED, SETTINGS
-from cfs.fs.root.runtime.dispatcher import Table
-from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.reports.usage import ClusterUsage
+from cfs.fs.root.runtime.feature import Duty, Feature, Scope
+from cfs.fs.root.runtime.problems import Kind, Problem
+from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.runtime.tables import Stored
-from cfs.fs.root.runtime.vault import Vault
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 INDEX_DIRECTORY = "file-index"
 LEADER_POLL_S = 1.0
@@ -32,23 +31,16 @@ LEADER_POLL_S = 1.0
 class Reports:
     """The reporting services of one metadata node."""
 
-    def __init__(
-        self,
-        *,
-        node: str,
-        directory: Path,
-        replica: RootReplica,
-        vault: Vault,
-        shards: Shards,
-        status: StatusBuilder,
-    ) -> None:
-        self._node = node
+    def __init__(self, runtime: Runtime, status: StatusBuilder, *, background: bool) -> None:
+        """Without `background` nothing runs, as that needs real processes and sockets."""
+        node, replica, vault = runtime.member.name, runtime.replica, runtime.vault
+        view, calls, shards, paths = runtime.view, runtime.calls, runtime.shards, runtime.paths
         self._replica = replica
         self._status = status
         self._settings = settings = Stored(SETTINGS, replica, vault)
         files = FileCommands(
             node=node,
-            directory=directory / INDEX_DIRECTORY,
+            directory=runtime.home.path / INDEX_DIRECTORY,
             replica=replica,
             shards=shards,
             nodes=status.nodes,
@@ -67,36 +59,34 @@ class Reports:
             notified=Stored(NOTIFIED, replica, vault),
             undecided=self._undecided,
         )
-        self.table: Table = {
-            **files.table,
-            **self.costs.table,
-            **self.forecaster.table,
-            **self._alerter.table,
-        }
-        status.note_sources.append(self._problems)
+        insight = Insight(
+            replica=replica,
+            paths=paths,
+            explainer=Explainer(view=view, calls=calls, shards=shards, paths=paths),
+            usage=ClusterUsage(view=view, calls=calls, paths=paths),
+        )
+        workers = [
+            Duty(self._alerter.worker, self._alerter.run, Scope.NODE),
+            Duty(Worker("reports"), self._run, Scope.NODE),
+        ]
+        self.features = (
+            Feature(commands=insight.table),
+            Feature(
+                tables=[SETTINGS, HISTORY, NOTIFIED],
+                commands={
+                    **files.table,
+                    **self.costs.table,
+                    **self.forecaster.table,
+                    **self._alerter.table,
+                },
+                workers=workers if background else (),
+                notes=self._problems,
+            ),
+        )
 
-    async def run(self) -> None:
-        """Run the webhook, and the other services while this node is the root leader.
-
-        They need real processes and sockets, so the simulator does not call this.
-        """
+    async def _run(self) -> None:
         await self.index.discard()  # left by a crash
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._alerter.run)
-            await run_periodically(self._lead, LEADER_POLL_S)
-
-    def workers(self) -> Iterator[WorkerStatus]:
-        """Yield the status of the index, if it is in use."""
-        with contextlib.suppress(CfsError):  # unreadable settings are reported as a problem
-            index = self.index.state(self._node)
-            if index.state != "stopped" or index.error:
-                yield WorkerStatus(
-                    name="index",
-                    node=self._node,
-                    state=index.state,
-                    last_error=index.error,
-                    progress=f"{index.scanned_records + index.changed_records:,} records read",
-                )
+        await run_periodically(self._lead, LEADER_POLL_S)
 
     async def _lead(self) -> None:
         """Run the leader's services. They survive a re-election, which saves a rebuild."""
@@ -111,7 +101,7 @@ class Reports:
             nursery.cancel_scope.cancel()
 
     def _problems(self) -> Iterator[Problem]:
-        if error := self.index.last_error:
+        if error := self.index.worker.last_error:
             yield Problem(kinds.INDEX_FAILING, f"the file index is not being updated: {error}")
         for source in (self.costs, self.forecaster, self._alerter):
             yield from source.problems()

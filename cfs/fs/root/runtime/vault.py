@@ -32,16 +32,22 @@ _NEXT_PURPOSE = "authority-key-next"
 class Vault:
     """Wraps and unwraps secrets with the master key."""
 
-    def __init__(self, master_key: bytes, entropy: Entropy) -> None:
+    def __init__(
+        self,
+        master_key: bytes,
+        entropy: Entropy,
+        *,
+        state: Callable[[], Reader | None] = lambda: None,
+    ) -> None:
+        """`state` returns this node's copy of the root group's state, for a rotation."""
         self.master_key = master_key
         """This node's current master key."""
         self.next_key = b""
         """The next master key during a rotation; otherwise empty."""
-        self.state: Callable[[], Reader | None] = lambda: None
-        """Callback that returns this node's copy of the root Raft group's key-value state."""
         self.changing = trio.Lock()
         """The lock held during a read-modify-write of a secret."""
         self._entropy = entropy
+        self._state = state
         self._authority: tuple[bytes, Authority] | None = None
         self._keys: dict[int, tuple[bytes, bytes]] = {}
 
@@ -127,7 +133,7 @@ class Vault:
 
     def _wrapping_key(self) -> bytes:
         """Return the master key with which new secrets are wrapped."""
-        state = self.state() if self.next_key else None
+        state = self._state() if self.next_key else None
         if state is None:
             return self.master_key
         return self.unwrapping_key(records.SECRET_CA, read_secret(state, records.SECRET_CA)) or b""

@@ -62,7 +62,6 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
-from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.sites import space
 from cfs.fs.root.sites.checkpoints import Checkpoints
 from cfs.fs.root.sites.chunks import Chunks, Metered, Records, batches
@@ -72,6 +71,7 @@ from cfs.fs.root.storage.segments.relocator import Relocator
 from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 

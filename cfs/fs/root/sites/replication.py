@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 
-from cfs.core.api.admin import A, Request, SiteStatus, TokenCreate, UpgradeFinish
+from cfs.core.api.admin import SiteStatus, TokenCreate, UpgradeFinish
 from cfs.core.api.cluster import Role
 from cfs.core.root.commands import NoteEvent
 from cfs.fs.root.cluster.health.replication_lag import Observed
 from cfs.fs.root.namespace.shard_growth import ShardGrowth
 from cfs.fs.root.namespace.snapshots import Snapshots
-from cfs.fs.root.runtime.all_shards import AllShards
-from cfs.fs.root.runtime.dispatcher import AdminCommands, Table
-from cfs.fs.root.runtime.jobs.runner import Jobs
-from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.runtime.sweep import Shards
-from cfs.fs.root.runtime.vault import Vault
-from cfs.fs.root.runtime.workers import Worker
+from cfs.fs.root.runtime.feature import Duty, Feature, Scope
+from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.sites.conflicts import Client, Conflicts
 from cfs.fs.root.sites.controls import Controls
 from cfs.fs.root.sites.failback import Failback
@@ -29,29 +24,30 @@ from cfs.fs.root.sites.settings import Settings
 from cfs.fs.root.sites.source import Source
 from cfs.fs.root.sites.state import SiteState
 from cfs.fs.root.storage.segments.rewriter import DataPath
-from cfs.net.handlers import Handler
+from cfs.net.workers import Worker
 
 
 class SiteReplication:
     """The components for cross-site replication, failover and failback on one metadata node."""
 
     def __init__(
-        self, *, replica: RootReplica, shards: Shards, all_shards: AllShards,
-        snapshots: Snapshots, vault: Vault, data: DataPath, links: Links, worker: Worker,
-        client: Client, capacity: Callable[[], int | None], growth: ShardGrowth,
-        jobs: Jobs, resolve: Callable[[str], Awaitable[int]], observed: Observed,
-    ) -> None:  # fmt: skip
-        self.admin: AdminCommands
-        """The dispatcher of admin commands, used to create join tokens for another site.
-
-        Set it before starting.
-        """
+        self,
+        runtime: Runtime,
+        *,
+        snapshots: Snapshots,
+        data: DataPath,
+        links: Links,
+        client: Client,
+        capacity: Callable[[], int | None],
+        growth: ShardGrowth,
+        observed: Observed,
+    ) -> None:
+        replica, vault, jobs = runtime.replica, runtime.vault, runtime.jobs
+        shards, all_shards, administer = runtime.shards, runtime.all_shards, runtime.admin.answer
+        worker = Worker("site", has_problem=True)
 
         async def invite() -> str:
-            return (await self.admin.answer(TokenCreate(role=Role.SITE.value))).token
-
-        async def administer(request: Request[A]) -> A:
-            return await self.admin.answer(request)
+            return (await administer(TokenCreate(role=Role.SITE.value))).token
 
         def connect() -> AbstractAsyncContextManager[Link]:
             return links.connect(replica)
@@ -66,7 +62,7 @@ class SiteReplication:
             replica=replica, shards=all_shards, snapshots=snapshots, observed=observed,
             announce=announce,
         )  # fmt: skip
-        growth.locks.insert(0, lambda: site_state.role_lock)
+        self.role_lock = site_state.role_lock
         self.follower = Follower(
             replica=replica, shards=shards, all_shards=all_shards, vault=vault, connect=connect,
             data=data, worker=worker, invite=invite, site_state=site_state, capacity=capacity,
@@ -81,7 +77,7 @@ class SiteReplication:
             replica=replica, shards=all_shards, snapshots=snapshots, enrol=enrol,
             can_call=links.known, connect=connect, site_state=site_state, add_shards=growth.start,
         )  # fmt: skip
-        conflicts = Conflicts(replica=replica, resolve=resolve, client=client)
+        conflicts = Conflicts(replica=replica, resolve=runtime.paths.resolve, client=client)
         settings = Settings(replica=replica, vault=vault)
         failover = Failover(
             replica=replica, follower=self.follower, connect=connect, site_state=site_state,
@@ -94,19 +90,41 @@ class SiteReplication:
             settings=settings,
         )  # fmt: skip
         resolving = Resolving(replica=replica, snapshots=snapshots, jobs=jobs, client=client)
-        for kind in (failback.kind, failback.plan_kind, resolving.kind):
-            jobs.register(kind)
-        self.table: Table = {
-            **failover.table,
-            **failback.table,
-            **conflicts.table,
-            **resolving.table,
-            **controls.table,
-        }
-        self.handlers: Mapping[str, Handler] = {
-            **self.source.handlers, **failover.handlers, **failback.handlers, **settings.handlers
-        }  # fmt: skip
-        self.begin: Callable[[], Awaitable[None]] = self.follower.begin
+        self.feature = self._declare(
+            worker, controls, conflicts, settings, failover, failback, resolving
+        )
+
+    def _declare(
+        self,
+        worker: Worker,
+        controls: Controls,
+        conflicts: Conflicts,
+        settings: Settings,
+        failover: Failover,
+        failback: Failback,
+        resolving: Resolving,
+    ) -> Feature:
+        return Feature(
+            commands={
+                **failover.table,
+                **failback.table,
+                **conflicts.table,
+                **resolving.table,
+                **controls.table,
+            },
+            handlers={
+                **self.source.handlers,
+                **failover.handlers,
+                **failback.handlers,
+                **settings.handlers,
+            },
+            jobs=[failback.kind, failback.plan_kind, resolving.kind],
+            on_elected=[self.follower.begin],
+            workers=[
+                Duty(worker, self.follower.run, Scope.SECONDARY),
+                Duty(self.source.worker, self.source.watch, Scope.PRIMARY),
+            ],
+        )
 
     @property
     def arriving(self) -> bool:

@@ -26,6 +26,7 @@ from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.state import SiteState
 from cfs.net.handlers import Context, Handler
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 
@@ -54,6 +55,7 @@ class Source:
         `enrol` enrols this site with the other one by its invitation, and `can_call` returns
         whether that has been done. `add_shards` is `ShardGrowth.start`.
         """
+        self.worker = Worker("peer-watch", has_problem=True)
         self._replica = replica
         self._shards = shards
         self._snapshots = snapshots
@@ -218,7 +220,9 @@ class Source:
                 self._site_state.observed.peer = None
 
         # While the other site is unreachable, this site remains the primary.
-        await run_periodically(step, WATCH_S, failure_event="split_brain_check_failed")
+        await run_periodically(
+            step, WATCH_S, worker=self.worker, failure_event="split_brain_check_failed"
+        )
 
     async def _compare(self, link: Link, current: SiteRecord) -> None:
         while self._shards_open and self._is_primary(current.term):

@@ -6,12 +6,13 @@ import msgspec
 
 from cfs.core.api import admin
 from cfs.core.api.cluster import Node, NodeState, Profile, Role
-from cfs.core.errors import Malformed, NotFound, Refused
+from cfs.core.errors import Malformed, Refused
 from cfs.core.place import domains
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import commands
-from cfs.core.root.processes import PROCESSES_MAX, require_node
-from cfs.core.root.records import JobState, NodeRecord
+from cfs.core.root.processes import PROCESSES_MAX
+from cfs.core.root.records import JobState
+from cfs.fs.root.cluster.nodes import find_node
 from cfs.fs.root.cluster.rollout.progress import KIND as UPGRADE
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.runner import Jobs
@@ -49,7 +50,7 @@ class NodeCommands:
         return admin.Done()
 
     async def _drain_undo(self, request: admin.DrainUndo, _by: str) -> admin.NodeName:
-        record = self._find(request.node)
+        record = find_node(self._replica, request.node)
         node = record.node
         for job in self._jobs.active("drain"):
             if job.spec.get("node") in (node.name, node.node_id):
@@ -126,7 +127,7 @@ class NodeCommands:
             raise Refused("an upgrade is in progress: wait until it has ended (cfs admin jobs)")
 
     async def _remove(self, request: admin.NodeRemove, _by: str) -> admin.NodeName:
-        node = self._find(request.node).node
+        node = find_node(self._replica, request.node).node
         try:
             await self._replica.propose(commands.RemoveNode(node_id=node.node_id))
         except Refused as error:
@@ -164,7 +165,7 @@ class NodeCommands:
 
     def _changed(self, wanted: int | str, request: admin.RebalancePlan) -> Node:
         """Return a copy of a node with the requested failure domain or weight."""
-        node = self._find(wanted).node
+        node = find_node(self._replica, wanted).node
         if request.weight is not None and request.weight <= 0:
             raise Malformed("a weight is a number above 0")
         return msgspec.structs.replace(
@@ -187,13 +188,6 @@ class NodeCommands:
 
     def _find_newest(self, wanted: int | str) -> Node:
         """Find the latest node with a name, because that of a node that is out can be reused."""
-        first = self._find(wanted).node
+        first = find_node(self._replica, wanted).node
         nodes = (record.node for record in reversed(self._replica.nodes()))
         return next((n for n in nodes if n.name == wanted and not n.parent), first)
-
-    def _find(self, wanted: int | str) -> NodeRecord:
-        for record in self._replica.nodes():
-            if wanted in (record.node.node_id, record.node.name):
-                require_node(record.node)
-                return record
-        raise NotFound(f"there is no node {wanted!r}; see cfs admin node list")

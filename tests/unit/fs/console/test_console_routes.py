@@ -15,6 +15,7 @@ from msgspec import inspect
 from cfs.core.api import admin, gateways, root
 from cfs.core.api.audit import Actor
 from cfs.core.api.cluster import ClusterMap, Profile
+from cfs.core.api.workers import WorkerStatus
 from cfs.fs.console import launcher
 from cfs.fs.console.api import health, operations
 from cfs.fs.console.handler import ROUTES
@@ -71,7 +72,7 @@ def test_error_messages_with_file_names_are_hidden_from_viewers(role, mentions):
         health="ok",
         problems=(text, text),
         problem_kinds=("job_failed", "of_a_later_release"),
-        workers=(root.WorkerStatus(name="w", node="n", state=text, last_error=text),),
+        workers=(WorkerStatus(name="w", node="n", state=text, last_error=text),),
         gateways=(gateways.GatewayStatus(name="g", state="up", services=(service,), error=text),),
     )
     job = msgspec.structs.replace(

@@ -11,7 +11,7 @@ from cfs.fs.metrics.page import VALUES_MAX, Page
 from cfs.fs.metrics.process import EVENTS_MAX, network, resources
 from cfs.fs.metrics.table import ERRORS, OPERATIONS, TABLE, Type
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Problem
+from cfs.fs.root.runtime.problems import Problem
 from cfs.net.histogram import Histogram
 from cfs.net.usage import Usage
 from tests.unit.fs.metrics.promtool import promtool

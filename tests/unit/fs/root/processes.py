@@ -31,6 +31,7 @@ from cfs.net.pool import Pool
 from cfs.net.ports import WallClock
 from cfs.net.rpc import Server
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
+from cfs.net.workers import Workers
 
 FAST = Settings(
     heartbeat_ms=200, election_ms_min=1000, election_ms_max=1500, log_bytes_max=64 << 10
@@ -110,6 +111,7 @@ class Process:
                 clock=self.clock,
                 entropy=SystemEntropy(),
                 threads=threads,
+                workers=Workers(self.member.name),
                 limits=Limits(silence_s=1.0),
                 **more,
             )

@@ -23,7 +23,6 @@ from cfs.core.meta import keys, queries, results
 from cfs.core.root import commands, rounds
 from cfs.core.root.records import Phase
 from cfs.fs.root.runtime.sweep import Sweep
-from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.storage.segments.collector import (
     GRACE_S,
     HURRY_S,
@@ -32,6 +31,7 @@ from cfs.fs.root.storage.segments.collector import (
     Collector,
 )
 from cfs.fs.root.storage.segments.orphan_search import OrphanSearch
+from cfs.net.workers import Worker
 from tests.unit.fs.root.test_service import Cluster
 
 
@@ -158,7 +158,7 @@ class Bench:
         self.cluster = cluster
         self.shards = FakeShards(2)
         self.disks = Disks(cluster, nodes)
-        self.worker = Worker("collector", "m1")
+        self.worker = Worker("collector")
         self.nearly_full = False
         self.held = False
         self.kept: set[bytes] = set()
@@ -169,7 +169,7 @@ class Bench:
         c = self.cluster
         sweep = Sweep(view=c.view, shards=self.shards, calls=c.calls)
         self.orphans = OrphanSearch(
-            view=c.view, shards=self.shards, calls=c.calls, worker=Worker("orphans", "m1")
+            view=c.view, shards=self.shards, calls=c.calls, worker=Worker("orphans")
         )
         return Collector(
             replica=c.replica,
@@ -573,7 +573,7 @@ def test_reported_orphans_are_kept_while_collection_is_held_or_if_referenced_sin
 def test_a_segment_that_is_queued_again_during_its_round_is_collected_once(tmp_path):
     async def scenario(b: Bench) -> None:
         collected: list[bytes] = []
-        b.collector.on_collected = collected.extend
+        b.collector._on_collected = collected.extend
         b.collector.free([segment(1)])
         b.shards.before = lambda _command: b.collector.free([segment(1)])
         for _ in range(2):

@@ -22,10 +22,10 @@ from cfs.core.ids import ChunkId
 from cfs.core.meta import queries, read
 from cfs.core.meta.commands import TakeSnapshot
 from cfs.core.segment import container
-from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.storage.segments.compactor import BRIEF_S, PERIOD_S, STILL_S, Compactor
 from cfs.fs.root.storage.segments.rechunker import ranges
 from cfs.fs.root.storage.segments.relocator import DataPath, Relocator
+from cfs.net.workers import Worker
 from tests.model.shard_world import World, check
 from tests.unit.core.meta.test_meta_files import commit, file, layout, segment
 from tests.unit.core.meta.test_meta_transactions import remote_directory
@@ -48,7 +48,7 @@ class Cluster:
         self.sequence = 1000
         self.form = Profile(2, 1)
         """The erasure profile of newly written segments."""
-        self.worker = Worker("compactor", "m1")
+        self.worker = Worker("compactor")
         self.state = SimpleNamespace(get=lambda _key: None)
         me = cast("Any", self)
         self.compactor = Compactor(

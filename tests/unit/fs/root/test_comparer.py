@@ -11,9 +11,9 @@ import trio.testing
 from cfs.core.api.cluster import ShardPlacement
 from cfs.core.api.scrub import Finding
 from cfs.core.errors import Unavailable
-from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.storage.checks.comparer import DAY_S, Comparer
 from cfs.fs.root.storage.checks.replicas import Comparison
+from cfs.net.workers import Worker
 
 GROUPS = tuple(ShardPlacement(group=n, voters=(1, 2, 3)) for n in range(9))
 
@@ -62,7 +62,7 @@ def test_every_group_is_read_in_half_the_time_however_often_the_leader_changes()
     world = World()
 
     async def main() -> None:
-        worker = Worker("replicas", "m1")
+        worker = Worker("replicas")
         for _ in range(14):
             await lead(world.leader(worker), DAY_S / 2)
 
@@ -76,7 +76,7 @@ def test_findings_are_recorded_and_errors_do_not_stop_the_worker() -> None:
     world = World()
     finding = Finding(kind="replica", key="replica m2 group 0", where="m2", detail="differs")
     world.verdicts = [Comparison(findings=[finding]), Unavailable("no replica responds")]
-    worker = Worker("replicas", "m1")
+    worker = Worker("replicas")
     trio.run(lead, world.leader(worker), 4000.0, clock=trio.testing.MockClock(autojump_threshold=0))
     assert [c.findings for c in world.noted] == [(finding,)]
     assert not worker.last_error

@@ -79,7 +79,7 @@ class Cluster:
             home=home,
             node_id=number,
             replica=replica,
-            vault=Vault(home.master_key(), self.entropy),
+            vault=Vault(home.master_key(), self.entropy, state=lambda: self.state),
             calls=self,
             entropy=self.entropy,
             threads=InlineThreads(),

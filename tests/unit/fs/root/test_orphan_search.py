@@ -14,11 +14,11 @@ from cfs.core.errors import Unavailable
 from cfs.core.ids import make_segment_id
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import keys, queries, referenced
-from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.storage.segments import orphan_search
 from cfs.fs.store import orphans
 from cfs.fs.store.entry import Entry
 from cfs.fs.store.index import FragmentIndex
+from cfs.net.workers import Worker
 
 NOW_NS = 10**18
 OLD = Entry(
@@ -47,7 +47,7 @@ class Cluster:
         members = [
             SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in range(nodes)
         ]
-        self.worker = Worker("orphans", "m1")
+        self.worker = Worker("orphans")
         self.search = orphan_search.OrphanSearch(
             view=SimpleNamespace(map=SimpleNamespace(nodes=members, shard_count=3)),
             shards=SimpleNamespace(call=self._query),

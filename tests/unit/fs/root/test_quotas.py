@@ -21,7 +21,7 @@ from cfs.core.meta.results import Failed
 from cfs.core.root import quotas
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
 from cfs.fs.root.namespace.quotas import POLL_S, Quotas
-from cfs.fs.root.runtime.workers import Worker
+from cfs.net.workers import Worker
 from tests.model.shard_world import DIR, REG, World, check
 
 SHARDS = 4
@@ -91,7 +91,7 @@ class Site:
             shards=self.shards,
             clock=SimpleNamespace(time_ns=lambda: 10**18),
             while_frozen=while_frozen,
-            worker=Worker("quotas", "m1"),
+            worker=Worker("quotas"),
         )  # type: ignore[arg-type]
 
     def _file(self, shard: int) -> int:

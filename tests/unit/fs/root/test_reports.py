@@ -15,12 +15,12 @@ from cfs.core.api.reports import Budget, Consumer, Prices, Sample
 from cfs.core.errors import Malformed, Refused
 from cfs.core.levels import Newer
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.reports import files, forecast, pricing, stored, webhook
 from cfs.fs.root.reports.alerting import Alerter
 from cfs.fs.root.reports.forecast import DAY_MS, HOUR_MS
 from cfs.fs.root.reports.pricing import TB
 from cfs.fs.root.reports.space import Space
+from cfs.fs.root.runtime.problems import Problem
 from tests.receiver import receiving
 
 SPACE = Space(

@@ -9,7 +9,7 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, jobs, records, restore_hold
 from cfs.core.root.machine import RootMachine
 from cfs.core.root.map import read_map
-from cfs.fs.root.backups.hold import RestoreHold
+from cfs.fs.root.cluster.hold import RestoreHold
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from tests.unit.fs.root.test_service import Cluster
 from tests.unit.fs.root.test_tables import run

@@ -42,14 +42,8 @@ def test_the_rules_are_enforced(command, monkeypatch):
         monkeypatch.setattr(sites, "follows", lambda _state, name=primary: name)
         replica, handler = Mock(read=AsyncMock()), AsyncMock()
         replica.require.return_value.level = level
-        commands = AdminCommands(
-            replica=replica,
-            vault=Mock(),
-            clock=Mock(),
-            entropy=Mock(),
-            collect=Mock(),
-            others={command.request: handler},
-        )
+        commands = AdminCommands(replica)
+        commands.register({command.request: handler})
         refused = level < rules.level or bool(primary and rules.primary_only)
         assert (is_refused(commands.answer, request), handler.called) == (refused, not refused)
     for rank, role in enumerate(admin.API_ROLES):

@@ -28,15 +28,19 @@ from cfs.fs.root.bootstrap import Plan, create_cluster
 from cfs.fs.root.cluster.health.conditions import watermarks
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.cluster.keys.enrolment import EnrolmentCommands
+from cfs.fs.root.cluster.keys.rotation import RotationCommands
+from cfs.fs.root.cluster.nodes import NodeRecordCommands
 from cfs.fs.root.runtime.dispatcher import AdminCommands
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import Vault
-from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.service import INTERIM_S, RootService
 from cfs.fs.root.storage.placement.placer import Placer
+from cfs.fs.root.storage.segments.commands import CollectionCommands
 from cfs.net.certificates import make_request, new_key, subject_of
 from cfs.net.clocks import format_time
 from cfs.net.token import decode_token
+from cfs.net.workers import Worker
 from tests.unit.fs.root.fakes import (
     NOW_NS,
     FakeCalls,
@@ -88,7 +92,7 @@ class Cluster:
         self.calls = FakeCalls()
         self.view.attach(self.calls)
         self.collected = 0
-        self.worker = Worker("placement", "m1")
+        self.worker = Worker("placement")
         self.placer = Placer(self.replica, self.worker, InlineThreads())
         status = StatusBuilder(
             node_id=1,
@@ -96,14 +100,7 @@ class Cluster:
             view=self.view,
             detector=self.detector,
             shards=FakeShards(),
-            workers=lambda: [self.worker.status()],
-        )
-        admin = AdminCommands(
-            replica=self.replica,
-            vault=self.vault,
-            clock=self.clock,
-            entropy=self.entropy,
-            collect=lambda: None,
+            workers=lambda: [self.worker.status("m1")],
         )
         self.service = RootService(
             replica=self.replica,
@@ -111,10 +108,20 @@ class Cluster:
             vault=self.vault,
             detector=self.detector,
             status=status,
-            admin=admin,
             clock=self.clock,
         )
-        self.calls.handlers[1] = self.service.handlers
+        admin = AdminCommands(self.replica)
+        for source in (
+            self.service,
+            EnrolmentCommands(
+                replica=self.replica, vault=self.vault, clock=self.clock, entropy=self.entropy
+            ),
+            RotationCommands(replica=self.replica, vault=self.vault, clock=self.clock),
+            NodeRecordCommands(self.replica),
+            CollectionCommands(self.replica, lambda: None),
+        ):
+            admin.register(source.table)
+        self.calls.handlers[1] = {**self.service.handlers, "root.admin": admin.handle}
 
     async def make(self) -> None:
         genesis = self.home.genesis()
@@ -384,7 +391,7 @@ def test_renewal_does_not_race_with_revocation(tmp_path: Path) -> None:
                 nursery.start_soon(again)
             await trio.sleep(0.015)
             c.calls.caller = peer("admin", "admin")
-            await c.service.handlers["root.admin"](
+            await c.calls.handlers[1]["root.admin"](
                 SimpleNamespace(peer=peer("admin", "admin")),
                 root.Admin(command="revoke", arguments={"name": "thief", "role": "client"}),
                 b"",

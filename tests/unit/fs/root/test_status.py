@@ -19,9 +19,10 @@ import trio.testing
 from cfs.core.api import meta, root
 from cfs.core.api.admin import Explained
 from cfs.core.api.cluster import Node, NodeState, Profile, Role, ShardPlacement
-from cfs.core.api.root import GroupLoad, Heartbeat, WorkerStatus
+from cfs.core.api.root import GroupLoad, Heartbeat
 from cfs.core.api.scrub import Finding
 from cfs.core.api.store import DiskStat, StoreStat
+from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import Unavailable
 from cfs.core.ids import SegmentId
 from cfs.core.place import planner

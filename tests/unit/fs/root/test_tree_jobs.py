@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import Any
-
 import msgspec
 import pytest
 
@@ -12,7 +9,6 @@ from cfs.core.errors import Refused
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.trash import TRASH
 from cfs.fs.root.namespace.tree_jobs import TreeJobs, TreeSpec
-from cfs.fs.root.runtime.jobs.jobs import JobKind
 
 
 @pytest.mark.parametrize(
@@ -25,9 +21,7 @@ from cfs.fs.root.runtime.jobs.jobs import JobKind
 def test_an_invalid_source_or_target_is_refused_before_the_job_starts(
     source: int, parent: int, message: str
 ) -> None:
-    kinds: list[JobKind] = []
-    jobs: Any = SimpleNamespace(register=kinds.append)
-    TreeJobs(replica=None, jobs=jobs, connect=None)  # type: ignore[arg-type]
+    kinds = TreeJobs(replica=None, jobs=None, connect=None).kinds  # type: ignore[arg-type]
     spec = TreeSpec(
         source=source, parent=parent, name=b"x", path="/x", restore=False, remove=False, caller=None
     )

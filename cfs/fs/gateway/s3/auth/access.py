@@ -18,6 +18,7 @@ import trio
 from cfs.core.api.s3 import Access, Key
 from cfs.core.errors import Refused
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 REFRESH_S = 5.0
 REFRESH_MIN_S = 0.5
@@ -74,7 +75,11 @@ class AccessTable:
         await self.refresh()
         task_status.started()
         await run_periodically(
-            self.refresh, REFRESH_S, wait_first=True, failure_event="s3_access_stale"
+            self.refresh,
+            REFRESH_S,
+            wait_first=True,
+            worker=Worker("s3-access"),
+            failure_event="s3_access_stale",
         )
 
     async def refresh(self) -> None:

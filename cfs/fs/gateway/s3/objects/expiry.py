@@ -33,6 +33,7 @@ from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.squashing import NOBODY
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
+from cfs.net.workers import Worker
 
 POLL_S = 600.0
 SWEEP_MS = DAY_MS
@@ -69,7 +70,11 @@ class Expiry:
     async def run(self) -> None:
         """Apply lifecycle rules periodically until cancelled."""
         await run_periodically(
-            self.run_once, POLL_S, wait_first=True, failure_event="s3_expiry_failed"
+            self.run_once,
+            POLL_S,
+            wait_first=True,
+            worker=Worker("s3-expiry"),
+            failure_event="s3_expiry_failed",
         )
 
     async def run_once(self) -> None:

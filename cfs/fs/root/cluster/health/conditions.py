@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
-from cfs.core.api.root import Heartbeat, NodeStatus, WorkerStatus
+from cfs.core.api.root import Heartbeat, NodeStatus
 from cfs.core.api.session import LossReport
 from cfs.core.api.store import StoreStat
+from cfs.core.api.workers import WorkerStatus
 from cfs.core.kv import Reader
 from cfs.core.place.replicas import REPLICAS, size_of
 from cfs.core.root import findings, records, sites, snapshots
@@ -21,10 +22,10 @@ from cfs.core.root.findings import FindingState
 from cfs.core.root.records import CertificateRecord, JobRecord, JobState, NodeRecord
 from cfs.core.root.settings import SettingsRecord
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.detector import used_of
-from cfs.fs.root.cluster.health.kinds import Problem
+from cfs.fs.root.cluster.health.detector import lacks_fragments, used_of
 from cfs.fs.root.cluster.health.lag import Lag
-from cfs.fs.root.storage.placement.repair_scheduler import lacks_fragments
+from cfs.fs.root.runtime.problems import Problem
+from cfs.net.clocks import format_duration
 
 NAMES_MAX = 5
 REPAIR = "repair"
@@ -32,6 +33,8 @@ RELINK = "relink"
 HEARTBEAT_AGE_MS_MAX = 3000
 REPORTS = 2
 """A node counts as unavailable once this many other nodes cannot reach it."""
+FAILING_S = 60
+"""How long a worker must fail to be a problem; elections and restarts take less."""
 DAY_MS = 86_400_000
 CERTIFICATE_MS = 5 * DAY_MS
 """Remaining certificate lifetime below which renewal, due at half-life, must be failing."""
@@ -337,6 +340,23 @@ def worker_failures(
         message = f"soft quota limits are not being monitored: {error}"
         result.append(Problem(kinds.QUOTAS_UNWATCHED, message))
     return tuple(result)
+
+
+def failing_workers(workers: Iterable[WorkerStatus]) -> tuple[Problem, ...]:
+    """Report the workers that have failed for `FAILING_S`, once for all nodes where they do."""
+    by_name: dict[str, list[WorkerStatus]] = {}
+    for worker in sorted(workers, key=lambda worker: -worker.failing_s):
+        if worker.failing_s >= FAILING_S and not worker.has_problem:
+            by_name.setdefault(worker.name, []).append(worker)
+    return tuple(
+        Problem(
+            kinds.WORKER_FAILING,
+            f"worker {name} on {join_names(w.node for w in failing)} has been failing for "
+            f"{format_duration(failing[0].failing_s)} ({failing[0].last_error}): correct the "
+            "cause, and it resumes by itself",
+        )
+        for name, failing in by_name.items()
+    )
 
 
 def expiring(kv: Reader, nodes: Iterable[NodeStatus], now_ms: int) -> tuple[Problem, ...]:

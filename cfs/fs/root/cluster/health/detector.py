@@ -20,7 +20,7 @@ import msgspec
 
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.root import Heartbeat
-from cfs.core.api.store import DiskStat
+from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root.commands import StateChange
 from cfs.core.root.records import NodeRecord
@@ -46,6 +46,11 @@ class Beat(msgspec.Struct):
 
     at: float
     heartbeat: Heartbeat
+
+
+def lacks_fragments(record: NodeRecord, stats: StoreStat) -> bool:
+    """Return whether a node has lost fragments that are not rebuilt yet."""
+    return stats.lost_ms not in (0, record.mended_ms)
 
 
 def used_of(disk: DiskStat) -> float:

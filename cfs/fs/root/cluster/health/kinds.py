@@ -7,58 +7,13 @@ remedy. Alert rules and their documentation are generated from them (`cfs.fs.met
 
 from __future__ import annotations
 
-import enum
-from typing import Self
-
-import msgspec
+from cfs.fs.root.runtime.problems import Kind as Kind  # noqa: PLC0414
+from cfs.fs.root.runtime.problems import Problem as Problem  # noqa: PLC0414
+from cfs.fs.root.runtime.problems import Severity as Severity  # noqa: PLC0414
 
 MINUTE_S = 60
 HOUR_S = 3600
 DAY_S = 86_400
-
-
-class Severity(enum.StrEnum):
-    """How urgently a problem needs an operator."""
-
-    CRITICAL = "critical"
-    """The severity for immediate action: something is unavailable, or a failure would lose data."""
-    WARNING = "warning"
-    """The severity of a cluster problem that an operator should handle the same day."""
-    INFO = "info"
-    """The severity of a cluster problem that resolves automatically or may be intentional.
-
-    It needs no paging.
-    """
-
-
-class Kind(msgspec.Struct, frozen=True, kw_only=True):
-    """The name, severity, description and remedy of one kind of problem."""
-
-    name: str
-    severity: Severity
-    fact: str
-    action: str
-    after_s: int = MINUTE_S
-    """Seconds for which a cluster problem must last before its alert fires."""
-
-    @property
-    def alert(self) -> str:
-        """The name of this kind's alert, such as `CfsNodeDown`."""
-        return "Cfs" + "".join(word.capitalize() for word in self.name.split("_"))
-
-
-class Problem(str):
-    """A problem's message, tagged with its kind. Use `str(problem)` to serialise it."""
-
-    __slots__ = ("kind",)
-
-    kind: Kind
-
-    def __new__(cls, kind: Kind, sentence: str) -> Self:
-        """Create a problem message of the given kind."""
-        problem = super().__new__(cls, sentence)
-        problem.kind = kind
-        return problem
 
 
 CRITICAL, WARNING, INFO = Severity.CRITICAL, Severity.WARNING, Severity.INFO
@@ -486,6 +441,13 @@ BACKUP_RESTORING = Kind(
     severity=INFO,
     fact="the file system is read-only while a backup is restored",
     action="if cfs backup restore has stopped, run it again",
+)
+WORKER_FAILING = Kind(
+    name="worker_failing",
+    severity=WARNING,
+    after_s=15 * MINUTE_S,
+    fact="a background worker keeps failing",
+    action="see its error in cfs admin jobs --workers, and that node's log",
 )
 SNAPSHOTS_LATE = Kind(
     name="snapshots_late",

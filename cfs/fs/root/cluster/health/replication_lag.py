@@ -15,8 +15,8 @@ from cfs.core.kv import Reader
 from cfs.core.root.replication import is_paused, read_replication
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.runtime.jobs.progress import amount
+from cfs.fs.root.runtime.problems import Problem
 from cfs.net.clocks import format_duration
 
 LATE_PERIODS = 5

@@ -15,7 +15,7 @@ from cfs.core.times import is_future
 from cfs.fs.membership.trusted_clock import SKEW_MS_MAX
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Problem
+from cfs.fs.root.runtime.problems import Problem
 from cfs.net.clocks import format_duration, format_time
 
 SILENT_MS = 10_000

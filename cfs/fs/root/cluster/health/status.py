@@ -7,19 +7,19 @@ this module decides which lower the health (`troubles`) and which do not (`notes
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
-from typing import Protocol
 
 import msgspec
 import trio
 
-from cfs.core.api import meta, root
+from cfs.core.api import admin, meta, root
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Role
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
-from cfs.core.api.methods import META_STATFS, Method, ReplyT, RequestT
-from cfs.core.api.root import NodeStatus, WorkerStatus
+from cfs.core.api.methods import META_STATFS
+from cfs.core.api.root import NodeStatus
 from cfs.core.api.tier import TierSummary
+from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import CfsError
 from cfs.core.ids import ShardId, group_of
 from cfs.core.place.capacity import Capacity
@@ -30,11 +30,11 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster import upgrade
 from cfs.fs.root.cluster.health import conditions, replication_lag, survival
 from cfs.fs.root.cluster.health.detector import Detector
-from cfs.fs.root.cluster.health.gateways import failures, unserved
-from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.cluster.health.skew import skews
+from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.storage.segments import relinker
+from cfs.fs.root.runtime.sweep import Shards
 from cfs.net.tasks import open_tasks
 
 TOTALS_AGE_S = 1.0
@@ -45,19 +45,6 @@ SPACE_AGE_PER_NODE_S = 0.002
 CALL_TIMEOUT_S = 1.5
 CONCURRENT_CALLS = 16
 GatewayStates = tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]
-
-
-class Shards(Protocol):
-    """The interface for sending RPCs to the leaders of metadata shards.
-
-    `cfs.fs.meta.transactions.leaders.Leaders` implements it.
-    """
-
-    async def call(
-        self, group: int, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float
-    ) -> ReplyT:
-        """Call the leader of a Raft group; raises DeadlineExceeded when there is none."""
-        ...
 
 
 class StatusBuilder:
@@ -73,20 +60,27 @@ class StatusBuilder:
         shards: Shards,
         workers: Callable[[], Iterable[WorkerStatus]],
         outgrown: Mapping[tuple[str, str], str] = MappingProxyType({}),
-        backups: Callable[[], tuple[Problem, ...]] = tuple,
+        jobs: Callable[[], Iterable[WorkerStatus]] = tuple,
+        troubles: Callable[[], Iterable[Problem]] = tuple,
+        notes: Callable[[], Iterable[Problem]] = tuple,
+        tier: Callable[[], TierSummary | None] = lambda: None,
+        gateway_workers: Callable[[], Iterable[WorkerStatus]] = tuple,
         gateways: Callable[[], GatewayStates] = lambda: ((), ()),
     ) -> None:
+        """`workers` are this process's, and `troubles` and `notes` the problems of the features."""
         self._gateways = gateways
         self._node_id = node_id
         self._replica = replica
         self._view = view
         self._detector = detector
-        self._backups = backups
+        self._jobs = jobs
+        self._troubles = troubles
+        self._notes = notes
+        self._tier = tier
+        self._gateway_workers = gateway_workers
         self._shards = shards
         self._workers = workers
         self._outgrown = outgrown
-        self.tier: Callable[[], TierSummary | None] = lambda: None
-        self.tier_problems: Callable[[], tuple[Problem, ...]] = tuple
         self._totals: dict[int, meta.StatFsReply] = {}
         self._silent: tuple[int, ...] = ()
         self._fetched_at = -TOTALS_AGE_S
@@ -94,8 +88,7 @@ class StatusBuilder:
         self._space: tuple[float, root.FreeSpace] | None = None
         self.problems: tuple[Problem, ...] = ()
         """The problems in the most recent status."""
-        self.note_sources: list[Callable[[], Iterable[Problem]]] = []
-        """Further sources of problems that do not lower the health."""
+        self.table: Table = {admin.WorkerList: self._list_workers}
         self.observed = replication_lag.Observed()
         """The in-memory replication state, which the site's workers update."""
 
@@ -104,7 +97,8 @@ class StatusBuilder:
         await self._fetch_totals()
         cluster_map, state, now_ms = self._view.map, self._replica.state, self._replica.now_ms()
         nodes = self.nodes()
-        workers = tuple(self._workers())
+        repeatedly_failing = (worker for worker in self._remote_workers() if worker.failing_s)
+        workers = (*self._workers(), *self._jobs(), *repeatedly_failing)
         jobs, settings = read_jobs(state), read_settings(state)
         node_records = self._replica.nodes()
         unreached = conditions.probe_errors(nodes)
@@ -114,14 +108,13 @@ class StatusBuilder:
             cluster_map, nodes
         )
         troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
-        troubles += conditions.open_findings(state) + self.tier_problems()
+        troubles += conditions.open_findings(state)
         troubles += conditions.missing_disks(node_records, nodes, settings)
         troubles += conditions.losses(node_records, nodes) + conditions.repairs(cluster_map)
         troubles += conditions.held_repairs(jobs)
         troubles += conditions.worker_failures(state, workers, now_ms)
         troubles += conditions.expiring(state, nodes, now_ms)
-        relinking, missing = relinker.status_problems(jobs, now_ms)
-        troubles += relinking
+        troubles += tuple(self._troubles())
         notes = (
             conditions.notices(cluster_map, self._outgrown)
             + conditions.versions(nodes)
@@ -135,14 +128,11 @@ class StatusBuilder:
         troubles += replication_lag.troubles(replication)
         notes += replication_lag.notes(replication, settings.site_period_s)
         notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
-        notes += conditions.stopped_jobs(jobs) + missing + self._backups()
-        notes += tuple(problem for source in self.note_sources for problem in source())
-        notes += conditions.client_losses(totals.losses for totals in self._totals.values())
+        notes += conditions.stopped_jobs(jobs) + conditions.failing_workers(workers)
+        notes += tuple(self._notes())
         if self._replica.degraded():
             notes += (conditions.reencoding_pending(cluster_map),)
         gateways, addresses = self._gateways()
-        troubles += unserved(addresses)
-        notes += failures(gateways)
         self.problems = troubles + notes
         totals = self._totals.values()
         return root.Status(
@@ -156,7 +146,7 @@ class StatusBuilder:
             problems=tuple(map(str, self.problems)),
             problem_kinds=tuple(problem.kind.name for problem in self.problems),
             workers=workers,
-            tier=self.tier(),
+            tier=self._tier(),
             sessions=records.get_counters(state).next_session - 1,
             survives=survival.data_survives(cluster_map, absent),
             meta_survives=min(survival.voters_left(cluster_map, nodes).values(), default=None),
@@ -207,7 +197,32 @@ class StatusBuilder:
             address=f"{node.host}:{node.port}",
             state=node.state.value,
             seen_ms_ago=None if beat is None else int((now - beat.at) * 1000),
-            heartbeat=None if beat is None else beat.heartbeat,
+            heartbeat=None if beat is None else msgspec.structs.replace(beat.heartbeat, workers=()),
+        )
+
+    def _remote_workers(self) -> Iterator[WorkerStatus]:
+        """Yield the workers of the other running nodes and of the gateways."""
+        for node in self._view.map.nodes:
+            beat = self._detector.beats.get(node.node_id)
+            running = node.state not in (NodeState.DOWN, NodeState.OUT)
+            if beat is not None and running and node.node_id != self._node_id:
+                for worker in beat.heartbeat.workers:
+                    yield msgspec.structs.replace(worker, node=node.name)
+        yield from self._gateway_workers()
+
+    async def _list_workers(self, _request: admin.WorkerList, _by: str) -> admin.WorkerRows:
+        return admin.WorkerRows(
+            workers=tuple(
+                admin.WorkerRow(
+                    name=w.name,
+                    node=w.node,
+                    state=w.state,
+                    progress=w.progress,
+                    last_error=w.last_error,
+                    failing_s=w.failing_s,
+                )
+                for w in (*self._workers(), *self._remote_workers())
+            )
         )
 
     def _lagging(self, nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:

@@ -20,8 +20,8 @@ from cfs.core.place.replicas import REPLICAS
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.conditions import disks_lacking, join_names
-from cfs.fs.root.cluster.health.kinds import Problem
-from cfs.fs.root.storage.placement.repair_scheduler import lacks_fragments
+from cfs.fs.root.cluster.health.detector import lacks_fragments
+from cfs.fs.root.runtime.problems import Problem
 
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 _VOTING = ("leader", "follower", "candidate")

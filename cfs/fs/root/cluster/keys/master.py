@@ -35,6 +35,7 @@ from cfs.fs.root.runtime.vault import Vault
 from cfs.net.handlers import Context, Handler
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls, Entropy, Threads
+from cfs.net.workers import Worker
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
 _LOG = structlog.get_logger()
@@ -82,6 +83,7 @@ class MasterKey:
     ) -> None:
         self._home = home
         self._me = node_id
+        self.worker = Worker("master-key")
         self._replica = replica
         self._vault = vault
         self._calls = calls
@@ -92,7 +94,6 @@ class MasterKey:
         self._rewrapped_since: float | None = None
         next_key = home.next_master_key()
         vault.next_key = next_key if next_key != vault.master_key else b""
-        vault.state = lambda: None if replica.group is None else replica.group.state
         self.kind = JobKind(name=KIND, run=self.replace, unit="secrets", key=lambda _spec: KIND)
         self.handlers: Mapping[str, Handler] = {"root.master": self._exchange_keys}
 
@@ -105,6 +106,7 @@ class MasterKey:
             POLL_S,
             wait_first=True,
             tolerate=(CfsError, OSError),
+            worker=self.worker,
             failure_event="master_key_again",
         )
 

@@ -62,15 +62,13 @@ class Rollouts:
         self.abort_reason = ""
         self.handlers: Mapping[str, Handler] = {"root.rollout": self._poll}
         self.table: Table = {admin.UpgradePlan: self._preview, admin.UpgradeAbort: self._abort}
-        jobs.register(
-            JobKind(
-                name=KIND,
-                run=self._run,
-                unit="machines",
-                key=lambda _spec: KIND,
-                check=_check_spec,
-                check_control=_check_control,
-            )
+        self.kind = JobKind(
+            name=KIND,
+            run=self._run,
+            unit="machines",
+            key=lambda _spec: KIND,
+            check=_check_spec,
+            check_control=_check_control,
         )
 
     def in_progress(self) -> JobRecord | None:

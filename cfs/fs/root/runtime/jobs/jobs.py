@@ -16,7 +16,7 @@ resumes from the cursor. To write a job:
             context.findings += page.bad
         return {"bad": context.findings}               # stored as the job's result
 
-    server.jobs.register(JobKind(name="scrub", run=run, unit="bytes", rate=50 << 20))
+    Feature(jobs=[JobKind(name="scrub", run=run, unit="bytes", rate=50 << 20)])
 
 `run` must be able to start at any cursor that it saved and to repeat the work after that cursor,
 because a leader may die between the work and the save. Pause, cancel and loss of leadership cancel
@@ -24,7 +24,7 @@ its trio task. If it raises `Retryable` or `DeadlineExceeded`, the error is reco
 called again with the newest cursor, after a backoff of up to `RETRY_S_MAX`. Any other error fails
 the job, and an operator may resume it. No error of a job stops the process.
 
-Start a job with `await server.jobs.start("scrub", spec, started_by="cluster")` on the root leader,
+Start a job with `await runtime.jobs.start("scrub", spec, started_by="cluster")` on the leader,
 or with the command `job_start` (`cfs.cli.commands.jobs.start_and_follow`, which also shows
 progress). A spec is a dict of plain values, validated by the optional `kind.check`. Two jobs with
 the same `kind.key(spec)` cannot run at the same time.

@@ -15,7 +15,7 @@ import structlog
 import trio
 
 from cfs.core.api.admin import Job
-from cfs.core.api.root import WorkerStatus
+from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, NotLeader, Refused, Retryable
 from cfs.core.root import commands, jobs
 from cfs.core.root.rates import Rate

@@ -14,10 +14,10 @@ from __future__ import annotations
 from cfs.core.root import commands
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.storage.checks.replicas import Replicas
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
+from cfs.net.workers import Worker
 
 PASS_S = 3600.0
 FIRST_S = 300.0

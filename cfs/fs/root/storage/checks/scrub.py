@@ -31,14 +31,13 @@ from cfs.core.root import commands, findings
 from cfs.core.root.rates import growth, scale
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health.conditions import disks_lacking
-from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.detector import Detector, lacks_fragments
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.pace import NodePace
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.checks.replicas import Replicas
 from cfs.fs.root.storage.checks.stripes import Stripes
 from cfs.fs.root.storage.placement.gaps import WRITTEN_S, Gaps
-from cfs.fs.root.storage.placement.repair_scheduler import lacks_fragments
 from cfs.net.ports import Calls, WallClock
 from cfs.net.tasks import run_all
 

@@ -20,6 +20,7 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.plans import Plans
 from cfs.fs.root.storage.placement.repair_scheduler import RepairScheduler
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 
@@ -31,6 +32,7 @@ class Balancer:
     """Monitors the data distribution and starts a rebalance when it is uneven."""
 
     def __init__(self, *, replica: RootReplica, plans: Plans, scheduler: RepairScheduler) -> None:
+        self.worker = Worker("balancer")
         self._replica = replica
         self._plans = plans
         self._scheduler = scheduler
@@ -53,7 +55,9 @@ class Balancer:
                 await self._rebalance_if_uneven(share)
             checked = True
 
-        await run_periodically(step, POLL_S, wait_first=True, failure_event="balance_not_judged")
+        await run_periodically(
+            step, POLL_S, wait_first=True, worker=self.worker, failure_event="balance_not_judged"
+        )
 
     def _is_quiet(self) -> bool:
         states = {r.node.state for r in self._replica.nodes() if r.node.role == Role.STORAGE}

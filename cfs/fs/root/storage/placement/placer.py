@@ -8,19 +8,24 @@ metadata node is down, replicas move only if some must.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import structlog
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Role, ShardPlacement
-from cfs.core.errors import CfsError, Retryable
+from cfs.core.errors import Retryable
 from cfs.core.place import planner, replicas
 from cfs.core.place.planner import Target
 from cfs.core.root import commands, records
 from cfs.core.root.map import read_map
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.runtime.workers import Worker
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import Threads
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
+
+POLL_S = 0.25
 
 
 class Placer:
@@ -35,9 +40,17 @@ class Placer:
         self._worker = worker
         self._planned = 0
 
-    def begin(self) -> None:
-        """Reset the placement planner when this node becomes the root Raft leader."""
+    async def run(self) -> None:
+        """Keep the placement up to date until cancelled."""
+
+        async def step() -> None:
+            with suppress(Retryable):  # the plan is stale, and the next poll makes a new one
+                await self.poll()
+
         self._planned = 0
+        await run_periodically(
+            step, POLL_S, worker=self._worker, failure_event="root_worker_failed"
+        )
 
     async def poll(self) -> None:
         """Recompute placement if nodes, their states or placement changed since the last plan."""
@@ -50,11 +63,6 @@ class Placer:
         self._worker.state = "planning"
         try:
             await self._propose(cluster_map, counters)
-            self._worker.last_error = ""
-        except CfsError as error:
-            if not isinstance(error, Retryable):  # those are retried at the next poll
-                self._worker.last_error = str(error)
-            raise
         finally:
             self._worker.state = "idle"
 

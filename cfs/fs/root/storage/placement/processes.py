@@ -21,6 +21,7 @@ from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls
+from cfs.net.workers import Worker
 
 POLL_S = 0.5
 HEARTBEAT_AGE_S_MAX = 3.0
@@ -35,6 +36,7 @@ class ProcessPlacer:
     def __init__(
         self, replica: RootReplica, view: ClusterView, detector: Detector, calls: Calls
     ) -> None:
+        self.worker = Worker("process-placement")
         self._replica = replica
         self._view = view
         self._detector = detector
@@ -45,7 +47,9 @@ class ProcessPlacer:
     async def run(self) -> None:
         """Plan and propose moves until cancelled."""
         self._since = {}
-        await run_periodically(self.poll, POLL_S, failure_event="process_placement_failed")
+        await run_periodically(
+            self.poll, POLL_S, worker=self.worker, failure_event="process_placement_failed"
+        )
 
     async def poll(self) -> None:
         """Advance the moves between processes by one step."""

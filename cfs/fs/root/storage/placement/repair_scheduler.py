@@ -6,6 +6,7 @@ job is left to the operator, and a cancelled job is not restarted for `HELD_S`.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import structlog
@@ -13,16 +14,18 @@ import trio
 
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.store import StoreStat
-from cfs.core.errors import Refused
+from cfs.core.errors import Refused, Retryable
 from cfs.core.root import commands, jobs
 from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState, NodeRecord, get_counters
 from cfs.core.root.settings import read_settings
-from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.detector import Detector, lacks_fragments
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.mover import Mover
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 
@@ -33,6 +36,7 @@ RETRY_S = 60
 A placement change retries a repair sooner.
 """
 STARTED_BY = "cluster"
+POLL_S = 0.5
 STABLE_S = 5.0
 """How long all nodes must be up before data is re-encoded to the current erasure profile.
 
@@ -40,11 +44,6 @@ Clients avoid a recently missing node for some seconds.
 """
 FRESH_S = 2.0
 """Maximum age of a heartbeat whose list of disks is trusted."""
-
-
-def lacks_fragments(record: NodeRecord, stats: StoreStat) -> bool:
-    """Return whether a node has lost fragments that are not rebuilt yet."""
-    return stats.lost_ms not in (0, record.mended_ms)
 
 
 class _Summary(NamedTuple):
@@ -68,6 +67,7 @@ class RepairScheduler:
         detector: Detector,
         clock: WallClock,
     ) -> None:
+        self.worker = Worker("repair-scheduler")
         self._replica = replica
         self._jobs = jobs
         self._mover = mover
@@ -78,6 +78,16 @@ class RepairScheduler:
         """For each repair job that skipped placement groups, the placement version at its end."""
         self._stable_since = 0.0
         self._summary = _Summary()
+
+    async def run(self) -> None:
+        """Start the jobs that become due, until cancelled."""
+
+        async def step() -> None:
+            with suppress(Retryable):  # the cluster has changed meanwhile
+                await self.poll()
+
+        self.begin()
+        await run_periodically(step, POLL_S, worker=self.worker, failure_event="root_worker_failed")
 
     def begin(self) -> None:
         """Reset the repair job scheduler when this node becomes the root Raft leader."""

@@ -17,6 +17,7 @@ from cfs.fs.root.runtime.jobs.runner import POLL_S as JOB_POLL_S
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
 
 POLL_S = 10.0
 """Well below the delay of the `Balancer`, so that a split precedes the rebalance."""
@@ -26,13 +27,16 @@ class Splitter:
     """Keeps the number of placement groups in proportion to the number of storage nodes."""
 
     def __init__(self, replica: RootReplica, jobs: Jobs) -> None:
+        self.worker = Worker("splitter")
         self._replica = replica
         self._jobs = jobs
         self.table: Table = {admin.GroupsGet: self._get, admin.GroupsSet: self._set}
 
     async def run(self) -> None:
         """Check the number of placement groups periodically while this node leads."""
-        await run_periodically(self.poll, POLL_S, wait_first=True, failure_event="split_failed")
+        await run_periodically(
+            self.poll, POLL_S, wait_first=True, worker=self.worker, failure_event="split_failed"
+        )
 
     async def poll(self) -> None:
         """Split the placement groups if there are too few and nothing prevents it."""

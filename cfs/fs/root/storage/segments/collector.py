@@ -48,10 +48,10 @@ from cfs.core.root.records import Phase, RoundRecord
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import CONCURRENT_QUERIES, Shards, Sweep
-from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.storage.segments.orphan_search import OrphanSearch
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 _R = TypeVar("_R")
@@ -107,10 +107,12 @@ class Collector:
         nearly_full: Callable[[], bool] = lambda: False,
         held: Callable[[], bool] = lambda: False,
         kept: Callable[[], Collection[bytes]] = tuple,
+        on_collected: Callable[[Iterable[bytes]], None] = lambda _segments: None,
     ) -> None:
         """Create the garbage collector of stored data segments.
 
-        `held` returns True while collection must be suspended. `kept` is `Retained.segments`.
+        `held` returns True while collection must be suspended. `on_collected` is called with the
+        segments that a round has permanently deleted. `kept` is `Retained.segments`.
         """
         self._replica = replica
         self._view = view
@@ -123,8 +125,7 @@ class Collector:
         self._nearly_full = nearly_full
         self._held = held
         self._kept = kept
-        self.on_collected: Callable[[Iterable[bytes]], None] | None = None
-        """Called with the segments that a round has permanently deleted."""
+        self._on_collected = on_collected
         self._wake = trio.Event()
         self._round_size = SEGMENTS_PER_ROUND
         self._freed = 0
@@ -380,8 +381,7 @@ class Collector:
         self._orphans.discard(record.segments)
         for segment in record.segments:  # a job that waits for them has queued them again
             self._queued.pop(segment, None)
-        if self.on_collected is not None:
-            self.on_collected(record.segments)
+        self._on_collected(record.segments)
 
     async def _settle(self, number: int) -> None:
         record = self._record(number)

@@ -37,12 +37,12 @@ from cfs.fs.root.runtime.jobs.pace import ClusterPace, Pace
 from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
-from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.storage.segments.rechunker import Rechunker
 from cfs.fs.root.storage.segments.relocator import Relocator
 from cfs.fs.root.storage.segments.survey import SegmentUsage, Survey
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import run_all
+from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
 

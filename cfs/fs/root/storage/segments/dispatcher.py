@@ -56,14 +56,16 @@ class Copied:
 class Dispatcher:
     """Directs the storage nodes that copy chunks into new segments."""
 
-    def __init__(self, *, calls: Calls, uploader: Uploader) -> None:
+    def __init__(
+        self, *, calls: Calls, uploader: Uploader, throttle: NodePace | None = None
+    ) -> None:
+        """`throttle` is the limit that all background jobs share on each node."""
         self._calls = calls
         self._uploader = uploader
         self._nodes = uploader.nodes
         self._load: Counter[int] = Counter()
         self._unpublished: list[ChunkRef] = []
-        self.throttle: NodePace | None = None
-        """The limit that all background jobs share on each node."""
+        self._throttle = throttle
 
     @property
     def available(self) -> bool:
@@ -158,8 +160,8 @@ class Dispatcher:
         self._load[node] += 1
         try:
             await pace(node, moved)
-            if self.throttle is not None:
-                await self.throttle(node, moved)
+            if self._throttle is not None:
+                await self._throttle(node, moved)
             reply, _ = await self._calls.call(node, STORE_REPACK, request, timeout_s=CALL_TIMEOUT_S)
         except CfsError as error:
             raise Unavailable(f"{self._name(node)}: {error}") from error

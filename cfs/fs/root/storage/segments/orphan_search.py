@@ -30,9 +30,9 @@ from cfs.core.meta.referenced import ListReferenced, ReferencedPage
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime import sweep
 from cfs.fs.root.runtime.jobs.pace import Pace
-from cfs.fs.root.runtime.workers import Worker
 from cfs.net.ports import Calls
 from cfs.net.tasks import run_all
+from cfs.net.workers import Worker, listed
 
 _LOG = structlog.get_logger()
 
@@ -92,12 +92,13 @@ class OrphanSearch:
     async def run(self) -> None:
         """Search on request until cancelled; routine searches take at most half of the time."""
         try:
-            while True:
-                await self._requested.wait()
-                self._requested = trio.Event()
-                began = trio.current_time()
-                await self.search()
-                self._rest_until = 2 * trio.current_time() - began
+            with listed(self._worker):
+                while True:
+                    await self._requested.wait()
+                    self._requested = trio.Event()
+                    began = trio.current_time()
+                    await self.search()
+                    self._rest_until = 2 * trio.current_time() - began
         finally:
             self._found.clear()
 
@@ -122,11 +123,13 @@ class OrphanSearch:
     async def _next_window(self, windows: _Windows) -> FindOrphans:
         while True:
             try:
-                return await windows.next()
+                window = await windows.next()
             except CfsError as error:
                 self._worker.last_error = str(error)
                 await trio.sleep(RETRY_S)
+            else:
                 self._worker.last_error = ""
+                return window
 
     async def _search_node(self, window: FindOrphans, calls: Pace, node: int) -> None:
         while True:

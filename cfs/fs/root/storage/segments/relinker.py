@@ -59,8 +59,8 @@ from cfs.fs.data.segment_reader import HEAD_BYTES
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.conditions import RELINK
-from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import CONCURRENT_QUERIES, Shards
 from cfs.fs.root.storage.segments.relocator import DataPath, Relocator

@@ -23,8 +23,8 @@ from cfs.core.api import admin
 from cfs.core.errors import CfsError, Unavailable
 from cfs.core.formats import Format
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault

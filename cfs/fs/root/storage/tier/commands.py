@@ -13,7 +13,7 @@ from cfs.core.api.tier import Claim, Pin, Target, TierConfig, TierPolicy, TierSt
 from cfs.core.errors import DeadlineExceeded, FsError, NotFound, Refused, Unavailable
 from cfs.core.root import restore_hold, sites
 from cfs.fs.bucket.port import parse_url
-from cfs.fs.root.backups import hold
+from cfs.fs.root.cluster import hold
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.paths import Paths, is_directory

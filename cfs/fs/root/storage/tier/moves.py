@@ -33,11 +33,17 @@ class Moved:
 class Moves:
     """Moves segments to and from the bucket. Every step can be repeated or abandoned."""
 
-    def __init__(self, replica: RootReplica, nodes: StorageNodes, sweep: Sweep) -> None:
+    def __init__(
+        self,
+        replica: RootReplica,
+        nodes: StorageNodes,
+        sweep: Sweep,
+        on_upload: Callable[[bytes, int], None],
+    ) -> None:
         self._replica = replica
         self._nodes = nodes
         self._sweep = sweep
-        self.on_upload: Callable[[bytes, int], None] = lambda _segment, _length: None
+        self._on_upload = on_upload
 
     def batches(self, segments: Sequence[Located]) -> Iterator[Sequence[Located]]:
         """Split segments into batches that may be in transit at the same time."""
@@ -55,7 +61,7 @@ class Moves:
             request = _transfer(config, located)
             uploaded = await self._nodes.call_any(STORE_TIER_UPLOAD, request, holders)
             if uploaded.created:
-                self.on_upload(located.segment, located.length)
+                self._on_upload(located.segment, located.length)
             release = Release(revision=config.revision, segment=located.segment, stub=uploaded.stub)
             await run_all(
                 lambda node: self._nodes.call(node, STORE_TIER_RELEASE, release),

@@ -9,7 +9,7 @@ from cfs.core.kv import Reader
 from cfs.core.root import findings
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.conditions import join_names
-from cfs.fs.root.cluster.health.kinds import Problem
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.storage.tier.moves import WHERE
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -14,13 +14,13 @@ from cfs.core.api.tier import REMOVE_JOB, AtRevision, TierConfig, TierState, Tie
 from cfs.core.errors import CfsError, NoSpace
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health.detector import Detector
-from cfs.fs.root.cluster.health.kinds import Problem
+from cfs.fs.root.runtime.feature import Duty, Feature
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.paths import Paths
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards, Sweep
 from cfs.fs.root.runtime.vault import Vault
-from cfs.fs.root.runtime.workers import Worker
 from cfs.fs.root.storage.segments import relinker
 from cfs.fs.root.storage.segments.collector import Collector
 from cfs.fs.root.storage.tier import problems
@@ -30,12 +30,13 @@ from cfs.fs.root.storage.tier.jobs import TierJobs
 from cfs.fs.root.storage.tier.moves import Moved, Moves
 from cfs.fs.root.storage.tier.nodes import BUCKET_TIMEOUT_S, Located, StorageNodes
 from cfs.fs.root.storage.tier.policy import Policy
-from cfs.fs.root.storage.tier.settings import Settings
+from cfs.fs.root.storage.tier.settings import CONFIG, Settings
 from cfs.fs.store.tier.heat import SegmentQueue
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls, Entropy
 from cfs.net.tasks import open_tasks, run_all
+from cfs.net.workers import Worker
 
 STEP_S = 1.0
 POLL_S = 3.0
@@ -60,18 +61,16 @@ class Tiering:
         collector: Collector,
         jobs: Jobs,
         entropy: Entropy,
-        workers: dict[str, Worker],
     ) -> None:
+        self.worker = Worker("tier")
         self._replica = replica
         self._jobs = jobs
-        self._collector = collector
-        self._workers = workers
+        self._has_tier = False
         self._settings = settings = Settings(replica, vault)
         self._nodes = nodes = StorageNodes(view, calls, detector)
         sweep = Sweep(view=view, shards=shards, calls=calls)
-        self._moves = moves = Moves(replica, nodes, sweep)
+        self._moves = moves = Moves(replica, nodes, sweep, self._count_upload)
         self._audit = Audit(nodes, moves, sweep, collector.free)
-        moves.on_upload = self._audit.count
         self._policy = Policy(
             replica=replica, detector=detector, shards=shards, nodes=nodes, moves=moves
         )
@@ -88,9 +87,7 @@ class Tiering:
             free=collector.free,
             held=lambda: relinker.in_progress(jobs.active),
         )
-        for kind in tier_jobs.kinds:
-            jobs.register(kind)
-        self.table = TierCommands(
+        commands = TierCommands(
             replica=replica,
             settings=settings,
             nodes=nodes,
@@ -99,8 +96,15 @@ class Tiering:
             entropy=entropy,
             summary=self.summary,
             problems=self.problems,
-        ).table
-        self.handlers: Mapping[str, Handler] = {"root.tier": self._send_config}
+        )
+        self.feature = Feature(
+            tables=[CONFIG],
+            commands=commands.table,
+            handlers={"root.tier": self._send_config},
+            jobs=tier_jobs.kinds,
+            workers=[Duty(self.worker, self.run)],
+            troubles=self.problems,
+        )
 
     def summary(self) -> TierSummary | None:
         """Return the tier's location and size, or None if there is no tier."""
@@ -131,9 +135,16 @@ class Tiering:
             )
         )
 
+    def queue_deletion(self, segments: Iterable[bytes]) -> None:
+        """Have the objects of segments deleted that garbage collection has freed."""
+        for segment in segments if self._has_tier else ():
+            self._audit.collected.add(segment)
+
     async def run(self) -> None:
         """Run the workers whenever a tier exists, until cancelled."""
-        await run_periodically(self._run_one_tier, 0, failure_event="tier_failed", retry_s=RETRY_S)
+        await run_periodically(
+            self._run_one_tier, 0, worker=self.worker, failure_event="tier_failed", retry_s=RETRY_S
+        )
 
     async def _run_one_tier(self) -> None:
         tier_id = self._settings.get().tier_id
@@ -145,7 +156,7 @@ class Tiering:
                 tasks.start_soon(self._work, "tier-policy", self._policy.step, STEP_S)
                 tasks.start_soon(self._work, "tier-reads", self._follow_reads, STEP_S)
                 tasks.start_soon(self._work, "tier-audit", self._audit.step, STEP_S)
-            self._collector.on_collected = self._queue_deletion if tier_id else None
+            self._has_tier = bool(tier_id)
             while self._settings.get().tier_id == tier_id:
                 with trio.move_on_after(IDLE_S):
                     if not tier_id and self._nodes.stub_count():
@@ -156,19 +167,16 @@ class Tiering:
     async def _work(
         self, name: str, step: Callable[[TierConfig], Awaitable[None]], interval_s: float
     ) -> None:
-        worker = self._workers[name] = Worker(name, self._workers["collector"].node)
+        worker = Worker(name)
         worker.state = "watching"
-        try:
-            await run_periodically(
-                lambda: step(self._settings.get()),
-                interval_s,
-                retry_s=RETRY_S,
-                worker=worker,
-                failure_event="tier_worker_failed",
-                name=name,
-            )
-        finally:
-            del self._workers[name]
+        await run_periodically(
+            lambda: step(self._settings.get()),
+            interval_s,
+            retry_s=RETRY_S,
+            worker=worker,
+            failure_event="tier_worker_failed",
+            name=name,
+        )
 
     async def _poll(self, config: TierConfig) -> None:
         """Distribute the configuration and collect the nodes' hints, without using the bucket."""
@@ -215,9 +223,8 @@ class Tiering:
         with trio.move_on_after(IDLE_S):
             await self._nodes.scan(rebuild, stubs=True)
 
-    def _queue_deletion(self, segments: Iterable[bytes]) -> None:
-        for segment in segments:
-            self._audit.collected.add(segment)
+    def _count_upload(self, segment: bytes, length: int) -> None:
+        self._audit.count(segment, length)
 
     def _readable_config(self) -> TierConfig:
         try:

@@ -11,14 +11,14 @@ from cfs.core.root import commands, restore_hold, sites
 from cfs.core.root.records import JobState
 from cfs.core.root.restore_hold import RELEASE
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Problem
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 
 
 class RestoreHold:
-    """The root leader's side of the hold. The caller registers `kind`."""
+    """The root leader's side of the hold."""
 
     def __init__(self, replica: RootReplica) -> None:
         self._replica = replica

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import Problem
+from cfs.fs.root.runtime.problems import Problem
 
 
 def unserved(addresses: Sequence[AddressStatus]) -> tuple[Problem, ...]:

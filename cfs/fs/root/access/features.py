@@ -1,0 +1,36 @@
+"""Declares the features that give access: API tokens, S3, NFS, SMB and gateways."""
+
+from __future__ import annotations
+
+from cfs.fs.root.access.api_tokens import TOKENS, ApiTokenCommands
+from cfs.fs.root.access.gateways import REGISTRY, Gateways
+from cfs.fs.root.access.nfs import EXPORTS, NfsCommands
+from cfs.fs.root.access.problems import failures, unserved
+from cfs.fs.root.access.s3 import ACCESS, S3Commands
+from cfs.fs.root.access.smb import SMB, SmbCommands
+from cfs.fs.root.runtime.feature import Feature
+from cfs.fs.root.runtime.runtime import Runtime
+
+
+class Access:
+    """The access features on one metadata node."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        replica, vault, entropy = runtime.replica, runtime.vault, runtime.entropy
+        s3 = S3Commands(replica=replica, vault=vault, clock=runtime.time, entropy=entropy)
+        nfs = NfsCommands(replica=replica, vault=vault, paths=runtime.paths, entropy=entropy)
+        smb = SmbCommands(replica, vault)
+        self.gateways = gateways = Gateways(replica, vault)
+        self.features = (
+            Feature(tables=[TOKENS], commands=ApiTokenCommands(replica, vault, entropy).table),
+            Feature(tables=[ACCESS], commands=s3.table),
+            Feature(tables=[EXPORTS], commands=nfs.table),
+            Feature(tables=[SMB], commands=smb.table, handlers=smb.handlers),
+            Feature(
+                tables=[REGISTRY],
+                commands=gateways.table,
+                handlers=gateways.handlers,
+                troubles=lambda: unserved(gateways.status()[1]),
+                notes=lambda: failures(gateways.status()[0]),
+            ),
+        )

@@ -1,0 +1,90 @@
+"""Declares the features that keep the cluster itself: health, members, keys and upgrades."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from cfs.fs.root.cluster.audit import AuditLog
+from cfs.fs.root.cluster.genesis import announce_leader, create_cluster
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.cluster.health.watcher import NodeWatcher
+from cfs.fs.root.cluster.hold import RestoreHold
+from cfs.fs.root.cluster.keys.enrolment import EnrolmentCommands
+from cfs.fs.root.cluster.keys.master import MasterKey
+from cfs.fs.root.cluster.keys.rotation import RotationCommands
+from cfs.fs.root.cluster.members import Members
+from cfs.fs.root.cluster.nodes import NodeRecordCommands
+from cfs.fs.root.cluster.rollout.service import Rollouts
+from cfs.fs.root.cluster.settings import SettingCommands
+from cfs.fs.root.cluster.upgrade import Upgrade
+from cfs.fs.root.runtime.feature import Duty, Feature, Scope
+from cfs.fs.root.runtime.runtime import Runtime
+from cfs.net.workers import Worker
+
+
+class Cluster:
+    """The cluster's own features on one metadata node."""
+
+    def __init__(self, runtime: Runtime, detector: Detector, status: StatusBuilder) -> None:
+        replica = runtime.replica
+        reconciler = Worker("members")
+        self.members = Members(
+            node_id=runtime.member.node_id, host=runtime.host, view=runtime.view, worker=reconciler
+        )
+        self.rollouts = Rollouts(replica, runtime.jobs, status.build)
+        upgrade = Upgrade(replica, status.nodes, self.rollouts.in_progress)
+        audit, hold = AuditLog(replica), RestoreHold(replica)
+        self.features = (
+            _health(runtime, detector, status),
+            Feature(
+                commands=NodeRecordCommands(replica).table,
+                handlers={"raft.discard": self.members.on_discard},
+                workers=[Duty(reconciler, self.members.run, Scope.NODE)],
+            ),
+            Feature(commands=SettingCommands(replica).table),
+            Feature(commands=audit.table, handlers=audit.handlers(runtime.admin.handle)),
+            Feature(commands=hold.table, jobs=[hold.kind], notes=hold.problems),
+            _keys(runtime),
+            Feature(
+                commands={**upgrade.table, **self.rollouts.table},
+                handlers=self.rollouts.handlers,
+                jobs=[self.rollouts.kind],
+                workers=[Duty(upgrade.worker, upgrade.run)],
+            ),
+        )
+
+
+def _health(runtime: Runtime, detector: Detector, status: StatusBuilder) -> Feature:
+    watcher = NodeWatcher(runtime.replica, detector)
+    return Feature(
+        commands=status.table,
+        on_elected=[
+            partial(create_cluster, runtime, watcher.worker),
+            partial(announce_leader, runtime),
+            watcher.begin,
+        ],
+        workers=[Duty(watcher.worker, watcher.run)],
+    )
+
+
+def _keys(runtime: Runtime) -> Feature:
+    replica, vault, clock, entropy = runtime.replica, runtime.vault, runtime.clock, runtime.entropy
+    master = MasterKey(
+        home=runtime.home,
+        node_id=runtime.member.node_id,
+        replica=replica,
+        vault=vault,
+        calls=runtime.calls,
+        entropy=entropy,
+        threads=runtime.threads,
+    )
+    return Feature(
+        commands={
+            **EnrolmentCommands(replica=replica, vault=vault, clock=clock, entropy=entropy).table,
+            **RotationCommands(replica=replica, vault=vault, clock=clock).table,
+        },
+        handlers=master.handlers,
+        jobs=[master.kind],
+        workers=[Duty(master.worker, master.run, Scope.NODE)],
+    )

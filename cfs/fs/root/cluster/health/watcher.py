@@ -1,0 +1,51 @@
+"""The worker that turns the failure detector's verdicts into changes of node states."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import structlog
+import trio
+
+from cfs.core.errors import Retryable
+from cfs.core.root import commands
+from cfs.core.root.settings import read_settings
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
+
+_LOG = structlog.get_logger()
+
+POLL_S = 0.5
+
+
+class NodeWatcher:
+    """Marks nodes down, out and in again, on the root leader."""
+
+    def __init__(self, replica: RootReplica, detector: Detector) -> None:
+        self.worker = Worker("nodes")
+        self._replica = replica
+        self._detector = detector
+
+    async def begin(self) -> None:
+        """Forget the heartbeats of earlier terms, before any worker reads them."""
+        self._detector.begin(trio.current_time())
+
+    async def run(self) -> None:
+        """Watch the nodes until cancelled."""
+        self.worker.state = "watching"
+        await run_periodically(
+            self._poll, POLL_S, worker=self.worker, failure_event="root_worker_failed"
+        )
+
+    async def _poll(self) -> None:
+        domains_needed = self._replica.cluster().profile.total
+        settings = read_settings(self._replica.state)
+        self._detector.configure(grace_s=settings.grace_s, share_max=settings.share_max)
+        changes = self._detector.poll(trio.current_time(), self._replica.nodes(), domains_needed)
+        for change in changes:
+            _LOG.info("node_state", node=change.node_id, old=change.old, new=change.new)
+        if changes:  # together, so that a failed rack causes one new map
+            with suppress(Retryable):  # a state has changed meanwhile
+                await self._replica.propose(commands.SetStates(changes=changes))

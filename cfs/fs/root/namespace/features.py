@@ -1,0 +1,85 @@
+"""Declares the features of the namespace: snapshots, quotas, clones and shard growth."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.namespace.quota_commands import QuotaCommands
+from cfs.fs.root.namespace.quota_job import QuotaJob
+from cfs.fs.root.namespace.quotas import Quotas
+from cfs.fs.root.namespace.shard_commands import ShardCommands
+from cfs.fs.root.namespace.shard_growth import Lock, ShardGrowth
+from cfs.fs.root.namespace.snapshot_commands import SnapshotCommands
+from cfs.fs.root.namespace.snapshots import Snapshots
+from cfs.fs.root.namespace.tree_jobs import Connect, TreeJobs
+from cfs.fs.root.runtime.feature import Duty, Feature, Scope
+from cfs.fs.root.runtime.runtime import Runtime
+from cfs.net.workers import Worker
+
+
+class Namespace:
+    """The namespace features on one metadata node.
+
+    Without `connect` there are no clones. `locks` returns those of later features that keep the
+    number of shards constant; they are taken before this package's own.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        status: StatusBuilder,
+        *,
+        connect: Connect | None,
+        locks: Callable[[], Sequence[Lock]],
+    ) -> None:
+        replica, view, shards, jobs = runtime.replica, runtime.view, runtime.shards, runtime.jobs
+        taker, watcher = Worker("snapshots"), Worker("quotas", has_problem=True)
+        self.snapshots = snapshots = Snapshots(
+            replica=replica, shards=runtime.all_shards, worker=taker, read_by=self._read_by
+        )
+        self.quotas = quotas = Quotas(
+            replica=replica,
+            view=view,
+            shards=shards,
+            clock=runtime.time,
+            while_frozen=snapshots.while_frozen,
+            worker=watcher,
+        )
+        self.quota_commands = QuotaCommands(
+            replica=replica, view=view, jobs=jobs, worker=quotas, paths=runtime.paths
+        )
+        self.growth = ShardGrowth(
+            replica=replica,
+            shards=shards,
+            jobs=jobs,
+            locks=lambda: (*locks(), snapshots.excluded, quotas.excluded),
+        )
+        shard_commands = ShardCommands(
+            replica=replica, view=view, shards=shards, jobs=jobs, nodes=status.nodes
+        )
+        self.features = [
+            Feature(
+                commands=SnapshotCommands(replica, snapshots).table,
+                workers=[Duty(taker, snapshots.run, Scope.EITHER_SITE)],
+            ),
+            Feature(
+                commands=self.quota_commands.table,
+                handlers=self.quota_commands.handlers,
+                jobs=[QuotaJob(replica=replica, shards=shards, worker=quotas).kind],
+                workers=[Duty(watcher, quotas.run, Scope.PRIMARY)],
+            ),
+            Feature(commands=shard_commands.table, jobs=[self.growth.kind]),
+        ]
+        self.trees: TreeJobs | None = None
+        if connect is not None:
+            self.trees = trees = TreeJobs(
+                replica=replica, jobs=jobs, connect=connect, quotas=self.quota_commands
+            )
+            clients = Duty(Worker("job-clients"), trees.host_clients, Scope.NODE)
+            self.features.append(
+                Feature(handlers=trees.handlers, jobs=trees.kinds, workers=[clients])
+            )
+
+    def _read_by(self, epoch: int) -> int:
+        return 0 if self.trees is None else self.trees.reads(epoch)

@@ -1,0 +1,52 @@
+"""The problems that features report in `cfs status`; `cluster.health.kinds` lists their kinds."""
+
+from __future__ import annotations
+
+import enum
+from typing import Self
+
+import msgspec
+
+
+class Severity(enum.StrEnum):
+    """How urgently a problem needs an operator."""
+
+    CRITICAL = "critical"
+    """The severity for immediate action: something is unavailable, or a failure would lose data."""
+    WARNING = "warning"
+    """The severity of a cluster problem that an operator should handle the same day."""
+    INFO = "info"
+    """The severity of a cluster problem that resolves automatically or may be intentional.
+
+    It needs no paging.
+    """
+
+
+class Kind(msgspec.Struct, frozen=True, kw_only=True):
+    """The name, severity, description and remedy of one kind of problem."""
+
+    name: str
+    severity: Severity
+    fact: str
+    action: str
+    after_s: int = 60
+    """Seconds for which a cluster problem must last before its alert fires."""
+
+    @property
+    def alert(self) -> str:
+        """The name of this kind's alert, such as `CfsNodeDown`."""
+        return "Cfs" + "".join(word.capitalize() for word in self.name.split("_"))
+
+
+class Problem(str):
+    """A problem's message, tagged with its kind. Use `str(problem)` to serialise it."""
+
+    __slots__ = ("kind",)
+
+    kind: Kind
+
+    def __new__(cls, kind: Kind, sentence: str) -> Self:
+        """Create a problem message of the given kind."""
+        problem = super().__new__(cls, sentence)
+        problem.kind = kind
+        return problem
