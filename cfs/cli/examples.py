@@ -311,6 +311,8 @@ cfs node recover-admin --dir /var/lib/cfs/meta --admin /var/lib/cfs/admin
 cfs node recover-meta --dir /var/lib/cfs/meta
 # Make it the only voter
 cfs node recover-meta --dir /var/lib/cfs/meta --accept-loss
+# On every machine, after two machines got new addresses
+cfs node readdress 10.0.0.1=10.1.0.1 10.0.0.2=10.1.0.2
 # Use the new disk that is mounted at /srv/cfs
 cfs node replace-disk --dir /var/lib/cfs/storage --disk /srv/cfs
 # Retire a client

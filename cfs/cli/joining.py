@@ -17,6 +17,7 @@ import typer
 from cfs.cli.output.report import report
 from cfs.core.api.cluster import Role
 from cfs.core.errors import CfsError, Refused
+from cfs.fs.disk.real import RealDirectory
 from cfs.fs.display.escaping import quoted
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.join import join
@@ -31,6 +32,7 @@ from cfs.fs.node.configuration import (
 )
 from cfs.fs.node.quantity import check_port, parse_host, parse_name
 from cfs.fs.node.saved_text import read_secret, without_typography
+from cfs.fs.store.identity import Identity, read_identity
 from cfs.net.token import Token
 
 PORTS = {Role.META: 7001, Role.STORAGE: 7101}
@@ -84,6 +86,7 @@ def enrol(token: Token, directory: Path, options: JoinOptions) -> Membership:
 async def _join(
     token: Token, directory: Path, name: str, host: str, port: int, options: JoinOptions
 ) -> Membership:
+    identities = _used_disks(token, options.disks)
     return await join(
         token.encode(),
         directory,
@@ -92,7 +95,30 @@ async def _join(
         port=port,
         domain=options.domain,
         disks=options.disks,
+        adopted_node=identities[0].node_id if identities else 0,
+        adopted_disks=tuple(bytes.fromhex(identity.disk_id) for identity in identities),
     )
+
+
+def _used_disks(token: Token, disks: Iterable[Path]) -> list[Identity]:
+    """Return the identities of the disks with data. Raises Refused unless one node wrote them."""
+    found: dict[Path, Identity] = {}
+    for disk in filter(Path.is_dir, disks):
+        identity = read_identity(RealDirectory(disk, make=False), str(disk))
+        if identity is None:
+            continue
+        if identity.cluster_id != token.cluster_id.hex():
+            raise Refused(
+                f"{disk} holds data of cluster {identity.cluster_id}: empty it, or choose another"
+            )
+        for other, earlier in found.items():
+            if earlier.node_id != identity.node_id:
+                raise Refused(
+                    f"{other} and {disk} hold data of different nodes: join once for each, with "
+                    "its own --dir and --port"
+                )
+        found[disk] = identity
+    return list(found.values())
 
 
 def enrol_machine(

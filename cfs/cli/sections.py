@@ -31,6 +31,7 @@ SECTIONS = {
             "join",
             "add",
             "set",
+            "readdress",
             "processes",
             "drain",
             "out",

@@ -66,6 +66,8 @@ META_PROCESSES = 5
 """The feature level from which a metadata node can run several processes."""
 TRUSTED_TIME = 6
 """From this level, commands carry a separate time by which retention and audit entries expire."""
+ADOPTION = 6
+"""The feature level from which a joining storage node can adopt the disks of a lost one."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
 SHARD_INDEXES = 5

@@ -14,6 +14,7 @@ from rich.table import Table
 from cfs.cli import joining, units
 from cfs.cli.calls import call_admin, call_root
 from cfs.cli.commands.own import own
+from cfs.cli.commands.readdress import readdress
 from cfs.cli.commands.rebuild_meta import rebuild_meta
 from cfs.cli.commands.replace_disk import replace_disk
 from cfs.cli.commands.restore import recover_meta
@@ -47,6 +48,7 @@ app = typer.Typer(
 )
 
 app.command("replace-disk")(replace_disk)
+app.command("readdress")(readdress)
 app.command("own")(own)
 app.command("rebuild-meta")(rebuild_meta)
 app.command("recover-meta")(recover_meta)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -26,8 +27,9 @@ from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.capabilities import drop_network_capabilities
 from cfs.fs.node.crash import allow_crash
 from cfs.fs.node.malloc import METADATA
-from cfs.fs.node.process import run_until_signal
+from cfs.fs.node.process import configuration_of, run_until_signal
 from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_host
+from cfs.fs.node.readdress import apply_section
 
 if TYPE_CHECKING:
     from cfs.fs.gateway.https import FileCertificate
@@ -54,6 +56,7 @@ def meta(
         _shard_process(directory, send_metrics=bool(metrics))
         return
     _require(directory, "meta")
+    _apply_address(directory)
     kind: type[MetaNode] = importlib.import_module("cfs.fs.node.meta_node").MetaNode
     _run_meta(directory, partial(kind, directory), metrics=metrics)
 
@@ -114,6 +117,7 @@ def upgrade() -> None:
 def storage(directory: Directory, metrics: Metrics = "") -> None:
     """Run a storage node."""
     _require(directory, "storage")
+    _apply_address(directory)
     kind: type[StorageNode] = importlib.import_module("cfs.fs.node.storage_node").StorageNode
 
     async def run(nursery: trio.Nursery) -> None:
@@ -278,6 +282,12 @@ def _read(certificate: Path, key: Path | None) -> FileCertificate:
         return kind(certificate, key)
     except Malformed as error:
         raise ConfigurationError(str(error)) from None
+
+
+def _apply_address(directory: Path) -> None:
+    if processes.running(directory) in (None, os.getpid()):  # otherwise the start is refused
+        with _without_traceback(directory):
+            apply_section(NodeDirectory(directory), configuration_of(directory).node)
 
 
 def _require(directory: Path, *roles: str) -> None:

@@ -112,6 +112,9 @@ class Enrol(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     host: str = ""
     port: int = 0
     domain: str = ""
+    adopted_node: int = 0
+    """The storage node whose place the caller takes, because it has that node's disks."""
+    adopted_disks: tuple[bytes, ...] = ()
 
 
 class EnrolReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -235,6 +238,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Incoming connections by transport, if the node offers RDMA; empty if they are unknown."""
     workers: tuple[WorkerStatus, ...] = ()
     """The process's background workers. The cluster status does not repeat them."""
+    address: tuple[str, int] | None = None
+    """The address to which the node has moved, until the cluster map has it."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -15,7 +15,7 @@ import msgspec
 from cfs.core.api.cluster import Node, Profile, ShardPlacement
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
-from cfs.core.levels import Since
+from cfs.core.levels import ADOPTION, Since
 from cfs.core.root.audit import Audit as Audit
 from cfs.core.root.audit import AuditWithExpiry as AuditWithExpiry
 from cfs.core.root.command import Command
@@ -104,6 +104,17 @@ class Admit(Command, frozen=True, kw_only=True, tag="admit"):
     weight: float
     serial: int
     expires_ms: int
+
+
+class AdmitInPlace(Admit, frozen=True, kw_only=True, tag="admit_in_place"):
+    """Redeem a join token for an existing storage node, and revoke that node's certificates.
+
+    The node keeps its id, state, weight and data, and its domain unless another is given.
+    """
+
+    LEVEL: ClassVar[int] = ADOPTION
+
+    node_id: int
 
 
 class IssueCertificate(Command, frozen=True, kw_only=True, tag="issue"):
@@ -429,6 +440,7 @@ AnyCommand = (
     | MintToken
     | RevokeToken
     | Admit
+    | AdmitInPlace
     | IssueCertificate
     | RevokeCertificates
     | SetStates

@@ -272,7 +272,9 @@ def _admit(kv: Writer, command: commands.Admit) -> int:
     token = get(kv, TokenRecord, records.TOKEN_PREFIX + command.token_id)
     assert token is not None
     node_id = token.node_id
-    if command.role in _NODE_ROLES:
+    if isinstance(command, commands.AdmitInPlace):
+        node_id = _replace_identity(kv, command)
+    elif command.role in _NODE_ROLES:
         node_id = _admit_node(kv, command, node_id)
     records.put_token(
         kv, msgspec.structs.replace(token, used_by=command.key_digest, node_id=node_id)
@@ -291,7 +293,28 @@ def _admit(kv: Writer, command: commands.Admit) -> int:
     return node_id
 
 
-def _admit_node(kv: Writer, command: commands.Admit, existing_id: int) -> int:
+def _replace_identity(kv: Writer, command: commands.AdmitInPlace) -> int:
+    before = get(kv, NodeRecord, number_key(records.NODE_PREFIX, command.node_id))
+    if before is None or before.node.role != command.role:
+        raise NotFound(f"there is no {command.role} node {command.node_id}")
+    _check_name(kv, command, command.node_id)
+    for certificate in records.get_all(kv, CertificateRecord, records.CERTIFICATE_PREFIX):
+        if certificate.node_id == command.node_id:
+            records.put_certificate(kv, msgspec.structs.replace(certificate, revoked=True))
+    node = msgspec.structs.replace(
+        before.node,
+        name=command.name,
+        host=command.host,
+        port=command.port,
+        domain=command.domain or before.node.domain,
+        serial=command.serial,
+    )
+    records.put_node(kv, msgspec.structs.replace(before, node=node))
+    records.bump(kv, placed=True)
+    return command.node_id
+
+
+def _check_name(kv: Reader, command: commands.Admit, existing_id: int) -> None:
     for other in records.get_all(kv, NodeRecord, records.NODE_PREFIX):
         node = other.node
         if (
@@ -300,6 +323,10 @@ def _admit_node(kv: Writer, command: commands.Admit, existing_id: int) -> int:
             and node.state != NodeState.OUT
         ):
             raise Refused(f"a node named {node.name!r} exists already (node {node.node_id})")
+
+
+def _admit_node(kv: Writer, command: commands.Admit, existing_id: int) -> int:
+    _check_name(kv, command, existing_id)
     counters = get_counters(kv)
     node_id = existing_id or counters.next_node
     before = get(kv, NodeRecord, number_key(records.NODE_PREFIX, node_id))
@@ -364,6 +391,7 @@ _APPLY: dict[type, Any] = {
     commands.MintToken: _mint,
     commands.RevokeToken: _revoke_token,
     commands.Admit: _admit,
+    commands.AdmitInPlace: _admit,
     commands.IssueCertificate: _issue,
     commands.RevokeCertificates: _revoke,
     commands.SetStates: nodes.set_states,

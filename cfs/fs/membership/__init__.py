@@ -3,6 +3,7 @@
 directory         the identity and state that a node keeps on disk
 process_directory the directory of a metadata node's shard process
 view              the newest cluster map that this process has seen
+moves             address changes that the cluster map does not show yet
 map_delta         differences between versions of the cluster map
 trusted_clock     the cluster's time, for schedules, expiry and retention
 leader            calls to the current root leader

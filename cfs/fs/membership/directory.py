@@ -8,6 +8,7 @@
                               with the CRC-32C of all preceding bytes, encoded in five bytes
     map                       the last known cluster map: one version byte, then msgpack; later
                               versions end with the CRC-32C of all preceding bytes
+    moves                     address changes that the map does not show yet; see `moves`
     master.key                metadata nodes: 32 bytes that wrap the root group's secrets, 0600
     master.next               the new master key during a rotation; see `root.cluster.keys.master`
     session.key               after a rotation: 32 bytes from which session numbers derive, 0600
@@ -34,6 +35,8 @@ from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
 from cfs.core.formats import CHECK_BYTES, UNREADABLE, Format, has_check, with_check
 from cfs.core.session_numbers import session_key
 from cfs.fs.disk.whole import sync_directory, write_whole
+from cfs.fs.membership import moves
+from cfs.fs.membership.moves import Move
 from cfs.net.identity import Identity
 
 _MEMBER = Format("the directory of a process", "the process does not start", levels=())
@@ -102,9 +105,13 @@ class NodeDirectory:
         """Durably write a node's key, certificate and membership, the `member` file last."""
         _make_directory(self.path)
         identity.save(self.identity_path)
+        self.write_membership(membership)
+        (self.identity_path / "pending.pem").unlink(missing_ok=True)
+
+    def write_membership(self, membership: Membership) -> None:
+        """Durably replace the membership record."""
         level = _level_of(_read(self.identity_path / "member") or b"")
         self._write_member(level, msgspec.msgpack.encode(membership))
-        (self.identity_path / "pending.pem").unlink(missing_ok=True)
 
     def pending_key(self) -> bytes | None:
         """Return the private key saved by an unfinished attempt to join the cluster, if any.
@@ -144,6 +151,20 @@ class NodeDirectory:
         member = _read(self.identity_path / "member")
         if member and member[0] != (level := max(_level_of(member), cluster_map.level)):
             self._write_member(level, member[1:])
+        if (self.path / "moves").exists():
+            self.write_moves(moves.pending(self.moves(), cluster_map))
+
+    def moves(self) -> tuple[Move, ...]:
+        """Return the address changes that the stored map does not show. Raises Corrupt, Newer."""
+        data = _read(self.path / "moves")
+        return () if data is None else moves.decode(data, str(self.path / "moves"))
+
+    def write_moves(self, changes: tuple[Move, ...]) -> None:
+        """Durably replace the pending address changes."""
+        if changes:
+            write_whole(self.path / "moves", moves.encode(changes), mode=0o644)
+        else:
+            (self.path / "moves").unlink(missing_ok=True)
 
     def _write_member(self, level: int, membership: bytes) -> None:
         data = bytes([level]) + membership

@@ -200,6 +200,7 @@ class HeartbeatSender:
             python_clients=_client_names(peer for peer in self._peers() if not peer.native),
             connections=self._connections(),
             workers=for_heartbeat(self._workers()),
+            address=self._view.own_move,
         )
 
 

@@ -34,6 +34,8 @@ async def join(
     port: int = 0,
     domain: str = "",
     disks: tuple[Path, ...] = (),
+    adopted_node: int = 0,
+    adopted_disks: tuple[bytes, ...] = (),
     timeout_s: float = 60.0,
     transport: Transport | None = None,
     clock: WallClock = SystemClock(),  # noqa: B008 - it has no state
@@ -66,9 +68,16 @@ async def join(
         host=host,
         port=port,
         domain=domain,
+        adopted_node=adopted_node,
+        adopted_disks=adopted_disks,
     )
     transport = transport or TlsTransport(token.identity, clock=clock)
     reply = await _enrol(token, request, transport, timeout_s, clock)
+    if adopted_node not in (0, reply.node_id):
+        raise Refused(
+            f"the root leader runs older software, which cannot adopt disks: run cfs node out "
+            f"{name} and cfs node remove {name}, finish the upgrade, and join with a new token"
+        )
     if token.role == Role.META:
         home.write_master_key(reply.secrets["master_key"])
         if "session_key" in reply.secrets:  # an older leader does not send it

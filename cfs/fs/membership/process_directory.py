@@ -14,6 +14,7 @@ from cfs.core.api.cluster import ClusterMap, Node
 from cfs.core.errors import NotFound
 from cfs.fs.disk.whole import sync_directory
 from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.membership.moves import Move
 from cfs.net.identity import Identity
 
 PROCESSES = "processes"
@@ -48,6 +49,10 @@ class ProcessDirectory(NodeDirectory):
         return msgspec.structs.replace(
             self.main.membership(), node_id=node.node_id, name=node.name, port=node.port
         )
+
+    def moves(self) -> tuple[Move, ...]:
+        """Return the node's pending address changes."""
+        return self.main.moves()
 
     def identity(self) -> Identity:
         """Read the node's private key, certificate and CA bundle."""

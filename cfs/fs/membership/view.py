@@ -13,12 +13,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import trio
+from msgspec.structs import replace
 
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Node
 from cfs.core.api.methods import ROOT_MAP
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
-from cfs.fs.membership import reach
+from cfs.fs.membership import moves, reach
 from cfs.fs.membership.map_delta import apply_delta
 from cfs.fs.membership.trusted_clock import TrustedClock
 from cfs.net.log import LOG
@@ -44,8 +45,11 @@ class ClusterView:
         save: Callable[[ClusterMap], None] | None = None,
         threads: Threads | None = None,
         clock: WallClock | None = None,
+        load_moves: Callable[[], tuple[moves.Move, ...]] = tuple,
     ) -> None:
         self._map = cluster_map
+        self._load_moves = load_moves
+        self._moves = load_moves()
         self._nodes: dict[int, Node] = {}
         self._revoked: frozenset[int] = frozenset()
         self._node_id = node_id
@@ -86,6 +90,11 @@ class ClusterView:
     def is_node(self) -> bool:
         """Whether this process is a metadata or storage node, and not a client."""
         return bool(self._node_id)
+
+    @property
+    def own_move(self) -> moves.Address | None:
+        """This node's new address, while the cluster map has its old one."""
+        return next((move.new for move in self._moves if move.node_id == self._node_id), None)
 
     def node(self, node_id: int) -> Node | None:
         """Return the node with this id, or None."""
@@ -280,6 +289,9 @@ class ClusterView:
             answered = True
             if self._wanted <= self._map.epoch:
                 return
+        if failure is not None and (added := self._load_moves()):  # by `cfs node readdress`
+            self._moves = added
+            self._index()
         if not answered and failure is not None:
             if failure.is_at_limit:
                 raise failure
@@ -308,4 +320,8 @@ class ClusterView:
 
     def _index(self) -> None:
         self._nodes = {n.node_id: n for n in self._map.nodes}
+        self._moves = moves.pending(self._moves, self._map)
+        for move in self._moves:
+            host, port = move.new
+            self._nodes[move.node_id] = replace(self._nodes[move.node_id], host=host, port=port)
         self._revoked = frozenset(self._map.revoked)

@@ -20,6 +20,7 @@ Assembly
     metrics        serves /metrics and /health
 
 Configuration
+    readdress      applies changed addresses to a directory
     configuration  parses and writes cfs.toml
     discovery      finds the identity directory that a command or program should use
     quantity       parses sizes, rates, durations and addresses

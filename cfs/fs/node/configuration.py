@@ -48,11 +48,12 @@ class NodeSection:
     """The member name in the certificate, unique within the role."""
     role: str = ""
     """The role from the join token, such as `meta`, `storage` or `client`."""
-    host: str = "127.0.0.1"
-    """Name or address at which others reach this node."""
+    host: str = ""
+    """Name or address at which others reach this node, [from its next start](addresses.md)."""
     port: int = 0
+    """The port on which this node listens. Without `host` or `port`, the node keeps its own."""
     domain: str = ""
-    """The failure domain, largest unit first: `zone1/rack2/host3`."""
+    """The failure domain at the join, such as `zone1/rack2/host3`; `cfs node set` changes it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -89,6 +89,7 @@ class Process:
             save=self.home.save_map,
             threads=self.threads,
             clock=self.clock,
+            load_moves=self.home.moves,
         )
         self.time = self.view.time
         """The cluster's time. `clock` is this machine's own, for certificates and file times."""

@@ -18,6 +18,7 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from cfs.core import levels
 from cfs.core.api import admin as api
 from cfs.core.api import meta, root, scrub
 from cfs.core.api.cluster import Role
@@ -194,14 +195,33 @@ class RootService:
             serial=subject.serial,
             expires_ms=subject.not_after_s * 1000,
         )
+        again = token.used_by == digest
         async with self._joining:
-            node_id = await self._admit(command, again=token.used_by == digest)
+            if request.adopted_node:
+                node_id = await self._admit_in_place(command, request, again=again)
+            else:
+                node_id = await self._admit(command, again=again)
         secrets = {}
         if request.role == Role.META:
             secrets["master_key"] = self._vault.master_key
             if self._session_key:
                 secrets["session_key"] = self._session_key
         return self._enrolled(certificate, node_id, secrets, version)
+
+    async def _admit_in_place(
+        self, command: commands.Admit, request: root.Enrol, *, again: bool
+    ) -> int:
+        """Let a storage node take the place of the node whose disks it has."""
+        state = await self._replica.read()
+        levels.require(levels.ADOPTION, self._view.map.level, "adopting the disks of a lost node")
+        if again:
+            admission.check_again(state, command.role, command.name)
+        else:
+            admission.check_adoption(state, request.adopted_node, request.adopted_disks)
+        fields = msgspec.structs.asdict(command)
+        return await self._replica.propose(
+            commands.AdmitInPlace(node_id=request.adopted_node, **fields)
+        )
 
     async def _admit(self, command: commands.Admit, *, again: bool) -> int:
         """Add a node or client to the cluster, provided that its name is not taken.
@@ -330,7 +350,7 @@ class RootService:
 
     def _heartbeat(
         self, context: Context, request: root.Heartbeat, _payload: Any
-    ) -> root.HeartbeatReply:
+    ) -> root.HeartbeatReply | Awaitable[root.HeartbeatReply]:
         self._replica.require()
         node = self._view.node(request.node_id)
         if node is None or (node.member_name, node.role) != (context.peer.name, context.peer.role):
@@ -342,12 +362,24 @@ class RootService:
         self._detector.beat(now, request)
         self._median_clock.note(now, node.node_id, request.now_ms)
         time = self._view.time
-        return root.HeartbeatReply(
+        reply = root.HeartbeatReply(
             epoch=self._view.epoch,
             ahead_ms=clock_ms - time.now_ms() if clock_ms else 0,
             avoid_leaders=self._avoid_leaders(),
             time=time.describe(),
         )
+        if request.address is not None and not node.parent:
+            return self._move(node.node_id, *request.address, reply)
+        return reply
+
+    async def _move(
+        self, node_id: int, host: str, port: int, reply: root.HeartbeatReply
+    ) -> root.HeartbeatReply:
+        """Record the address that a node has announced."""
+        node = self._view.map.node(node_id)
+        if node is not None and (node.host, node.port) != (host, port):
+            await self._replica.propose(commands.SetNode(node_id=node_id, host=host, port=port))
+        return reply
 
     async def _status(
         self, _context: Context, _request: root.GetStatus, _payload: Any

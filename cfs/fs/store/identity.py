@@ -76,6 +76,11 @@ def read_disk_id(directory: Directory, *, name: str, cluster_id: bytes, node_id:
     return identity.disk_id
 
 
+def read_identity(directory: Directory, name: str) -> Identity | None:
+    """Return a directory's identity, whoever owns it. Raises Refused, Newer, OSError."""
+    return _find(directory, name)[0]
+
+
 def _find(directory: Directory, name: str) -> tuple[Identity | None, list[Identity | None]]:
     """Return the first valid disk identity, if any, and all copies. Raises Refused, Newer."""
     names = set(directory.names())

@@ -14,10 +14,11 @@ revocation since it was issued.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from cfs.core.api.cluster import NodeState, Role
-from cfs.core.errors import Refused
+from cfs.core.errors import Refused, Unavailable
 from cfs.core.kv import Reader
 from cfs.core.root import records
 from cfs.core.root.events import may_have_revoked
@@ -144,6 +145,23 @@ def claim_name(state: Reader, role: str, name: str, now_ms: int) -> tuple[int, .
             reason="name",
         )
     return tuple(c.serial for c in held)
+
+
+def check_adoption(state: Reader, node_id: int, disks: Collection[bytes]) -> None:
+    """Check that a joining storage node may take the place of the node that wrote its disks.
+
+    Raises Refused, or Unavailable until that node is known to be down.
+    """
+    record = records.get(state, NodeRecord, records.number_key(records.NODE_PREFIX, node_id))
+    if record is None or record.node.role != Role.STORAGE:
+        raise Refused(
+            f"these disks belong to node {node_id}, which was removed: empty them, and join again"
+        )
+    node = record.node
+    if not disks or (record.disks and set(record.disks).isdisjoint(disks)):
+        raise Refused(f"{node.name} has replaced these disks: empty them, and join again")
+    if node.state in (NodeState.IN, NodeState.DRAINING):
+        raise Unavailable(f"these disks belong to {node.name}, which is running: stop it first")
 
 
 def check_again(state: Reader, role: str, name: str) -> None:
