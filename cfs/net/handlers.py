@@ -9,12 +9,12 @@ are authorised before their request is decoded.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 
 from cfs.core import levels
-from cfs.core.api.methods import BY_NAME, METHODS, Method
+from cfs.core.api.methods import BY_NAME, METHODS, Method, ReplyT, RequestT
 from cfs.net.frame import Received
 
 if TYPE_CHECKING:
@@ -34,6 +34,15 @@ class Context(msgspec.Struct, kw_only=True):
 
 Answer = Any
 Handler = Callable[[Context, Any, Any], Answer | Awaitable[Answer]]
+_Reply: TypeAlias = ReplyT | tuple[ReplyT, Any]
+
+
+def handles(
+    method: Method[RequestT, ReplyT],
+    handler: Callable[[Context, RequestT, Any], _Reply[ReplyT] | Awaitable[_Reply[ReplyT]]],
+) -> dict[str, Handler]:
+    """Return one row of a table of handlers; the type checker compares it with the method."""
+    return {method.name: handler}
 
 
 class Served(msgspec.Struct, frozen=True, kw_only=True):

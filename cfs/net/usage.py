@@ -17,9 +17,10 @@ from typing import Any
 import trio
 
 from cfs.core.api.insight import GetUsage, UsageReply, UsageRow
+from cfs.core.api.methods import NODE_USAGE
 from cfs.core.api.root import RequestTotals
 from cfs.core.errors import CfsError, Corrupt, Malformed, Unavailable
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.histogram import Histogram
 
 WINDOW_S = 5.0
@@ -74,7 +75,7 @@ class Usage:
         The added method is `node.usage`.
         """
         counted = {name: self._counted(name, handler) for name, handler in handlers.items()}
-        return {**counted, "node.usage": self._report}
+        return {**counted, **handles(NODE_USAGE, self._report)}
 
     def add_served(
         self, name: str, client: str, counts: Sequence[int], seconds: float, sent: int

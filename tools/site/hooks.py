@@ -49,10 +49,12 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 def on_page_markdown(markdown: str, **_context: Any) -> str:
     """Indent the contents of list items by four columns, as Python-Markdown requires."""
-    lines, padding = [], ""
+    lines: list[str] = []
+    padding = ""
     for line in markdown.splitlines():
         if item := _ITEM.match(line):
             padding = " " * (4 - item.end())
+            lines += [""] if lines and lines[-1].startswith(" ") else []
         elif line[:1].strip():
             padding = ""
         lines.append(padding + line if line.startswith(" ") else line)

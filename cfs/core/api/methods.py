@@ -1,7 +1,7 @@
 """The RPC method table: number, name, message types, allowed callers and idempotence.
 
-To add a method, define its messages in this package, add a row here, and add its function to the
-`handlers` of a service, usually `cfs.fs.meta.service`, `cfs.fs.root.service` or
+To add a method, define its messages in this package, add a row here, and add its function with
+`handles` to the `handlers` of a service, usually `cfs.fs.meta.service`, `cfs.fs.root.service` or
 `cfs.fs.store.service`. `cfs.fs.node.meta_node` and `cfs.fs.node.storage_node` merge the handlers of
 all services. A node closes the connection on an unknown method, so a new method needs a line in
 `cfs.core.levels.TABLE` and may be called only once the cluster map has that feature level.

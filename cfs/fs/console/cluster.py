@@ -12,12 +12,13 @@ import trio
 from cfs.core.api import admin, root
 from cfs.core.api.audit import Actor
 from cfs.core.api.meta import Empty, Recall
-from cfs.core.api.methods import ROOT_ADMIN, ROOT_STATUS
+from cfs.core.api.methods import CLIENT_RECALL, ROOT_ADMIN, ROOT_STATUS
 from cfs.fs.client.files import Files
 from cfs.fs.console.performance import Sampler
 from cfs.fs.membership.audit import AuditReporter
 from cfs.fs.node.client_node import connect
 from cfs.fs.node.process import Process
+from cfs.net.handlers import handles
 from cfs.net.tasks import open_tasks
 
 QUICK_S = 6.0
@@ -32,7 +33,7 @@ class Cluster:
     """Sends the console's requests."""
 
     def __init__(self, directory: Path) -> None:
-        self.process = Process(directory, handlers={"client.recall": self._recall})
+        self.process = Process(directory, handlers=handles(CLIENT_RECALL, self._recall))
         self.audit = AuditReporter(self.process.leader, self.process.view)
         self.sampler = Sampler(self.process)
         self._status: root.Status | None = None
@@ -84,7 +85,7 @@ class Cluster:
                 self._clients.clear()
             nursery.cancel_scope.cancel()
 
-    async def _recall(self, context: object, request: Recall, payload: object) -> object:
+    async def _recall(self, context: object, request: Recall, payload: object) -> Empty:
         for files in self._clients:
             if files.client.session.id == request.session:
                 return await files.on_recall(context, request, payload)

@@ -12,6 +12,7 @@ from itertools import islice
 import trio
 
 from cfs.core.api.cluster import ClusterMap
+from cfs.core.api.methods import STORE_REPACK
 from cfs.core.api.repack import SOURCES_MAX, Repack, Repacked, Unreadable
 from cfs.core.api.store import PutFragment
 from cfs.core.data.pipeline import EncryptedChunk
@@ -22,7 +23,7 @@ from cfs.fs.data.fragments import Fragments, ReadCounters
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.segment_reader import SegmentReader
 from cfs.fs.data.sender import Encoded, encode, refs_of
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Calls, Threads
 from cfs.net.tasks import run_all
 
@@ -43,7 +44,7 @@ class Repacker:
         refresh: Callable[[], Awaitable[object]],
         threads: Threads,
     ) -> None:
-        self.handlers: Mapping[str, Handler] = {"store.repack": self._handle}
+        self.handlers: Mapping[str, Handler] = handles(STORE_REPACK, self._handle)
         self._client = FragmentClient(calls)
         fragments = Fragments(
             client=self._client, nodes=Nodes(cluster_map), refresh=refresh, counters=ReadCounters()

@@ -25,7 +25,41 @@ from cfs.core.api.insight import GetHolders
 from cfs.core.api.layout import Layouts, LayoutsReply
 from cfs.core.api.locking import LockGraph, LockGraphReply
 from cfs.core.api.meta import Lease
-from cfs.core.api.methods import META_COLLECT, Internal, InternalReply
+from cfs.core.api.methods import (
+    META_ACCESSED,
+    META_CHANGED,
+    META_COLLECT,
+    META_COMPARE_ENTRIES,
+    META_FEED,
+    META_FIND_TRASH,
+    META_GETATTR,
+    META_GETLOCK,
+    META_GETXATTR,
+    META_HOLDERS,
+    META_INTERNAL,
+    META_LAYOUT,
+    META_LAYOUTS,
+    META_LIMITS,
+    META_LISTXATTR,
+    META_LOAD,
+    META_LOCKGRAPH,
+    META_LOCKWAIT,
+    META_LOOKUP,
+    META_MUTATE,
+    META_NAMES,
+    META_PURGE,
+    META_READDIR,
+    META_RECEIPT,
+    META_RECORDS,
+    META_RENEW,
+    META_SESSION,
+    META_SNAPSHOT,
+    META_SORTED_NAMES,
+    META_STATFS,
+    META_TRASH,
+    Internal,
+    InternalReply,
+)
 from cfs.core.api.quota import GetLimits
 from cfs.core.api.reports import GetChanges
 from cfs.core.api.snapshots import (
@@ -59,7 +93,7 @@ from cfs.fs.meta.transactions import participant
 from cfs.fs.meta.transactions.coordinator import Transactions
 from cfs.fs.meta.transactions.leaders import CALL_S
 from cfs.fs.meta.transactions.participant import NO_SESSION
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.tasks import open_tasks
@@ -126,36 +160,36 @@ class MetaService:
 
     def _handlers(self) -> Mapping[str, Handler]:
         return {
-            "meta.mutate": self._mutate,
-            "meta.lookup": self._lookup,
-            "meta.getattr": self._getattr,
-            "meta.readdir": self._readdir,
-            "meta.layout": self._layout,
-            "meta.layouts": self._layouts,
-            "meta.accessed": self._accessed,
-            "meta.getxattr": self._getxattr,
-            "meta.listxattr": self._listxattr,
-            "meta.statfs": self._statfs,
-            "meta.feed": self._changes,
-            "meta.getlock": self._getlock,
-            "meta.lockwait": self._lockwait,
-            "meta.lockgraph": self._lockgraph,
-            "meta.session": self._session,
-            "meta.renew": self._renew,
-            "meta.internal": self._internal,
-            "meta.holders": self._holders,
-            "meta.snapshot": self._snapshot,
-            "meta.changed": self._changed,
-            "meta.names": self._names,
-            "meta.compare_entries": self._compare_entries,
-            "meta.records": self._records,
-            "meta.load": self._load,
-            "meta.trash": self._trash,
-            "meta.find_trash": self._find_trash,
-            "meta.sorted_names": self._sorted_names,
-            "meta.purge": self._purge,
-            "meta.receipt": self._receipt,
-            "meta.limits": self._limits,
+            **handles(META_MUTATE, self._mutate),
+            **handles(META_LOOKUP, self._lookup),
+            **handles(META_GETATTR, self._getattr),
+            **handles(META_READDIR, self._readdir),
+            **handles(META_LAYOUT, self._layout),
+            **handles(META_LAYOUTS, self._layouts),
+            **handles(META_ACCESSED, self._accessed),
+            **handles(META_GETXATTR, self._getxattr),
+            **handles(META_LISTXATTR, self._listxattr),
+            **handles(META_STATFS, self._statfs),
+            **handles(META_FEED, self._changes),
+            **handles(META_GETLOCK, self._getlock),
+            **handles(META_LOCKWAIT, self._lockwait),
+            **handles(META_LOCKGRAPH, self._lockgraph),
+            **handles(META_SESSION, self._session),
+            **handles(META_RENEW, self._renew),
+            **handles(META_INTERNAL, self._internal),
+            **handles(META_HOLDERS, self._holders),
+            **handles(META_SNAPSHOT, self._snapshot),
+            **handles(META_CHANGED, self._changed),
+            **handles(META_NAMES, self._names),
+            **handles(META_COMPARE_ENTRIES, self._compare_entries),
+            **handles(META_RECORDS, self._records),
+            **handles(META_LOAD, self._load),
+            **handles(META_TRASH, self._trash),
+            **handles(META_FIND_TRASH, self._find_trash),
+            **handles(META_SORTED_NAMES, self._sorted_names),
+            **handles(META_PURGE, self._purge),
+            **handles(META_RECEIPT, self._receipt),
+            **handles(META_LIMITS, self._limits),
         }
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

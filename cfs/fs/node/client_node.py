@@ -16,8 +16,8 @@ from pathlib import Path
 import trio
 
 from cfs.core.api import root
-from cfs.core.api.meta import Recall
-from cfs.core.api.methods import BY_NAME, ROOT_KEYS, ROOT_SESSION
+from cfs.core.api.meta import Empty, Recall
+from cfs.core.api.methods import BY_NAME, CLIENT_RECALL, ROOT_KEYS, ROOT_SESSION
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Unavailable
 from cfs.fs.client.claim import Claim
 from cfs.fs.client.files import Files
@@ -36,6 +36,7 @@ from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.ports import Ports
 from cfs.fs.node.process import Process
 from cfs.fs.node.volume_keys import VolumeKeys
+from cfs.net.handlers import handles
 from cfs.net.log import LOG
 
 PROBE_S = 10.0
@@ -58,7 +59,9 @@ class ClientNode:
 
         Services that start later register here.
         """
-        self.process = Process(directory, handlers={"client.recall": self._recall}, ports=ports)
+        self.process = Process(
+            directory, handlers=handles(CLIENT_RECALL, self._recall), ports=ports
+        )
         self._disk: DiskCache | None = None
         cache = (cache or CacheSettings()).resolve(directory, self.process.configuration.client)
         if cache is not None:
@@ -126,7 +129,7 @@ class ClientNode:
 
         await self.process.observe(nursery, show_all, health_error, timeout_s=timeout_s)
 
-    async def _recall(self, context: object, request: Recall, payload: object) -> object:
+    async def _recall(self, context: object, request: Recall, payload: object) -> Empty:
         for files in self._others:
             if files.client.session.id == request.session:
                 return await files.on_recall(context, request, payload)

@@ -13,7 +13,7 @@ from cfs.core import levels
 from cfs.core.api import root
 from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Empty, Recall
-from cfs.core.api.methods import ROOT_SESSION
+from cfs.core.api.methods import CLIENT_RECALL, RAFT_MESSAGES, RAFT_SNAPSHOT, ROOT_SESSION
 from cfs.core.errors import Corrupt
 from cfs.core.formats import UNREADABLE
 from cfs.core.ids import ROOT_GROUP
@@ -57,7 +57,7 @@ from cfs.fs.root.cluster.upgrade import MOUNTS_MAX
 from cfs.fs.root.server import RootServer
 from cfs.fs.root.storage.segments.dispatcher import Dispatcher
 from cfs.fs.root.storage.segments.rewriter import DataPath
-from cfs.net.handlers import Handler
+from cfs.net.handlers import Handler, handles
 from cfs.net.peer import Peer
 from cfs.net.retry import any_error, retry
 
@@ -75,7 +75,7 @@ class MetaNode:
     def __init__(self, directory: Path, *, ports: Ports | None = None) -> None:
         self._clients: list[Files] = []
         self.process = process = Process(
-            directory, handlers={"client.recall": self._recall}, ports=ports
+            directory, handlers=handles(CLIENT_RECALL, self._recall), ports=ports
         )
         node = process.member.node_id
         begins_empty = process.home.begins_empty()
@@ -219,8 +219,8 @@ class MetaNode:
             **self.root_server.handlers,
             **self.examiner.handlers,
             **self.exporter.handlers,
-            "raft.messages": self.host.on_raft_messages,
-            "raft.snapshot": self.host.on_snapshot_chunk,
+            **handles(RAFT_MESSAGES, self.host.on_raft_messages),
+            **handles(RAFT_SNAPSHOT, self.host.on_snapshot_chunk),
         }
 
     async def run(self, nursery: trio.Nursery) -> None:

@@ -18,7 +18,8 @@ import trio
 
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.insight import KEEP_OPEN, ExportState, ExportStateReply
-from cfs.core.api.methods import SITE_EXPORT, Method, ReplyT, RequestT
+from cfs.core.api.meta import Empty, Recall
+from cfs.core.api.methods import CLIENT_RECALL, SITE_EXPORT, Method, ReplyT, RequestT
 from cfs.core.api.root import GetVolumeKeysReply
 from cfs.core.errors import (
     CfsError,
@@ -44,7 +45,7 @@ from cfs.fs.root.bootstrap import PrimarySite
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import VOLUME_KEY_BYTES, Vault
 from cfs.net.certificates import subject_of
-from cfs.net.handlers import Handler
+from cfs.net.handlers import Handler, handles
 from cfs.net.identity import Identity
 from cfs.net.pool import Pool
 from cfs.net.tasks import open_tasks
@@ -176,10 +177,10 @@ async def linked(make: Callable[[Mapping[str, Handler]], Process]) -> AsyncItera
     """Connect to the peer site's cluster as one of its members; yield the replication link."""
     clients: list[Files] = []
 
-    async def recall(context: object, request: object, payload: object) -> object:
-        return await clients[0].on_recall(context, request, payload)  # type: ignore[arg-type]
+    async def recall(context: object, request: Recall, payload: object) -> Empty:
+        return await clients[0].on_recall(context, request, payload)
 
-    process = make({"client.recall": recall})
+    process = make(handles(CLIENT_RECALL, recall))
     async with open_tasks() as nursery:
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)

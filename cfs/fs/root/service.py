@@ -22,6 +22,19 @@ from cfs.core import levels
 from cfs.core.api import admin as api
 from cfs.core.api import meta, root, scrub
 from cfs.core.api.cluster import Role
+from cfs.core.api.methods import (
+    ROOT_ENROL,
+    ROOT_FINDINGS,
+    ROOT_HEARTBEAT,
+    ROOT_KEYS,
+    ROOT_MAP,
+    ROOT_RENEW,
+    ROOT_SESSION,
+    ROOT_SNAPSHOTS,
+    ROOT_SPACE,
+    ROOT_STATUS,
+    ROOT_WEB,
+)
 from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply
 from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
 from cfs.core.levels import GATEWAY_DOMAINS
@@ -44,6 +57,7 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.certificates import LEAF_VALID_S, WEB_NAMES_MAX, WEB_VALID_S, Subject, subject_of
 from cfs.net.clocks import format_time
+from cfs.net.handlers import handles
 from cfs.net.ports import WallClock
 from cfs.net.rpc import Context, Handler
 
@@ -109,17 +123,17 @@ class RootService:
         self._forgotten: dict[tuple[str, str], Subject] = {}
         self.table: Table = {api.Readmit: self._readmit}
         self.handlers: Mapping[str, Handler] = {
-            "root.map": self._map,
-            "root.session": self._session,
-            "root.keys": self._keys,
-            "root.enrol": self._enrol,
-            "root.renew": self._renew,
-            "root.web": self._web,
-            "root.heartbeat": self._heartbeat,
-            "root.status": self._status,
-            "root.space": self._space,
-            "root.findings": self._findings,
-            "root.snapshots": self._snapshots,
+            **handles(ROOT_MAP, self._map),
+            **handles(ROOT_SESSION, self._session),
+            **handles(ROOT_KEYS, self._keys),
+            **handles(ROOT_ENROL, self._enrol),
+            **handles(ROOT_RENEW, self._renew),
+            **handles(ROOT_WEB, self._web),
+            **handles(ROOT_HEARTBEAT, self._heartbeat),
+            **handles(ROOT_STATUS, self._status),
+            **handles(ROOT_SPACE, self._space),
+            **handles(ROOT_FINDINGS, self._findings),
+            **handles(ROOT_SNAPSHOTS, self._snapshots),
         }
 
     def _map(self, _context: Context, request: root.GetMap, _payload: Any) -> root.GetMapReply:

@@ -9,9 +9,10 @@ import heapq
 from collections.abc import Callable, Iterable, Mapping
 
 from cfs.core.api.garbage import SCANNED_MAX, FindOrphans, Orphans, contains
+from cfs.core.api.methods import STORE_ORPHANS
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.index import FragmentIndex
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Threads, WallClock
 
 
@@ -23,7 +24,7 @@ class OrphanFinder:
     ) -> None:
         self._committers = committers
         self._threads, self._clock = threads, clock
-        self.handlers: Mapping[str, Handler] = {"store.orphans": self._handle}
+        self.handlers: Mapping[str, Handler] = handles(STORE_ORPHANS, self._handle)
 
     async def _handle(self, _context: Context, request: FindOrphans, _payload: object) -> Orphans:
         indexes = [committer.disk.index for committer in self._committers()]

@@ -23,6 +23,7 @@ import trio
 from cfs.core.api import scrub
 from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Empty
+from cfs.core.api.methods import STORE_ENTRIES, STORE_FORGET, STORE_PROVE, STORE_VERIFY
 from cfs.core.api.scrub import Chunk, Finding, SegmentEntries
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import CfsError, Unavailable
@@ -32,7 +33,7 @@ from cfs.fs.store.peers import Peers
 from cfs.fs.store.repairer import FragmentRepairer
 from cfs.fs.store.reporter import Reporter
 from cfs.fs.store.stripes import StripeVerifier
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Threads, WallClock
 
 _LOG = structlog.get_logger()
@@ -102,10 +103,10 @@ class Scrubber:
         self._suspects: deque[tuple[bytes, int]] = deque(maxlen=SUSPECTS_MAX)
         self._wake = trio.Event()
         self.handlers: Mapping[str, Handler] = {
-            "store.verify": self._verify,
-            "store.prove": self._verify_stripes,
-            "store.entries": self._entries,
-            "store.forget": self._forget,
+            **handles(STORE_VERIFY, self._verify),
+            **handles(STORE_PROVE, self._verify_stripes),
+            **handles(STORE_ENTRIES, self._entries),
+            **handles(STORE_FORGET, self._forget),
         }
 
     def with_counters(self, stat: StoreStat) -> StoreStat:

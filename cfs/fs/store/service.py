@@ -21,6 +21,15 @@ import trio
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
 from cfs.core.api.meta import Empty
+from cfs.core.api.methods import (
+    STORE_DELETE,
+    STORE_FIND,
+    STORE_GET,
+    STORE_LIST,
+    STORE_PUBLISH,
+    STORE_PUT,
+    STORE_STAT,
+)
 from cfs.core.api.store import (
     DeleteSegments,
     FindChunks,
@@ -56,7 +65,7 @@ from cfs.fs.store.ledger import Ledger
 from cfs.fs.store.opener import DiskOpener
 from cfs.fs.store.stats import stat_of
 from cfs.fs.store.tier.heat import SegmentQueue
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Entropy, Threads, WallClock
 
 INLINE_BYTES_MAX = 256 << 10
@@ -86,13 +95,13 @@ class StorageService:
         ledger: Ledger | None = None,
     ) -> None:
         self.handlers: dict[str, Handler] = {
-            "store.put": self._put,
-            "store.get": self._get,
-            "store.delete": self._delete,
-            "store.list": self._list,
-            "store.find": self._find,
-            "store.publish": self._publish,
-            "store.stat": lambda _context, _request, _payload: self.stat(),
+            **handles(STORE_PUT, self._put),
+            **handles(STORE_GET, self._get),
+            **handles(STORE_DELETE, self._delete),
+            **handles(STORE_LIST, self._list),
+            **handles(STORE_FIND, self._find),
+            **handles(STORE_PUBLISH, self._publish),
+            **handles(STORE_STAT, lambda _context, _request, _payload: self.stat()),
         }
         self._node_id = node_id
         self._threads, self._clock = threads, clock

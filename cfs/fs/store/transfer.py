@@ -21,7 +21,7 @@ import trio
 
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.meta import Empty
-from cfs.core.api.methods import STORE_GET
+from cfs.core.api.methods import STORE_DROP, STORE_FETCH, STORE_GET, STORE_HELD, STORE_SEAL
 from cfs.core.api.moving import (
     DropFragments,
     DropReply,
@@ -53,7 +53,7 @@ from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import Entry
 from cfs.fs.store.jobs import Delete
 from cfs.fs.store.peers import stub_among
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Calls, Threads
 from cfs.net.tasks import open_tasks
 
@@ -106,10 +106,10 @@ class Transfers:
         tier: Tier | None = None,
     ) -> None:
         self.handlers: Mapping[str, Handler] = {
-            "store.held": self._held,
-            "store.fetch": self._fetch,
-            "store.seal": self._fence,
-            "store.drop": self._drop,
+            **handles(STORE_HELD, self._held),
+            **handles(STORE_FETCH, self._fetch),
+            **handles(STORE_SEAL, self._fence),
+            **handles(STORE_DROP, self._drop),
         }
         self._node_id = node_id
         self._committers = committers

@@ -14,7 +14,7 @@ from typing import Any
 from cfs.core import levels
 from cfs.core.api.journal import Collect, Collected, JournalRecord, RecordKept, ReplayAll
 from cfs.core.api.meta import Empty
-from cfs.core.api.methods import META_REPLAY
+from cfs.core.api.methods import META_COLLECT, META_JOURNAL, META_REPLAY
 from cfs.core.errors import Unavailable
 from cfs.core.ids import GroupId, Ino, group_of, shard_of, shard_of_group
 from cfs.core.meta import journal, read
@@ -22,7 +22,7 @@ from cfs.fs.meta.leases.leases import not_owned
 from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.shard.leader import Belongs, ShardLeader
 from cfs.fs.meta.transactions.leaders import CALL_S, Leaders
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import run_all
 from cfs.net.workers import Worker
@@ -49,9 +49,9 @@ class JournalService:
         self.kept_count = 0
         """The number of fsync journal records accepted since startup."""
         self.handlers: Mapping[str, Handler] = {
-            "meta.journal": self._store,
-            "meta.collect": self._collect,
-            "meta.replay": self._replay,
+            **handles(META_JOURNAL, self._store),
+            **handles(META_COLLECT, self._collect),
+            **handles(META_REPLAY, self._replay),
         }
 
     async def run(self, leaders: Leaders) -> None:

@@ -9,12 +9,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from cfs.core.api.meta import Empty
+from cfs.core.api.methods import META_DIGEST, META_REBUILD
 from cfs.core.api.scrub import DigestOf, DigestReply, RebuildReplica
 from cfs.core.errors import Corrupt, NotFound
 from cfs.fs.meta.replicas.host import Host
 from cfs.fs.meta.replicas.rebuild import RebuildMarker, rebuild
 from cfs.fs.meta.state.snapshot import check_digest
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 
 
 class Examiner:
@@ -27,8 +28,8 @@ class Examiner:
         self._host = host
         self._marker = marker
         self.handlers: Mapping[str, Handler] = {
-            "meta.digest": self._digest,
-            "meta.rebuild": self._rebuild,
+            **handles(META_DIGEST, self._digest),
+            **handles(META_REBUILD, self._rebuild),
         }
 
     async def _digest(self, _context: Context, request: DigestOf, _payload: Any) -> DigestReply:

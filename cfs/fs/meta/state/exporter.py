@@ -23,11 +23,12 @@ import trio
 import zstandard
 
 from cfs.core.api.insight import KEEP_OPEN, ExportState, ExportStateReply
+from cfs.core.api.methods import META_EXPORT, SITE_EXPORT
 from cfs.core.errors import CfsError, NoSpace, NotFound, NotLeader, Refused, Unavailable
 from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.state import recovery_point
 from cfs.fs.meta.state.snapshot import Outgoing
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.periodic import run_periodically
 
 _LOG = structlog.get_logger()
@@ -51,8 +52,8 @@ class Exporter:
         self._streams: dict[int, _Stream] = {}
         self._token = 0
         self.handlers: Mapping[str, Handler] = {
-            "meta.export": self._export,
-            "site.export": self._export_to_site,
+            **handles(META_EXPORT, self._export),
+            **handles(SITE_EXPORT, self._export_to_site),
         }
 
     async def run(self) -> None:

@@ -25,6 +25,7 @@ from cfs.core.api.gateways import (
     GatewayOrders,
     GatewayStatus,
 )
+from cfs.core.api.methods import ROOT_GATEWAY
 from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
@@ -33,7 +34,7 @@ from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 
 ADDRESSES_MAX = 64
 GATEWAYS_MAX = 256
@@ -65,7 +66,7 @@ class Gateways:
         self._registry = Stored(REGISTRY, replica, vault)
         self._term = -1
         self._term_leases = AddressLeases(0.0)
-        self.handlers: Mapping[str, Handler] = {"root.gateway": self._heartbeat}
+        self.handlers: Mapping[str, Handler] = handles(ROOT_GATEWAY, self._heartbeat)
         self.table: Table = {
             admin.GatewayAddressAdd: self._add_address,
             admin.GatewayAddressRemove: self._remove_address,

@@ -14,6 +14,7 @@ import trio
 from msgspec.structs import asdict, replace
 
 from cfs.core.api import admin, smb
+from cfs.core.api.methods import ROOT_SMB
 from cfs.core.errors import NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.root.smb_lease import SmbLease
@@ -21,7 +22,7 @@ from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 
 TABLE_BYTES_MAX = 256 << 10
 """The size limit of the encoded table of SMB shares and users.
@@ -51,7 +52,7 @@ class SmbCommands:
             admin.SmbUserRemove: self._remove_user,
             admin.SmbUserList: self._list_users,
         }
-        self.handlers: Mapping[str, Handler] = {"root.smb": self._poll}
+        self.handlers: Mapping[str, Handler] = handles(ROOT_SMB, self._poll)
 
     async def _poll(self, context: Context, request: smb.Poll, _payload: Any) -> smb.PollReply:
         table = await self._read()

@@ -16,13 +16,14 @@ from msgspec.structs import replace
 from cfs.core.api import admin, audit, root
 from cfs.core.api.audit import AUDIT_LEVEL, Action
 from cfs.core.api.cluster import Role
+from cfs.core.api.methods import ROOT_ADMIN, ROOT_AUDIT
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.levels import TRUSTED_TIME
 from cfs.core.root.audit import Audit, AuditWithExpiry, read_entries, read_head, safe_time_ms
 from cfs.fs.membership.audit import log_action
 from cfs.fs.root.runtime.dispatcher import Table, read_request
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 
 PAGE_MAX = 200
 """The most entries in one reply, which must fit a frame even if all have the largest size."""
@@ -63,7 +64,7 @@ class AuditLog:
                 await self._end(replace(started, outcome=audit.OK))
             return reply
 
-        return {"root.admin": audited, "root.audit": self._reported}
+        return {**handles(ROOT_ADMIN, audited), **handles(ROOT_AUDIT, self._reported)}
 
     async def _begin(self, context: Context, message: root.Admin) -> Action:
         name, arguments = message.command, message.arguments

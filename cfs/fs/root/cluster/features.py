@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from cfs.core.api.methods import RAFT_DISCARD
 from cfs.fs.root.cluster.audit import AuditLog
 from cfs.fs.root.cluster.genesis import announce_leader, create_cluster
 from cfs.fs.root.cluster.health.detector import Detector
@@ -20,6 +21,7 @@ from cfs.fs.root.cluster.settings import SettingCommands
 from cfs.fs.root.cluster.upgrade import Upgrade
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
 from cfs.fs.root.runtime.runtime import Runtime
+from cfs.net.handlers import handles
 from cfs.net.workers import Worker
 
 
@@ -39,7 +41,7 @@ class Cluster:
             _health(runtime, detector, status),
             Feature(
                 commands=NodeRecordCommands(replica).table,
-                handlers={"raft.discard": self.members.on_discard},
+                handlers=handles(RAFT_DISCARD, self.members.on_discard),
                 workers=[Duty(reconciler, self.members.run, Scope.NODE)],
             ),
             Feature(commands=SettingCommands(replica).table),

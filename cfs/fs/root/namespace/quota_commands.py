@@ -10,6 +10,7 @@ import msgspec
 import trio
 
 from cfs.core.api import admin
+from cfs.core.api.methods import ROOT_QUOTA, ROOT_ROOM
 from cfs.core.api.quota import (
     NAMES,
     TREE,
@@ -33,7 +34,7 @@ from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.paths import Paths
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.retry import pages
 
 JOB_POLL_S = 0.1
@@ -59,8 +60,8 @@ class QuotaCommands:
             admin.QuotaCheck: self._check,
         }
         self.handlers: Mapping[str, Handler] = {
-            "root.room": self._request_capacity,
-            "root.quota": self._quota_of,
+            **handles(ROOT_ROOM, self._request_capacity),
+            **handles(ROOT_QUOTA, self._quota_of),
         }
         """The handlers of the quota RPCs that metadata shard leaders and clients call."""
 

@@ -25,6 +25,7 @@ import trio
 from cfs.core.api import admin, root
 from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Caller
+from cfs.core.api.methods import ROOT_JOB, ROOT_JOB_CONTROL, ROOT_TAKE
 from cfs.core.api.trees import CloneTree, ControlJob, GetJob
 from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused, Unavailable
 from cfs.core.root.records import JobRecord, JobState
@@ -36,7 +37,7 @@ from cfs.fs.root.runtime.jobs.commands import control
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.tasks import open_tasks
 
 _LOG = structlog.get_logger()
@@ -102,9 +103,9 @@ class TreeJobs:
             for name in KINDS
         ]
         self.handlers: Mapping[str, Handler] = {
-            "root.take": self._take,
-            "root.job": self._job,
-            "root.job_control": self._control,
+            **handles(ROOT_TAKE, self._take),
+            **handles(ROOT_JOB, self._job),
+            **handles(ROOT_JOB_CONTROL, self._control),
         }
 
     async def host_clients(self) -> None:

@@ -50,7 +50,7 @@ from cfs.fs.root.sites.merging import Merging, SnapshotAccess, worth_listing
 from cfs.fs.root.sites.set_aside import SETTING, SetAside, mark_of, snapshot_names
 from cfs.fs.root.sites.settings import Outcome, Settings
 from cfs.fs.root.sites.state import SiteState
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.tasks import open_tasks
 
 KIND = "merge"
@@ -122,7 +122,7 @@ class Failback:
             check=self._check,
         )
         self.table: Table = {admin.SiteFailback: self._begin}
-        self.handlers: dict[str, Handler] = {"site.give": self._handle_remote_request}
+        self.handlers: dict[str, Handler] = handles(SITE_GIVE, self._handle_remote_request)
 
     # --- requests
 

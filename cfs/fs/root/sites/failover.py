@@ -36,7 +36,7 @@ from cfs.fs.root.sites.follower import Follower
 from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.state import SiteState
 from cfs.net.clocks import format_duration
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 
 
 class Administer(Protocol):
@@ -90,7 +90,7 @@ class Failover:
         self._follower = follower
         self._connect = connect
         self._site_state = site_state
-        self.handlers: Mapping[str, Handler] = {"site.take": self._take}
+        self.handlers: Mapping[str, Handler] = handles(SITE_TAKE, self._take)
         self.table: Table = {
             admin.SiteStatus: self._status,
             admin.SiteInvite: self._invite,

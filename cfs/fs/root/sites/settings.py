@@ -30,7 +30,7 @@ from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.sites.link import Link
 from cfs.fs.root.sites.set_aside import SETTING, Entry
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 
 SECRET = "site-baseline"  # noqa: S105 - a name
 
@@ -67,7 +67,7 @@ class Settings:
     def __init__(self, *, replica: RootReplica, vault: Vault) -> None:
         self._replica = replica
         self._vault = vault
-        self.handlers: Mapping[str, Handler] = {"site.settings": self._export}
+        self.handlers: Mapping[str, Handler] = handles(SITE_SETTINGS, self._export)
 
     async def remember(self, term: int) -> None:
         """Record the replicated settings as the baseline for a later failback.

@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from cfs.core.api import meta, site
-from cfs.core.api.methods import SITE_STATE
+from cfs.core.api.methods import SITE_FOLLOW, SITE_INTRODUCE, SITE_MOMENT, SITE_STATE, SITE_YIELD
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Unavailable
 from cfs.core.kv import Reader
 from cfs.core.meta import commands as shard_commands
@@ -24,7 +24,7 @@ from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.state import SiteState
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
 
@@ -70,11 +70,11 @@ class Source:
         self.asked_at = 0.0
         """Monotonic time of the secondary site's last request to this node; 0 if there was none."""
         self.handlers: Mapping[str, Handler] = {
-            "site.moment": self._mark_recovery_point,
-            "site.state": self._state,
-            "site.yield": self._yield,
-            "site.introduce": self._introduce,
-            "site.follow": self._follow_again,
+            **handles(SITE_MOMENT, self._mark_recovery_point),
+            **handles(SITE_STATE, self._state),
+            **handles(SITE_YIELD, self._yield),
+            **handles(SITE_INTRODUCE, self._introduce),
+            **handles(SITE_FOLLOW, self._follow_again),
         }
 
     async def _mark_recovery_point(

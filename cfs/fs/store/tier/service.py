@@ -13,6 +13,22 @@ from msgspec.structs import replace
 
 from cfs.core.api import tier
 from cfs.core.api.meta import Empty
+from cfs.core.api.methods import (
+    STORE_TIER_CLAIM,
+    STORE_TIER_DELETE,
+    STORE_TIER_DISOWN,
+    STORE_TIER_FENCE,
+    STORE_TIER_LOCATE,
+    STORE_TIER_OBJECTS,
+    STORE_TIER_POLL,
+    STORE_TIER_PROBE,
+    STORE_TIER_READ,
+    STORE_TIER_RECALL,
+    STORE_TIER_RELEASE,
+    STORE_TIER_RESTORE,
+    STORE_TIER_SCAN,
+    STORE_TIER_UPLOAD,
+)
 from cfs.core.api.store import PutFragment, StoreStat
 from cfs.core.code import erasure
 from cfs.core.errors import BucketUnavailable, CfsError, Corrupt, Malformed, NotFound
@@ -26,7 +42,7 @@ from cfs.fs.store.tier.inventory import Inventory
 from cfs.fs.store.tier.link import Link
 from cfs.fs.store.tier.mover import Mover
 from cfs.fs.store.tier.objects import Objects
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Threads, WallClock
 
 READS_AT_ONCE = 24
@@ -66,20 +82,25 @@ class TierService:
         self._counts = ReadCounts()
         self._hot, self._unreadable = SegmentQueue(), SegmentQueue()
         self.handlers: Mapping[str, Handler] = {
-            "store.tier_read": self._read,
-            "store.tier_poll": self._poll,
-            "store.tier_fence": lambda _c, request, _p: self._fence(request),
-            "store.tier_probe": lambda _c, request, _p: self._probe(request),
-            "store.tier_claim": lambda _c, request, _p: self._claim(request),
-            "store.tier_disown": lambda _c, request, _p: self._disown(request),
-            "store.tier_objects": lambda _c, request, _p: self._list(request),
-            "store.tier_delete": lambda _c, request, _p: self._delete(request),
-            "store.tier_scan": lambda _c, request, _p: threads.run(self._inventory().scan, request),
-            "store.tier_locate": lambda _c, request, _p: self._locate(request),
-            "store.tier_upload": lambda _c, request, _p: mover.upload(request),
-            "store.tier_release": lambda _c, request, _p: mover.release(request),
-            "store.tier_recall": lambda _c, request, _p: mover.recall(request),
-            "store.tier_restore": lambda _c, request, payload: mover.restore(request, payload),
+            **handles(STORE_TIER_READ, self._read),
+            **handles(STORE_TIER_POLL, self._poll),
+            **handles(STORE_TIER_FENCE, lambda _c, request, _p: self._fence(request)),
+            **handles(STORE_TIER_PROBE, lambda _c, request, _p: self._probe(request)),
+            **handles(STORE_TIER_CLAIM, lambda _c, request, _p: self._claim(request)),
+            **handles(STORE_TIER_DISOWN, lambda _c, request, _p: self._disown(request)),
+            **handles(STORE_TIER_OBJECTS, lambda _c, request, _p: self._list(request)),
+            **handles(STORE_TIER_DELETE, lambda _c, request, _p: self._delete(request)),
+            **handles(
+                STORE_TIER_SCAN,
+                lambda _c, request, _p: threads.run(self._inventory().scan, request),
+            ),
+            **handles(STORE_TIER_LOCATE, lambda _c, request, _p: self._locate(request)),
+            **handles(STORE_TIER_UPLOAD, lambda _c, request, _p: mover.upload(request)),
+            **handles(STORE_TIER_RELEASE, lambda _c, request, _p: mover.release(request)),
+            **handles(STORE_TIER_RECALL, lambda _c, request, _p: mover.recall(request)),
+            **handles(
+                STORE_TIER_RESTORE, lambda _c, request, payload: mover.restore(request, payload)
+            ),
         }
 
     def with_counters(self, stat: StoreStat) -> StoreStat:

@@ -32,7 +32,7 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import Vault
-from cfs.net.handlers import Context, Handler
+from cfs.net.handlers import Context, Handler, handles
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls, Entropy, Threads
 from cfs.net.workers import Worker
@@ -95,7 +95,7 @@ class MasterKey:
         next_key = home.next_master_key()
         vault.next_key = next_key if next_key != vault.master_key else b""
         self.kind = JobKind(name=KIND, run=self.replace, unit="secrets", key=lambda _spec: KIND)
-        self.handlers: Mapping[str, Handler] = {"root.master": self._exchange_keys}
+        self.handlers: Mapping[str, Handler] = handles(ROOT_MASTER, self._exchange_keys)
 
     # --- every metadata node
 

@@ -11,6 +11,7 @@ import trio
 
 from cfs.core.api import admin
 from cfs.core.api.cluster import Role
+from cfs.core.api.methods import ROOT_ROLLOUT
 from cfs.core.api.rollout import SETTLED, Order, Report, State
 from cfs.core.api.root import Status
 from cfs.core.errors import Refused
@@ -34,6 +35,7 @@ from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.jobs import JobContext, JobKind
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.handlers import handles
 from cfs.net.rpc import Context, Handler
 
 POLL_S = 0.25
@@ -60,7 +62,7 @@ class Rollouts:
         self._avoided: tuple[int, ...] = ()
         self._avoided_at = -math.inf
         self.abort_reason = ""
-        self.handlers: Mapping[str, Handler] = {"root.rollout": self._poll}
+        self.handlers: Mapping[str, Handler] = handles(ROOT_ROLLOUT, self._poll)
         self.table: Table = {admin.UpgradePlan: self._preview, admin.UpgradeAbort: self._abort}
         self.kind = JobKind(
             name=KIND,

@@ -9,7 +9,7 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
-from cfs.core.api.methods import STORE_TIER_POLL, STORE_TIER_PROBE
+from cfs.core.api.methods import ROOT_TIER, STORE_TIER_POLL, STORE_TIER_PROBE
 from cfs.core.api.tier import REMOVE_JOB, AtRevision, TierConfig, TierState, TierSummary
 from cfs.core.errors import CfsError, NoSpace
 from cfs.fs.membership.view import ClusterView
@@ -32,7 +32,7 @@ from cfs.fs.root.storage.tier.nodes import BUCKET_TIMEOUT_S, Located, StorageNod
 from cfs.fs.root.storage.tier.policy import Policy
 from cfs.fs.root.storage.tier.settings import CONFIG, Settings
 from cfs.fs.store.tier.heat import SegmentQueue
-from cfs.net.handlers import Context
+from cfs.net.handlers import Context, handles
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls, Entropy
 from cfs.net.tasks import open_tasks, run_all
@@ -100,7 +100,7 @@ class Tiering:
         self.feature = Feature(
             tables=[CONFIG],
             commands=commands.table,
-            handlers={"root.tier": self._send_config},
+            handlers=handles(ROOT_TIER, self._send_config),
             jobs=tier_jobs.kinds,
             workers=[Duty(self.worker, self.run)],
             troubles=self.problems,
