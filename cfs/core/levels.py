@@ -42,6 +42,8 @@ TABLE = {
     5: "growth: more placement groups, shards and metadata processes; trash and listing indexes",
     6: "recovery holds, locks that outlive a stall, and the other features in docs/upgrade.md",
 }
+STALLS = 6
+"""From this level, a silent client loses only the leases that others need, and keeps its locks."""
 SITES = 2
 """The cluster feature level that introduced replication to a secondary site."""
 RESTORE_HOLD = 6

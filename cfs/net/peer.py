@@ -11,6 +11,7 @@ not send, closes the connection before the frame is decoded or memory is allocat
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import Any, NoReturn
 
@@ -91,10 +92,12 @@ class Peer:
         self.denied = ""
         """Why this side refused the peer's role or certificate; empty if it did not."""
         self.closed = trio.Event()
+        self.hung_up_at = math.inf
+        """The trio time at which the other side closed or reset the connection, if it did."""
         self.counters = counters
         self._connection = connection
         self._service = service
-        self._outbox = Outbox(connection, self._end)
+        self._outbox = Outbox(connection, self._send_failed)
         self._receiver = Receiver(connection, self._admit)
         self._calls = Calls()
         self._serving = Serving(self, service, self._outbox, counters, account or Account())
@@ -354,6 +357,7 @@ class Peer:
             while self._error is None:
                 frame = await receiver.next()
                 if frame is None:
+                    self._note_hang_up()
                     self.close("closed by the peer")
                     return
                 outbox.corked = True
@@ -370,7 +374,16 @@ class Peer:
                 if full:
                     await self._stall()
         except CfsError as error:
+            self._note_hang_up()
             self._reject(error)
+
+    def _send_failed(self, error: CfsError) -> None:
+        self._note_hang_up()
+        self._end(error)
+
+    def _note_hang_up(self) -> None:
+        if self._error is None:
+            self.hung_up_at = trio.current_time()
 
     async def _stall(self) -> None:
         """Apply backpressure: stop reading requests from a peer that leaves RPC replies unread."""

@@ -192,14 +192,14 @@ class Client:
         self._log_read = 0
 
     def sessions_expired(self) -> bool:
-        """Return whether the daemon has logged a session expiry since the last call."""
+        """Return whether the daemon has logged a loss of leases since the last call."""
         if not self.log.exists():
             return False
         with self.log.open("rb") as log:
             log.seek(self._log_read)
             new = log.read()
         self._log_read += new.rfind(b"\n") + 1
-        return b"session_expired" in new
+        return b"session_expired" in new or b"leases_revoked" in new
 
     @property
     def life(self) -> str:

@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from cfs.core import levels
+from cfs.core.api.locking import Lock, LockKind
 from cfs.core.errors import CfsError
 from cfs.core.meta import (
     collection,
@@ -37,6 +38,7 @@ from cfs.fs.client.buffers import journal as client_journal
 from cfs.fs.client.buffers.writeback import Writeback
 from cfs.fs.client.client import Client
 from cfs.fs.client.files import Files
+from cfs.fs.client.leases import lock_table
 from cfs.fs.client.leases.recall import Recalls as ClientRecalls
 from cfs.fs.client.leases.states import Leases as ClientLeases
 from cfs.fs.client.loans import Loan
@@ -440,6 +442,22 @@ def locks_never_conflict() -> None:
 )
 def locks_kept() -> None:
     Session.trusted = lambda self, shard: True  # type: ignore[method-assign]
+
+
+@bug("a client is not told of a revocation", "client_stall", length_s=6.0, readers=5)
+def revocation_not_told() -> None:
+    leases.LeaseTable.lapse = lambda self, entry, inos: None  # type: ignore[method-assign]
+
+
+@bug(
+    "locks are granted locally without a blanket lock, and outlive their lease",
+    "client_stall",
+    length_s=6.0,
+    lock=9,
+    holds=0.4,
+)
+def no_blanket() -> None:
+    lock_table._blanket_locks = lambda ino, _kind: [Lock(ino=ino, owner=0, kind=LockKind.NONE)]
 
 
 # --- data on storage nodes

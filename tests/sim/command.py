@@ -41,6 +41,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--work", type=float, default=0.0, help="virtual seconds clients work")
     parser.add_argument("--bugs", nargs="*", metavar="NAME", help="show that seeded bugs are found")
     parser.add_argument("--faults", help="inject only these faults of each seed: 0,2 or none")
+    parser.add_argument("--focus", default="", help="draw faults of only these kinds: kill,freeze")
     parser.add_argument("--minimise", action="store_true", help="drop faults while --seed fails")
     parser.add_argument("--kept", action="store_true", help="run the regression seeds")
     parser.add_argument("--no-faults", action="store_true", help="inject no faults")
@@ -73,6 +74,7 @@ def main(arguments: list[str]) -> int:
             work_s=args.work,
             schedule=[] if args.no_faults else None,
             sites=args.sites,
+            focus=tuple(filter(None, args.focus.split(","))),
         )
 
     limit = time.monotonic() + 60 * args.minutes if args.minutes else None

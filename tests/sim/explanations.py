@@ -3,8 +3,9 @@
 The history excuses a client's unsynced changes once the client reports a loss, so without this
 check a loss on a healthy cluster would excuse itself. The chain of explanation is strict:
 
-* A client loses acknowledged changes, or gets EIO or ESTALE, only after its session has expired.
-* A session expires, and an operation fails without a response, only after a fault was injected.
+* A client loses acknowledged changes, or gets EIO or ESTALE, only after its session has expired or
+  leases were revoked. It loses locks only with its session.
+* These happen, and an operation fails without a response, only after a fault was injected.
   The actions of an operator are not faults.
 """
 
@@ -41,11 +42,13 @@ class Explanations:
         self._trace = trace
         self._expired: set[Any] = set()
         """The client processes that have lost a session."""
+        self._revoked: set[Any] = set()
+        """The client processes that have lost leases, with or without their session."""
         trace.listener = self._logged
 
     def has_expired(self) -> bool:
-        """Return whether a session of the currently running simulated client has expired."""
-        return CURRENT.get() in self._expired
+        """Return whether the currently running simulated client has lost a session or leases."""
+        return CURRENT.get() in self._revoked
 
     def check_error(self, error: CfsError, what: str) -> None:
         """Check that an injected fault explains an error that a simulated client received."""
@@ -61,7 +64,11 @@ class Explanations:
     def _logged(self, event: str, fields: str) -> None:
         if event == "session_expired":
             self._expired.add(CURRENT.get())
+        if event in {"session_expired", "leases_revoked"}:
+            self._revoked.add(CURRENT.get())
             self._require(f"{event} {fields}", explained=self._injected())
+        elif event == "locks_lost":
+            self._require(f"{event} {fields}", explained=CURRENT.get() in self._expired)
         elif event in LOSSES:
             self.needs_expiry(f"{event} {fields}")
 

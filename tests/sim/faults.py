@@ -136,6 +136,14 @@ def draw_journal_faults(rng: random.Random, work_s: float) -> list[Fault]:
     ]
 
 
+def draw_stalls(rng: random.Random, work_s: float) -> list[Fault]:
+    """Generate pauses of clients that outlast their leases but not their locks."""
+    return [
+        Fault(work_s * 0.85 * rng.random(), "client_stall", rng.choice((4.0, 6.0, 9.0)), seed)
+        for seed in [rng.getrandbits(32) for _ in range(rng.choice((0, 0, 0, 0, 0, 1, 2)))]
+    ]
+
+
 class Nemesis(Changes):
     """Executes a fault schedule on a cluster."""
 
@@ -401,6 +409,21 @@ class Nemesis(Changes):
 
     async def _client_freeze(self, rng: random.Random, length: float) -> None:
         await self._frozen(rng.choice(self.cluster.clients()), length)
+
+    async def _client_stall(self, rng: random.Random, length: float) -> None:
+        """Pause or isolate a client, while the others go on and leaders may change."""
+        client = rng.choice(self.cluster.clients())
+        links = [(client.name, m.name) for m in self.cluster.metas()]
+        self.world.stop_at = max(self.world.stop_at, self.history.clock.now + length + 1)
+        async with trio.open_nursery() as nursery:
+            if rng.random() < 0.5:
+                nursery.start_soon(self._frozen, client, length)
+            else:
+                nursery.start_soon(self._blocked, links + [link[::-1] for link in links], length)
+            for _ in range(rng.randrange(3)):
+                await trio.sleep(length * rng.choice((0.5, 1.0)) * rng.uniform(0.5, 1.0))
+                kind = rng.choice(("hand_over", "hand_over", "kill", "mischief"))
+                nursery.start_soon(self._inject, Fault(0.0, kind, 1.0, rng.getrandbits(32)))
 
     async def _client_cut(self, rng: random.Random, length: float) -> None:
         client = rng.choice(self.cluster.clients()).name

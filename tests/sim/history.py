@@ -138,10 +138,13 @@ class History:
             if key[0] == client:
                 self._open[key] = [op for op in open_ if not op.durable]
 
-    def lost(self, client: str, object_: str | None = None, *, ended: bool = False) -> None:
+    def lost(
+        self, client: str, object_: str | None = None, *, ended: bool = False, revoked: bool = False
+    ) -> None:
         """Mark a client's unsynced changes as possibly lost after a crash, expiry or error.
 
-        This includes changes in flight, which their client can observe before fsync returns.
+        This includes changes in flight, which their client can observe before fsync returns. After
+        leases were `revoked`, a namespace operation that conflicts is lost on its own.
         """
         for key, chain in list(self._open.items()):
             if key[0] != client or object_ not in (None, key[1]):
@@ -157,6 +160,8 @@ class History:
             for op in chain:
                 earlier = [o for o in chain if o.ret <= op.invoke and o.index < op.index]
                 op.optional, op.before, before = True, earlier[-1] if earlier else None, op
+                if revoked and key[1] == "tree":
+                    op.before = before = None
             for op in self.ops:
                 if (op.client, op.object) == key and not op.optional and (op.ret, op.index) > first:
                     if not op.changes or (op.result is not None and op.result[0] == "error"):

@@ -18,7 +18,14 @@ from tests.sim import checks, space, stored
 from tests.sim.clocks import DRIFT_MAX
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.engine import simulate
-from tests.sim.faults import NEED_SHORT_GRACE, Fault, Nemesis, draw, draw_journal_faults
+from tests.sim.faults import (
+    NEED_SHORT_GRACE,
+    Fault,
+    Nemesis,
+    draw,
+    draw_journal_faults,
+    draw_stalls,
+)
 from tests.sim.history import History
 from tests.sim.machine import DISK_FAULT_EXITS, Machine
 from tests.sim.operator import GRACE_S
@@ -177,6 +184,11 @@ class Run:
             )
             if self.plan.logs and not options.focus:
                 self.schedule += draw_journal_faults(random.Random(f"{seed}/journals"), self.work_s)
+            if not options.focus and not any(fault.kind == "upgrade" for fault in self.schedule):
+                self.schedule += draw_stalls(random.Random(f"{seed}/stalls"), self.work_s)
+        self.stalls = any(fault.kind == "client_stall" for fault in self.schedule)
+        if self.stalls:
+            self.plan.lock, self.plan.holds = max(1, self.plan.lock), max(0.1, self.plan.holds)
         report.schedule, report.shape = self.schedule, self.shape
         upgraded = any(fault.kind == "upgrade" for fault in self.schedule)
         if upgraded:
@@ -239,7 +251,7 @@ class Run:
             await files.close()
 
         with trio.fail_after(120):
-            if self.plan.logs:
+            if self.plan.logs or self.stalls:
                 await self.nemesis.upgrades.finish(random.Random(f"{self.seed}/level"))
                 await self.cluster.wait_healthy(HEAL_S)
             await self.cluster.client(machine, work)

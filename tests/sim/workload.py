@@ -239,6 +239,14 @@ class Worker:
         self.count = number << 32
         self.number = number
         files.client.on_expired.append(lambda _shard: self.history.lost(self.name))
+        revoked = files.client.revoked
+
+        def note_revocation(*args: Any) -> None:
+            self.history.lost(self.name, revoked=True)
+            self.history.trace.counts["returns after a revocation"] += not number
+            revoked(*args)
+
+        files.client.revoked = note_revocation
 
     @property
     def now(self) -> float:
@@ -662,29 +670,51 @@ class Worker:
     # --- locks
 
     async def lock(self) -> None:
-        """Hold an exclusive lock briefly and record the interval when it was certainly held."""
-        files, rng = self.files, self.rng
-        number = rng.randrange(len(self.world.lock_files))
+        """Lock a file once, or open it and lock it so often that the client may do so locally."""
+        number = self.rng.randrange(len(self.world.lock_files))
         ino, flock = self.world.lock_files[number], number == 1
+        if self.rng.random() < 0.6:
+            await self._hold_lock(ino, None, flock=flock)
+            return
+        try:
+            fh = await self.files.open(ino, os.O_RDWR)
+        except CfsError:
+            return
+        for _ in range(self.rng.randrange(2, 8)):
+            await self._hold_lock(ino, fh, flock=flock)
+        await self.files.release(fh)
+
+    async def _hold_lock(self, ino: int, fh: int | None, *, flock: bool) -> None:
+        """Hold an exclusive lock and record the interval when it was certainly held.
+
+        That includes a stall, if the client still claims the lock once its session is renewed.
+        """
+        files, rng = self.files, self.rng
         owner = self.count = self.count + 1
         shard = files.client.inodes[ino].shard
         counts = self.history.trace.counts
         try:
             with trio.move_on_after(3) as scope:
                 wait = rng.random() < 0.7
-                await files.setlk(ino, owner, 0, END, 1, owner, wait=wait, flock=flock)
+                await files.setlk(ino, owner, 0, END, 1, owner, wait=wait, flock=flock, fh=fh)
         except CfsError:
             counts["lock refused"] += 1
             return
         if scope.cancelled_caught:
             return
         counts["lock taken"] += 1
+        counts["lock taken locally"] += files.client.locks.is_local(ino)
         began = until = self.now
         long = self.world.plan.holds and rng.random() < self.world.plan.holds
         over = began + (HELD_S * rng.random() if long else 0.0)
         for iteration in range(1000 if long else rng.randrange(1, 6)):
-            if not files.client.session.trusted(shard) or not files.holds_locks(ino):
+            stalled = not files.client.session.trusted(shard)
+            with contextlib.suppress(CfsError):
+                await files.client.session.ensure(shard, files.client.deadline())
+            record = files.client.locks.of(ino).get((flock, owner))
+            if not files.client.session.trusted(shard) or record is None or not record.ranges:
                 break
+            counts["lock held through a stall"] += stalled
             until = self.now
             if iteration and long and (until > over or until > self.world.stop_at):
                 break

@@ -79,6 +79,16 @@ def make_accessible(*paths):
             parent.chmod(0o755)
 
 
+@contextlib.contextmanager
+def paused(pid):
+    """Stop a process for the duration of the block."""
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
 def until(condition, *, seconds, what):
     """Poll until `condition()` is true, and return its value."""
     deadline = time.monotonic() + seconds

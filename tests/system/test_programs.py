@@ -11,11 +11,11 @@ import shutil
 import sqlite3
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from tests.system.cluster import FULL, full, make_accessible, run
+from tests.system.committers import postgres_programs
 
 SQLITE_WRITER = """
 import sqlite3, sys
@@ -91,16 +91,11 @@ def test_dbench(cluster):
     assert not re.search(r"ERROR|failed for handle|(open|rename|unlink) .* failed", output), output
 
 
-def postgres_programs():
-    candidates = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
-    if not candidates or not FULL:
-        pytest.skip("at full size, where postgresql is installed")
-    return candidates[-1].parent
-
-
 @pytest.mark.acceptance
 def test_postgresql(cluster, tmp_path):
     programs = postgres_programs()
+    if programs is None or not FULL:
+        pytest.skip("at full size, where postgresql is installed")
     user = pwd.getpwnam("postgres")
     base = cluster.mount / "postgres"
     base.mkdir()

@@ -11,7 +11,9 @@ left open for hours would force the shard to retain every later reply of the ses
 
 A client with the WRITE lease on a file may manage the file's locks locally, and no other client is
 granted any. `GetLock` and `LockWait` recall that lease, which makes the client register its local
-locks (`Lock.held`).
+locks (`Lock.held`). From level 6 it first takes a *blanket lock*: a write lock of the owner
+`BLANKET` on the whole file, in each flavour. That lock conflicts only with other sessions, and
+stands in for the unregistered locks if the lease is revoked during a stall.
 """
 
 from __future__ import annotations
@@ -24,6 +26,13 @@ import msgspec
 from cfs.core.levels import Since
 
 OFFSET_MAX = (1 << 63) - 1
+BLANKET = 0xCF_0000_0002
+"""The owner of blanket locks. The kernel's ids are 64-bit hashes and do not collide with it."""
+LOCK_GRACE_S = 45.0
+"""The default time for which a silent client keeps locks that others want.
+
+It covers a pause of 30 s with the reconnection, and is below the clients' timeout of 60 s.
+"""
 
 
 class LockKind(enum.IntEnum):

@@ -529,4 +529,4 @@ class StatFsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     inline_bytes: int
     """The bytes of encrypted inline data stored in the metadata shard itself."""
     losses: dict[str, LossReport] = {}
-    """What clients have recently reported as lost, by client name."""
+    """The recent loss reports of clients, by client name."""

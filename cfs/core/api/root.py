@@ -12,6 +12,7 @@ import msgspec
 from cfs.core.api.audit import Actor
 from cfs.core.api.cluster import ClusterMap, MapDelta
 from cfs.core.api.gateways import AddressStatus, Exports, GatewayStatus
+from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.api.s3 import Access
 from cfs.core.api.smb import Table as SmbTable
 from cfs.core.api.store import StoreStat
@@ -255,6 +256,8 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """The nodes that should not lead a Raft group, because they are being upgraded."""
     time: ClusterTime | None = None
     """None from a release that reports only `ahead_ms`."""
+    lock_grace_s: float = LOCK_GRACE_S
+    """The cluster setting, which shard leaders apply."""
 
 
 class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -30,6 +30,8 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     session: int
     held: tuple[Held, ...] = ()
     renewed: bool = False
+    revocations: int = 0
+    """The last `OpenSessionReply.revocations` that the client has acted on."""
 
 
 class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -49,6 +51,12 @@ class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     """Whether the metadata shard keeps deleted files in the trash.
 
     See `RenewReply.trash`.
+    """
+    revocations: int = 0
+    """How often the shard has taken leases from the session without its answer.
+
+    If this differs from the request, the reply renews nothing: the client must drop its READ leases
+    and those in `lost`, and call again with this number.
     """
 
 

@@ -10,6 +10,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     ExpireSession      Done            drop a session's WRITE leases and file locks
     ForgetSession      Done            delete an expired session that no retry can need
     DropLeases         Done            drop recalled WRITE leases
+    RevokeLeases       Done            take leases from a silent session, which stays open
     Replay             Done            apply a client's journalled writes to their file
     Refuse             Refused         record a refusal as an operation's reply
     Reclaim            Reclaimed       delete part of an orphan
@@ -263,6 +264,18 @@ class DropLeases(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
     inos: tuple[int, ...]
 
 
+class RevokeLeases(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="revoke"):
+    """Take all READ leases, and the WRITE leases on `inos`, from a session that does not answer.
+
+    The session stays open, with its locks and its other WRITE leases.
+    """
+
+    LEVEL: ClassVar[int] = 6
+
+    session: int
+    inos: tuple[int, ...]
+
+
 class Replay(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="replay"):
     """Apply the writes recorded in an fsync journal, if it is still open, and close it.
 
@@ -451,6 +464,7 @@ Command: TypeAlias = (
     | ExpireSession
     | ForgetSession
     | DropLeases
+    | RevokeLeases
     | Replay
     | Refuse
     | Reclaim

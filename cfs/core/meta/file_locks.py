@@ -4,7 +4,8 @@ One record holds one owner's locks on one file as sorted, disjoint ranges; adjac
 same type are merged. A lock is granted in full or refused, and the leader handles waiting
 (`cfs.fs.meta.leases.lock_queue`). Flock and POSIX locks do not conflict. While a session holds
 WRITE on a regular file, no other session can lock it, because its client may have granted locks
-that are not recorded here.
+that are not recorded here. The exception is a session with a blanket lock on the file, which proves
+that no other client grants locks: it may still have to register its own.
 
 The locks of NFS clients are stored under a host id instead, and end only when they are unlocked.
 """
@@ -15,7 +16,7 @@ import errno
 import stat
 from collections.abc import Iterator, Sequence
 
-from cfs.core.api.locking import OFFSET_MAX, UnlockHosts
+from cfs.core.api.locking import BLANKET, OFFSET_MAX, UnlockHosts
 from cfs.core.api.meta import Attr, Lock, LockHolder, LockKind
 from cfs.core.errors import FsError
 from cfs.core.kv import Reader, prefix_end
@@ -54,11 +55,12 @@ def apply(draft: Draft, sender: int, op: Lock) -> tuple[Attr, ...]:
     if op.yields:
         raise FsError(errno.EAGAIN, f"others wait for locks on inode {op.ino}")
     keeper = leases.holder(draft, op.ino) if stat.S_ISREG(inode.mode) else None
-    if keeper is not None and keeper != sender:
+    blanket = keys.file_lock(op.ino, session, BLANKET, flock=op.flock)
+    if keeper is not None and keeper != sender and draft.get(blanket) is None:
         raise FsError(errno.EAGAIN, f"session {keeper} keeps inode {op.ino}", keeper=keeper)
     if draft.state.file_locks:
         for count, holder in enumerate(holders(draft, op.ino, flock=op.flock)):
-            other = holder.session != session or holder.owner != op.owner
+            other = not _is_own(holder, session, op.owner)
             if other and overlaps(holder, op.start, op.end, op.kind):
                 raise conflict(op.ino, holder)
             if not own and count >= FILE_RANGES_MAX:
@@ -100,9 +102,12 @@ def conflicting(
 ) -> Iterator[LockHolder]:
     """Yield the file locks of other owners that conflict with a requested lock."""
     for holder in holders(kv, ino, flock=flock):
-        own = holder.session == session and holder.owner == owner
-        if not own and overlaps(holder, start, end, kind):
+        if not _is_own(holder, session, owner) and overlaps(holder, start, end, kind):
             yield holder
+
+
+def _is_own(holder: LockHolder, session: int, owner: int) -> bool:
+    return holder.session == session and (holder.owner == owner or BLANKET in (holder.owner, owner))
 
 
 def overlaps(held: LockHolder | Range, start: int, end: int, kind: int) -> bool:

@@ -195,6 +195,8 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     applied: int
     acked: int
     """The sequence number below which replies kept for the client's retries are discarded."""
+    revocations: Annotated[int, levels.Since(6)] = 0
+    """How often leases were taken without the client's answer; see `RevokeLeases`."""
 
 
 class Holder(msgspec.Struct, frozen=True, array_like=True):

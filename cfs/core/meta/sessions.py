@@ -21,6 +21,8 @@ from __future__ import annotations
 
 import errno
 
+from msgspec.structs import replace
+
 from cfs.core.api.meta import (
     OpResult,
 )
@@ -48,6 +50,7 @@ from cfs.core.meta.commands import (
     ForgetSession,
     OpenSession,
     Refuse,
+    RevokeLeases,
 )
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.operations import OPERATIONS
@@ -115,7 +118,7 @@ def run(draft: Draft, command: ClientOps) -> list[OpResult]:
     acked = max(session.acked, min(command.acked, applied + 1), applied + 1 - ANSWERS_MAX)
     for seq in range(session.acked, acked):
         draft.delete(keys.answer(command.session, seq))
-    after = Session(session.name, session.open, session.opened_hlc, applied, acked)
+    after = replace(session, applied=applied, acked=acked)
     if after != session:
         draft.put(keys.session(command.session), SESSION.encode(after, draft.state.epoch))
         draft.commit(changed=False)
@@ -138,7 +141,7 @@ def record(draft: Draft, session_id: int, seq: int, result: OpResult) -> None:
     since = draft.state.epoch
     draft.put(keys.answer(session_id, seq), ANSWER.encode(result, since))
     applied = max(session.applied, seq)
-    after = Session(session.name, session.open, session.opened_hlc, applied, session.acked)
+    after = replace(session, applied=applied)
     draft.put(keys.session(session_id), SESSION.encode(after, since))
 
 
@@ -150,12 +153,22 @@ def refuse(draft: Draft, command: Refuse) -> Refused:
     return Refused(answer=stored or _already_acked(command.session, command.seq))
 
 
-def drop_leases(draft: Draft, command: DropLeases) -> Done:
+def drop_leases(draft: Draft, command: DropLeases | RevokeLeases) -> Done:
     """Revoke the listed WRITE leases if the client session still holds them."""
     for ino in command.inos:
         if leases.holder(draft, ino) == command.session:
             leases.revoke(draft, command.session, ino)
     return Done()
+
+
+def revoke_leases(draft: Draft, command: RevokeLeases) -> Done:
+    """Revoke WRITE leases, and count the revocation so that no leader believes older claims."""
+    session = find(draft, command.session)
+    if session is None or not session.open:
+        return Done()
+    after = replace(session, revocations=session.revocations + 1)
+    draft.put(keys.session(command.session), SESSION.encode(after, draft.state.epoch))
+    return drop_leases(draft, command)
 
 
 def open_session(draft: Draft, command: OpenSession) -> Opened:
@@ -167,7 +180,7 @@ def open_session(draft: Draft, command: OpenSession) -> Opened:
         held = leases.held_by(draft, command.session)
         return Opened(applied_seq=session.applied, expired=False, leases=tuple(held))
     else:
-        session = Session(session.name, True, draft.now, session.applied, session.acked)
+        session = replace(session, open=True, opened_hlc=draft.now)
     draft.put(keys.session(command.session), SESSION.encode(session, draft.state.epoch))
     return Opened(applied_seq=session.applied, expired=session.applied > 0, leases=())
 
@@ -180,7 +193,7 @@ def expire(draft: Draft, command: ExpireSession) -> Done:
     for ino in leases.held_by(draft, command.session):
         leases.revoke(draft, command.session, ino)
     file_locks.drop_session(draft, command.session)
-    after = Session(session.name, False, session.opened_hlc, session.applied, session.acked)
+    after = replace(session, open=False)
     draft.put(keys.session(command.session), SESSION.encode(after, draft.state.epoch))
     return Done()
 

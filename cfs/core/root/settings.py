@@ -18,6 +18,7 @@ from typing import Annotated
 import msgspec
 
 from cfs.core import levels
+from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.errors import NotFound, Refused
 from cfs.core.kv import Reader, Writer
 from cfs.core.levels import Since
@@ -159,6 +160,18 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     ] = 20
     fixed_rates: Annotated[tuple[str, ...], Since(5)] = ()
     """The names of the rates that an administrator has set; not itself a setting."""
+    lock_grace_s: Annotated[
+        float,
+        Setting(
+            Unit.SECONDS,
+            0,
+            3600,
+            "seconds a stalled client keeps file locks that other clients want",
+            "A client whose process has died loses them after about 3 s; see "
+            "[stalls](coherence.md#when-a-client-stalls).",
+        ),
+        Since(6),
+    ] = LOCK_GRACE_S
 
 
 records.add_kind(SettingsRecord)

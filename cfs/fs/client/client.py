@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import errno
 import functools
-from collections.abc import Callable, Iterable, Sequence
+import math
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 import trio
@@ -164,6 +165,7 @@ class Client:
         if session is None:
             session = await new_session(self.router, self.name, deadline=self.deadline())
         await self.session.start(nursery, session)
+        self.locks.start(nursery)
         self.writeback.start(nursery)
         self.space.start(nursery)
         self.quotas.start(nursery)
@@ -254,7 +256,7 @@ class Client:
         file = self.inodes.file(ino)
         return file is not None and file.opens > 0
 
-    def lost(self, inos: Iterable[int]) -> None:
+    def lost(self, shard: int, inos: Collection[int]) -> None:
         """Invalidate the cached inodes whose leases were lost.
 
         Open ones are registered with their shards again.
@@ -262,9 +264,26 @@ class Client:
         assert self.nursery is not None
         for ino in inos:
             self.cache.forget(ino)
+            self.locks.lease_lost(ino)
             self._invalidate_kernel(ino)
             if self.pinned(ino):
                 self.nursery.start_soon(self._pin_again, ino)
+        gone = set(inos)
+        self.session.data_lane_of(shard).cancel(
+            lambda op: self._needs_lost_lease(op) if _resizes(op) and op.ino in gone else None
+        )
+
+    def revoked(self, shard: int, unanswered: Sequence[Any]) -> None:
+        """Drop the state cached under a shard's READ leases, which a leader has revoked.
+
+        A file that an `unanswered` operation has created may have lost its lease too, so that lease
+        is reasserted like any other.
+        """
+        for op in unanswered:
+            if isinstance(op, meta.Create) and (inode := self.inodes.get(op.ino)) is not None:
+                inode.local_only = False
+        read = [held.ino for held in self.cache.held(shard) if not held.modes & Lease.WRITE]
+        self.lost(shard, read)
 
     def expired(self, shard: int) -> None:
         """Drop cached state, open-file references and locks of a shard whose session expired."""
@@ -274,9 +293,7 @@ class Client:
             if file.inode.shard == shard:
                 file.pinned = False
         self.locks.expired(shard)
-        state = self.session.shard_state(shard)
-        assert state is not None
-        state.data.cancel(self._needs_lost_lease)
+        self.session.data_lane_of(shard).cancel(self._needs_lost_lease)
         for callback in self.on_expired:
             callback(shard)
 
@@ -284,12 +301,13 @@ class Client:
         """Return the error for a pending operation that is safe only under a lease that is lost.
 
         The shard itself refuses a commit without the lease. It would accept a truncation, which
-        could destroy what another client has written since, and the report of a lost local lock.
+        could destroy what another client has written since, the report of a lost local lock,
+        and data that was written under a lost lock to a file whose creation is still queued.
         """
-        truncates = isinstance(op, meta.SetAttr) and op.size is not None
-        if truncates and not self.inodes[op.ino].local_only:
+        if _resizes(op) and not self.inodes[op.ino].local_only:
             return FsError(errno.EIO, f"inode {op.ino}: the WRITE lease was lost while resizing")
-        if isinstance(op, meta.Lock) and op.held:
+        file = self.inodes.file(op.ino) if isinstance(op, meta.Commit) else None
+        if (isinstance(op, meta.Lock) and op.held) or (file is not None and file.forfeited):
             return FsError(errno.EIO, f"inode {op.ino}: its locks were lost")
         return None
 
@@ -357,9 +375,13 @@ class Client:
                     nursery.start_soon(self.kernel.invalidate, ino)
                 else:
                     closed.append(ino)
-                if self.locks.of(ino):
-                    nursery.start_soon(self.locks.settle, ino, self.deadline())
+                if self.locks.has_state(ino):
+                    nursery.start_soon(self.locks.settle, ino, math.inf)
             await self.kernel.let_go(closed)
 
     def _invalidate_kernel(self, ino: int) -> None:
         try_start(self.nursery, self.kernel.invalidate, ino)
+
+
+def _resizes(op: Any) -> bool:
+    return isinstance(op, meta.SetAttr) and op.size is not None

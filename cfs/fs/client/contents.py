@@ -339,6 +339,7 @@ class Contents:
         return True
 
     def _report_at_fsync(self, handle: Handle) -> None:
+        self._locks.synced(handle.file.ino)
         handle.check_fence()  # first, so that lost data is still reported through another handle
         try:
             self.client.ownership.losses.report(handle.file.ino)

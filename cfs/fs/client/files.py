@@ -127,9 +127,10 @@ class Files:
         """Register a kernel cache to invalidate before each lease is released."""
         self.client.kernel = kernel
 
-    def tell_processes_apart(self, is_elsewhere: Callable[[int, int], bool]) -> None:
-        """Spare other processes' handles when a POSIX lock is lost; see `Handles.is_elsewhere`."""
-        self._handles.is_elsewhere = is_elsewhere
+    @property
+    def handles(self) -> Handles:
+        """The table of open files, for a gateway that knows which processes they belong to."""
+        return self._handles
 
     def lend_to(self, tables: Tables) -> Loans:
         """Return the means to lend the extents of open files to the native engine."""

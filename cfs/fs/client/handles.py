@@ -33,6 +33,8 @@ class Handle(msgspec.Struct):
     log: RecoveryLog
     opener: int = 0
     """The id of the thread that opened the file, if the gateway knows it."""
+    database: int | None = None
+    """For a journal, the inode whose POSIX locks protect it; 0 if that may be any."""
     fence: str = ""
     """Why all I/O through this handle fails; empty unless a lock was lost."""
     fence_reported: bool = False
@@ -90,6 +92,8 @@ class Handles:
 
         A mount sets it.
         """
+        self._barred: dict[int, tuple[int, Collection[int]]] = {}
+        """For each handle that has lost a POSIX lock, the inode and the processes that held it."""
 
     def handle(self, fh: int) -> Handle:
         """Return the open file for a handle number. Raises EBADF."""
@@ -113,6 +117,7 @@ class Handles:
         file = self.files.pop(fh).file
         self._log.put(Event.CLOSED, fh)
         if file.fenced:
+            self._barred.pop(fh, None)
             file.fenced = tuple(other for other in file.fenced if other != fh)
         return file
 
@@ -134,15 +139,36 @@ class Handles:
         """Fence the handles of an owner that has lost its locks on a file.
 
         `fhs` took the locks; if it is empty, any handle may have. A POSIX lock also protects the
-        other descriptors of the processes in `pids`.
+        other descriptors of the processes in `pids`, and the file's journals.
         """
         for fh, handle in self.files.items():
-            if handle.file.ino == ino and (
-                not fhs
-                or fh in fhs
-                or not all(self.is_elsewhere(handle.opener, pid) for pid in pids)
-            ):
+            if handle.file.ino == ino:
+                if not fhs or fh in fhs or self._may_belong(handle.opener, pids):
+                    self.fence(fh)
+                    self._barred[fh] = ino, pids
+            elif handle.database in {0, ino} and self._may_belong(handle.opener, pids):
                 self.fence(fh)
+
+    def tie(self, fh: int, database: int) -> None:
+        """Note that a handle is a database's journal, and so shares the fate of its locks."""
+        handle = self.files[fh]
+        if handle.writes:
+            handle.database = database
+            if self.is_barred(handle.opener, database):
+                self.fence(fh)
+
+    def is_barred(self, thread: int, database: int) -> bool:
+        """Return whether a thread's process has a handle that lost a POSIX lock on a file.
+
+        With `database` 0, any file counts.
+        """
+        return any(
+            database in {0, ino} and self._may_belong(thread, pids)
+            for ino, pids in self._barred.values()
+        )
+
+    def _may_belong(self, thread: int, pids: Collection[int]) -> bool:
+        return not all(self.is_elsewhere(thread, pid) for pid in pids)
 
     def check_mapped(self, file: File) -> None:
         """Raise EIO if a mapping's pages may have been changed under a lost lock.

@@ -55,6 +55,7 @@ class LockState(msgspec.Struct, frozen=True, array_like=True):
     ranges: tuple[Range, ...]
     fhs: tuple[int, ...]
     unsure: bool
+    synced: bool = False
 
 
 class ClientState(msgspec.Struct, frozen=True, array_like=True):
@@ -78,6 +79,8 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     """Those of `losses` that no fsync has reported."""
     unstored: tuple[int, ...] | None = None
     """None unless the old process was killed; then the inodes whose changes were at risk."""
+    blankets: tuple[int, ...] = ()
+    """The files on which the shards may have a blanket lock; a handover leaves none."""
 
 
 class Handover:
@@ -126,10 +129,12 @@ class Handover:
                     locks.ranges,
                     tuple(locks.fhs),
                     locks.unsure or locks.busy > 0,
+                    locks.synced is not None,
                 )
                 for ino in client.locks.locked()
                 for (flock, owner), locks in client.locks.of(ino).items()
             ),
+            blankets=tuple(client.locks.blanketed()),
             next_handle=self._handles.next,
             next_ticket=next(self._locks.tickets),
             losses=tuple(client.ownership.losses.inos),
@@ -173,6 +178,9 @@ class Handover:
             locks.ranges = locks.reported = locked.ranges
             locks.fhs = set(locked.fhs)
             locks.unsure = locked.unsure
+            locks.synced = client.queue.lost_count if locked.synced else None
+        for ino in handed.blankets:
+            client.locks.inherit_blanket(ino)
 
     def _file_of(self, opened: OpenFileState) -> File:
         if opened.ino >= SNAPSHOT_BIT:

@@ -10,6 +10,11 @@ the session. The handles that relied on them are then fenced (`handles`).
 
 Lock operations use the strictly ordered data lane, so an unlock sent after a lock is applied after
 it.
+
+SQLite commits by syncing the locked file, unlinking its journal and changing the lock. If that
+unlink stayed queued and the client died, the next holder would roll the transaction back. So the
+first change of a write lock after an fsync of its file waits for the queued operations, and fails
+if any was lost.
 """
 
 from __future__ import annotations
@@ -72,9 +77,28 @@ class Locking:
             return  # snapshots are immutable and need no locks
         if flock:
             start, end = 0, OFFSET_MAX
+        key = flock, owner
+        stored = self._is_committed(ino, key) or await self._commit(ino, key)
         if kind == _NONE:
             await self._unlock(ino, owner, start, end, flock=flock)
-            return
+        if not stored:
+            raise FsError(errno.EIO, f"inode {ino}: changes made under its lock were lost")
+        if kind != _NONE:
+            await self._lock(ino, owner, start, end, kind, pid, wait=wait, flock=flock, fh=fh)
+
+    async def _lock(
+        self,
+        ino: int,
+        owner: int,
+        start: int,
+        end: int,
+        kind: int,
+        pid: int,
+        *,
+        wait: bool,
+        flock: bool,
+        fh: int | None,
+    ) -> None:
         self._check_fence(fh)
         table, key = self.client.locks, (flock, owner)
         if not table.is_local(ino):
@@ -126,7 +150,7 @@ class Locking:
         Raises EAGAIN, EINVAL, ENOLCK.
         """
         table, key = self.client.locks, (flock, owner)
-        if not table.is_local(ino):
+        if not table.is_local(ino) or not self._is_committed(ino, key):
             return False
         start, end = (0, OFFSET_MAX) if flock else (start, min(end, OFFSET_MAX))
         if not 0 <= start <= end:
@@ -249,6 +273,30 @@ class Locking:
         if file.inode.locks:
             for flock, owner in self._orphaned_owners(file.ino):
                 try_start(client.nursery, self._unlock_later, file.ino, owner, flock)
+
+    # --- locks of synced files
+
+    def synced(self, ino: int) -> None:
+        """Note an fsync of a file, which makes the next change of a write lock a commit point."""
+        for key, record in self.client.locks.of(ino).items():
+            if record.synced is None and any(r.kind == LockKind.WRITE for r in record.ranges):
+                record.synced = self.client.queue.lost_count
+                self.client.recovery_log.locked(ino, key, record)
+
+    def _is_committed(self, ino: int, key: Owner) -> bool:
+        """Return whether an owner's locks can change without `_commit`."""
+        record, queue = self.client.locks.of(ino).get(key), self.client.queue
+        if record is not None and record.synced == queue.lost_count and not queue.length:
+            record.synced = None
+        return record is None or record.synced is None
+
+    async def _commit(self, ino: int, key: Owner) -> bool:
+        """Wait for the queued operations; return whether all since the fsync were stored."""
+        record, queue = self.client.locks.of(ino)[key], self.client.queue
+        lost_count = record.synced
+        await queue.drained(self.client.deadline())
+        record.synced = None
+        return lost_count == queue.lost_count
 
     # --- lost locks
 

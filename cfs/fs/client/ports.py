@@ -110,8 +110,15 @@ class Holder(MutationObserver, Protocol):
         """List the leases held in a metadata shard."""
         ...
 
-    def lost(self, inos: Iterable[int]) -> None:
+    def lost(self, shard: int, inos: Collection[int]) -> None:
         """Drop the cached state of inodes whose leases were lost; open files stay open."""
+        ...
+
+    def revoked(self, shard: int, unanswered: Sequence[Any]) -> None:
+        """Drop the state cached under a shard's READ leases, which a leader has revoked.
+
+        `unanswered` are the operations that may have taken effect before that.
+        """
         ...
 
     def expired(self, shard: int) -> None:

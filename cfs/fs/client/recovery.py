@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable
+from contextlib import suppress
 
 import msgspec
 
@@ -47,6 +48,7 @@ class _Replay:
         self.files = {file.fh: file for file in state.files}
         self.directories = dict(state.directories)
         self.locks = {(lock.ino, lock.flock, lock.owner): lock for lock in state.locks}
+        self.blankets = set(state.blankets)
         self.next_handle = state.next_handle
         self.losses, self.unreported = set(state.losses), set(state.unreported)
         self.dirty, self.queued = set(state.unstored or ()), set[int]()
@@ -81,6 +83,10 @@ class _Replay:
             case Event.LOCKS:
                 lock = msgspec.msgpack.decode(body, type=LockState)
                 self.locks[lock.ino, lock.flock, lock.owner] = lock
+            case Event.BLANKET if value:
+                self.blankets.add(subject)
+            case Event.BLANKET:
+                self.blankets.discard(subject)
             case Event.LOST:
                 self.losses.add(subject)
                 self.unreported.add(subject)
@@ -115,6 +121,7 @@ def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
         files=tuple(now.open_files()),
         directories=tuple(now.directories.items()),
         locks=tuple(lock for lock in now.locks.values() if lock.ranges or lock.unsure),
+        blankets=tuple(now.blankets),
         next_handle=now.next_handle,
         next_ticket=state.next_ticket + TICKETS_MAX,
         losses=tuple(now.losses),
@@ -130,6 +137,7 @@ def distrust(client: Client, unstored: Iterable[int]) -> None:
         LOG.error("data_lost", ino=ino, error=str(error))
         client.ownership.losses.note(ino, error)
         client.delegations.failed[ino] = error
+        client.queue.lost_count += 1
         if (file := client.inodes.file(ino)) is not None:
             file.fail(error)
     for ino in client.locks.locked():
@@ -145,6 +153,8 @@ async def settle(client: Client, locks: Locking) -> None:
         await client.session.mutate(shard, meta.Release(inos=()), deadline=deadline)
 
     async def restore_locks(ino: int) -> None:
+        with suppress(FsError):  # recalls another client's WRITE lease, which would refuse them
+            await locks.getlk(ino, 0, 0, 0, int(LockKind.READ))
         await client.locks.settle(ino, deadline)
         await locks.drop_orphaned(ino)
 
@@ -152,5 +162,5 @@ async def settle(client: Client, locks: Locking) -> None:
         for shard in client.session.numbering():
             tasks.start_soon(cut_off, shard)
     async with open_tasks() as tasks:
-        for ino in client.locks.locked():
+        for ino in sorted({*client.locks.locked(), *client.locks.blanketed()}):
             tasks.start_soon(restore_locks, ino)

@@ -70,6 +70,8 @@ class Event(IntEnum):
     """A handle that has reported its file's loss."""
     FENCED = 15
     """A handle that has lost a lock."""
+    BLANKET = 16
+    """An inode, and whether the shard may have a blanket lock of this client on it."""
 
 
 class Record(NamedTuple):
@@ -188,7 +190,7 @@ class RecoveryLog:
         """Record an owner's locks on a file, and whether the shard may know them differently."""
         if self._memory is not None:
             unsure = locks.unsure or locks.busy > 0
-            state = (ino, *key, locks.ranges, locks.fhs, unsure)
+            state = (ino, *key, locks.ranges, locks.fhs, unsure, locks.synced is not None)
             self._put_body(Event.LOCKS, ino, msgspec.msgpack.encode(state))
 
     def _put_body(self, event: Event, subject: int, body: bytes) -> None:

@@ -23,7 +23,7 @@ from cfs.core.api.cluster import Role
 from cfs.core.api.gateways import GetReceipt, Receipt
 from cfs.core.api.insight import GetHolders
 from cfs.core.api.layout import Layouts, LayoutsReply
-from cfs.core.api.locking import LockGraph, LockGraphReply
+from cfs.core.api.locking import LOCK_GRACE_S, LockGraph, LockGraphReply
 from cfs.core.api.meta import Lease
 from cfs.core.api.methods import (
     META_ACCESSED,
@@ -120,6 +120,7 @@ class MetaService:
         workers: Sequence[Callable[[ShardLeader], Awaitable[None]]] = (),
         expiry_clock: WallClock | None = None,
         level: Callable[[], int] = lambda: levels.OLDEST,
+        lock_grace_s: Callable[[], float] = lambda: LOCK_GRACE_S,
         belongs: Belongs = lambda _session, _role, _name: True,
         is_full: Callable[[Group], bool] = lambda _group: False,
         admit: Callable[[Group], Awaitable[None]] | None = None,
@@ -143,6 +144,7 @@ class MetaService:
         self._mutations = Mutations(self.transactions, is_full)
         self._shard_count = shard_count
         self._level = level
+        self._lock_grace_s = lock_grace_s
         self._belongs = belongs
         self._workers = (
             _while_primary(reap),
@@ -246,6 +248,7 @@ class MetaService:
                 resolve=self.transactions.resolve,
                 belongs=self._belongs,
                 level=self._level,
+                lock_grace_s=self._lock_grace_s,
             )
             self._shard_leaders[shard] = (leader, scope)
             nursery.start_soon(self._serve_term, leader, scope)

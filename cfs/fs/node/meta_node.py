@@ -115,6 +115,7 @@ class MetaNode:
             workers=(self._pack,),
             expiry_clock=process.time.earliest,
             level=lambda: process.view.map.level,
+            lock_grace_s=lambda: process.view.lock_grace_s,
             belongs=self._numbers.belongs,
             is_full=self.host.disk_space.is_full,
             admit=self.host.catch_up.admit,

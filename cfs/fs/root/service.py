@@ -42,6 +42,7 @@ from cfs.core.place import domains
 from cfs.core.root import commands, records, snapshots
 from cfs.core.root.machine import check_token
 from cfs.core.root.records import TokenRecord
+from cfs.core.root.settings import read_settings
 from cfs.fs.membership.map_delta import MapHistory
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.access.gateways import REGISTRY
@@ -381,6 +382,7 @@ class RootService:
             ahead_ms=clock_ms - time.now_ms() if clock_ms else 0,
             avoid_leaders=self._avoid_leaders(),
             time=time.describe(),
+            lock_grace_s=read_settings(self._replica.state).lock_grace_s,
         )
         if request.address is not None and not node.parent:
             return self._move(node.node_id, *request.address, reply)

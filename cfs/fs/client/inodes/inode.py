@@ -219,7 +219,7 @@ class Inode:
 class OwnerLocks:
     """The locks that one owner holds on one file."""
 
-    __slots__ = ("busy", "fhs", "ranges", "reported", "unsure")
+    __slots__ = ("busy", "fhs", "ranges", "reported", "synced", "unsure")
 
     def __init__(self) -> None:
         self.ranges: tuple[Range, ...] = ()
@@ -229,6 +229,8 @@ class OwnerLocks:
         """The handles through which the locks were taken, if the gateway supplied them."""
         self.busy = 0
         """Number of lock requests in flight."""
+        self.synced: int | None = None
+        """`Queue.lost_count` at the file's first fsync since these locks changed; see `locking`."""
         self.unsure = False
         """Whether the rollback of an interrupted lock request is unconfirmed.
 

@@ -8,6 +8,11 @@ created, and asks the shard about other files once they are locked repeatedly.
 An owner's actual locks (`OwnerLocks.ranges`) then differ from the shard's record
 (`OwnerLocks.reported`). `report` queues the difference in the strictly ordered data lane, before
 the lease is released and before any lock request for the file goes to the shard.
+
+From level 6, the shard may revoke the lease of a stalled client without ending its session. Local
+locking therefore needs a *blanket lock* in the shard, which keeps other clients out until the real
+locks are reported behind it. It blocks more than they would, so it is given up as soon as the
+file's locks stop changing.
 """
 
 from __future__ import annotations
@@ -16,11 +21,14 @@ import errno
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+import trio
+
+from cfs.core import levels
 from cfs.core.api import meta
-from cfs.core.api.locking import OFFSET_MAX
+from cfs.core.api.locking import BLANKET, OFFSET_MAX
 from cfs.core.api.meta import Lock, LockKind
 from cfs.core.api.methods import META_GETLOCK
-from cfs.core.errors import CfsError, FsError
+from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import file_locks
 from cfs.core.meta.file_locks import FILE_RANGES_MAX, RANGES_MAX, set_range
@@ -31,9 +39,11 @@ from cfs.fs.client.inodes.inode import Owner, OwnerLocks
 from cfs.fs.client.leases.backoff import in_backoff, start_backoff
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.limits import Limits
+from cfs.fs.client.recovery_log import Event
 from cfs.fs.client.shards.lane import Lane, PendingOp
 from cfs.fs.client.shards.session import Session
 from cfs.net.log import LOG
+from cfs.net.tasks import try_start
 
 _NONE = int(LockKind.NONE)
 
@@ -42,6 +52,23 @@ USES_MIN = 4
 
 This applies to files without a WRITE lease.
 """
+BLANKET_IDLE_S = 0.25
+"""A blanket lock is released after one to two such periods without a change of the file's locks."""
+
+
+class _Blanket:
+    """A file's blanket lock, from the moment it is requested."""
+
+    __slots__ = ("requests", "used")
+
+    def __init__(self, requests: list[PendingOp]) -> None:
+        self.requests = requests
+        self.used = True
+
+    @property
+    def granted(self) -> bool:
+        """Whether the shard has granted the lock in both flavours."""
+        return all(r.done.is_set() and r.failure is None for r in self.requests)
 
 
 class LockTable:
@@ -59,6 +86,13 @@ class LockTable:
         self._ownership = ownership
         self._inodes = ownership.inodes
         self._limits = limits
+        self._blankets: dict[int, _Blanket] = {}
+        self._handing_back: dict[int, PendingOp] = {}
+        """The last operation of each file's unanswered report, for which a recall must wait."""
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Set the nursery for the timers of blanket locks."""
+        self._nursery = nursery
 
     def enter(self, ino: int, key: Owner) -> OwnerLocks:
         """Return an owner's lock record for a file, creating it if necessary."""
@@ -72,6 +106,18 @@ class LockTable:
         """Return a file's locks by owner."""
         inode = self._inodes.get(ino)
         return (inode.locks if inode is not None else None) or {}
+
+    def has_state(self, ino: int) -> bool:
+        """Return whether a file has lock records, a blanket lock or an unanswered report."""
+        return bool(self.of(ino)) or ino in self._blankets or ino in self._handing_back
+
+    def blanketed(self) -> set[int]:
+        """Return the files on which the shards may have a blanket lock of this client."""
+        return {*self._blankets, *self._handing_back}
+
+    def inherit_blanket(self, ino: int) -> None:
+        """Take note of a blanket lock that a killed process may have left, for `settle` to end."""
+        self._blankets[ino] = _Blanket([])
 
     def locked(self) -> list[int]:
         """Return the inodes that have lock records on this client."""
@@ -96,11 +142,21 @@ class LockTable:
         file = self._inodes.file(ino)
         return (
             file is not None
-            and file.local_locks_epoch == file.inode.epoch
+            and self._may_grant(file)
             and file.inode.writable
             and self._session.trusted(file.inode.shard)
             and not any(record.busy or record.unsure for record in self.of(ino).values())
         )
+
+    def _may_grant(self, file: File) -> bool:
+        if file.local_locks_epoch != file.inode.epoch:
+            return False
+        blanket = self._blankets.get(file.ino)
+        return self._session.level() < levels.STALLS if blanket is None else blanket.granted
+
+    def _note_use(self, ino: int) -> None:
+        if (blanket := self._blankets.get(ino)) is not None:
+            blanket.used = True
 
     def blocker(self, ino: int, key: Owner, start: int, end: int, kind: int) -> Range | None:
         """Return a conflicting lock held by another local owner, if any."""
@@ -126,6 +182,7 @@ class LockTable:
             self.tidy(ino, key, record)
             raise FsError(errno.ENOLCK, f"too many ranges of inode {ino} are locked")
         record.ranges = after
+        self._note_use(ino)
         return record
 
     def unlock(self, ino: int, key: Owner, start: int = 0, end: int = OFFSET_MAX) -> None:
@@ -133,38 +190,74 @@ class LockTable:
         record = self.of(ino).get(key)
         if record is not None:
             record.ranges = set_range(record.ranges, start, end, _NONE, 0)
+            self._note_use(ino)
             self.tidy(ino, key, record)
 
     # --- reporting to the shard
 
     def report(self, ino: int, lane: Lane) -> list[PendingOp]:
-        """Queue the operations that report a file's locally granted locks to its metadata shard."""
+        """Queue the operations that report a file's locally granted locks to its metadata shard.
+
+        The locks are lost if the shard refuses them.
+        """
+        shard = shard_of(Ino(ino))
+        expiries = self.expiries[shard]
+
+        def on_reply(waiting: PendingOp) -> None:
+            if waiting.failure is not None and expiries == self.expiries[shard]:
+                LOG.warning("locks_not_taken_over", ino=ino, error=str(waiting.failure))
+                if waiting.op.kind != _NONE:
+                    self._give_up(ino)
+
         waiting: list[PendingOp] = []
         for (flock, owner), record in list(self.of(ino).items()):
             if record.reported == record.ranges:
                 continue
             unlock_all = Lock(ino=ino, owner=owner, kind=_NONE, flock=flock, held=True)
-            waiting += [lane.enqueue(op) for op in restoring(unlock_all, record.ranges)]
+            ops = restoring(unlock_all, record.ranges)
+            waiting += [lane.enqueue(op, on_reply=on_reply) for op in ops]
             record.reported = record.ranges
             self.tidy(ino, (flock, owner), record)
         return waiting
 
     async def settle(self, ino: int, deadline: float) -> None:
-        """Report a file's local locks to the shard and wait, before its lease is released."""
-        if all(record.reported == record.ranges for record in self.of(ino).values()):
-            return
-        lane = await self._session.data_lane(shard_of(Ino(ino)), deadline)
-        try:
-            for waiting in self.report(ino, lane):
-                await lane.result(waiting, deadline=deadline)
-        except CfsError as error:
-            LOG.warning("locks_not_taken_over", ino=ino, error=str(error))
-            self._lose(ino)
+        """Report a file's local locks to the shard and wait, before its lease is released.
+
+        Raises DeadlineExceeded; the report then stays queued.
+        """
+        self._hand_back(ino)
+        last = self._handing_back.get(ino)
+        if last is not None:
+            with trio.move_on_at(deadline):
+                await last.done.wait()
+            if not last.done.is_set():
+                raise DeadlineExceeded(f"inode {ino}: timed out reporting its locks")
 
     async def settle_all(self, deadline: float) -> None:
         """Report all local locks to the metadata shards and wait for the replies."""
-        for ino in self.locked():
+        for ino in sorted({*self.locked(), *self.blanketed()}):
             await self.settle(ino, deadline)
+
+    def _hand_back(self, ino: int) -> None:
+        """Queue the report of a file's local locks, and behind it the end of its blanket lock."""
+        if not self.has_state(ino):
+            return
+        unreported = any(record.reported != record.ranges for record in self.of(ino).values())
+        blanket = self._blankets.pop(ino, None)
+        if not unreported and blanket is None:
+            return
+        lane = self._session.data_lane_of(shard_of(Ino(ino)))
+        waiting = self.report(ino, lane)
+        if blanket is not None:
+            waiting += [lane.enqueue(op) for op in _blanket_locks(ino, _NONE)]
+        self._handing_back[ino] = waiting[-1]
+        try_start(self._nursery, self._await_hand_back, ino, waiting[-1])
+
+    async def _await_hand_back(self, ino: int, last: PendingOp) -> None:
+        await last.done.wait()
+        if self._handing_back.get(ino) is last:
+            del self._handing_back[ino]
+            self._ownership.recovery_log.put(Event.BLANKET, ino, ino in self._blankets)
 
     # --- enabling local locking
 
@@ -188,36 +281,68 @@ class LockTable:
             if not file.inode.writable:
                 await self._ownership.acquire(file, deadline)
             epoch = file.inode.epoch
-            request = meta.GetLock(
-                shard=file.inode.shard,
-                session=self._session.id,
-                ino=ino,
-                owner=0,
-                kind=int(LockKind.WRITE),
-                others=True,
-            )
-            with self._fences.request() as token:
-                reply: meta.GetLockReply = await self._session.read(
-                    file.inode.shard, META_GETLOCK, request, deadline=deadline
-                )
-                free = reply.holder is None and self._fences.passes(token, ino)
-                if free and file.inode.epoch == epoch and file.inode.writable:
-                    file.local_locks_epoch = epoch
-                    return
+            blankets = self._session.level() >= levels.STALLS
+            free = await (self._take_blanket if blankets else self._is_free)(file, deadline)
+            if free and file.inode.epoch == epoch and file.inode.writable:
+                file.local_locks_epoch = epoch
+                return
         except CfsError as error:
             LOG.debug("locks_not_claimed", ino=ino, error=str(error))
+        self._hand_back(ino)
         start_backoff(file.inode, self._limits)
+
+    async def _is_free(self, file: File, deadline: float) -> bool:
+        """Return whether no other client holds or awaits a lock on a file."""
+        request = meta.GetLock(
+            shard=file.inode.shard,
+            session=self._session.id,
+            ino=file.ino,
+            owner=0,
+            kind=int(LockKind.WRITE),
+            others=True,
+        )
+        with self._fences.request() as token:
+            reply = await self._session.read(
+                file.inode.shard, META_GETLOCK, request, deadline=deadline
+            )
+            return reply.holder is None and self._fences.passes(token, file.ino)
+
+    async def _take_blanket(self, file: File, deadline: float) -> bool:
+        """Take a file's blanket lock; return whether it is held."""
+        ino = file.ino
+        lane = await self._session.data_lane(file.inode.shard, deadline)
+        blanket = self._blankets.get(ino)
+        if blanket is None:
+            if not file.inode.writable:
+                return False
+            self._ownership.recovery_log.put(Event.BLANKET, ino, 1)
+            requests = [lane.enqueue(op) for op in _blanket_locks(ino, int(LockKind.WRITE))]
+            blanket = self._blankets[ino] = _Blanket(requests)
+            try_start(self._nursery, self._end_when_idle, ino, blanket)
+        with trio.move_on_at(deadline):
+            await blanket.requests[-1].done.wait()
+        return self._blankets.get(ino) is blanket and blanket.granted
+
+    async def _end_when_idle(self, ino: int, blanket: _Blanket) -> None:
+        await blanket.requests[-1].done.wait()
+        while blanket.used and self._blankets.get(ino) is blanket:
+            blanket.used = False
+            await trio.sleep(BLANKET_IDLE_S)
+        if self._blankets.get(ino) is blanket:
+            self._hand_back(ino)
 
     def _candidate(self, ino: int) -> File | None:
         file = self._inodes.file(ino)
         if file is None or not file.opens or not self._limits.delegate:
             return None
-        if file.local_locks_epoch == file.inode.epoch or file.inode.recall is not None:
+        if self._may_grant(file) or file.inode.recall is not None:
             return None
         if in_backoff(file.inode):
             return None
         if any(record.busy for record in self.of(ino).values()):
             return None
+        if file.local_locks_epoch == file.inode.epoch:
+            return file  # only its blanket lock is missing
         file.inode.uses += 1
         return file if file.inode.uses >= (2 if file.inode.writable else USES_MIN) else None
 
@@ -226,9 +351,26 @@ class LockTable:
     def expired(self, shard: int) -> None:
         """Drop the locks in a metadata shard whose session expired."""
         self.expiries[shard] += 1
-        for ino in self.locked():
+        for ino in {*self.locked(), *self._blankets}:
             if shard_of(Ino(ino)) == shard:
                 self._lose(ino)
+                for key, record in list(self.of(ino).items()):
+                    record.reported = ()
+                    self.tidy(ino, key, record)
+                self._hand_back(ino)  # a request in flight may take the blanket lock again
+
+    def lease_lost(self, ino: int) -> None:
+        """Report a file's local locks after its lease was revoked, or give them up if unsafe."""
+        blanket = self._blankets.get(ino)
+        if blanket is not None and blanket.granted:
+            self._hand_back(ino)
+        elif any(record.reported != record.ranges for record in self.of(ino).values()):
+            self._give_up(ino)  # they were granted below level 6
+
+    def _give_up(self, ino: int) -> None:
+        """Lose a file's locks, and release those that the shard still records."""
+        self._lose(ino)
+        self._hand_back(ino)
 
     def _lose(self, ino: int) -> None:
         """Drop a file's locks, and fence the handles that relied on them."""
@@ -239,8 +381,12 @@ class LockTable:
         for key, record in list(owned.items()):
             if record.ranges:
                 self.on_lost(ino, key, record)
-            record.ranges = record.reported = ()
+            record.ranges = ()
             self.tidy(ino, key, record)
+
+
+def _blanket_locks(ino: int, kind: int) -> list[Lock]:
+    return [Lock(ino=ino, owner=BLANKET, kind=kind, flock=f, waits=True) for f in (False, True)]
 
 
 def restoring(op: Lock, ranges: tuple[Range, ...]) -> Iterator[Lock]:

@@ -11,6 +11,8 @@ only the data lane and the file's flush lock.
 
 from __future__ import annotations
 
+import math
+
 import trio
 
 from cfs.core.api import meta
@@ -62,7 +64,7 @@ class Recalls:
             await self._flush(file)
             async with file.flush_lock:
                 pass  # wait for a setattr that is visible locally but not yet to other clients
-        await client.locks.settle(ino, client.deadline())
+        await client.locks.settle(ino, math.inf)  # the leader limits the recall
         if inode.modes & Lease.WRITE:
             client.locks.recalled(ino)
             client.leases.returned(inode)

@@ -223,6 +223,11 @@ class Lane:
         for waiting in chain(self._in_flight, self._queue):
             waiting.unleased = True
 
+    def maybe_applied(self, applied_seq: int) -> list[Any]:
+        """Return the operations in flight if the shard, having reached a number, may have them."""
+        sent = any(0 < first <= applied_seq for first in self._sent_at)
+        return [waiting.op for waiting in self._in_flight] if sent else []
+
     def cancel(self, refusal: Callable[[Any], CfsError | None]) -> None:
         """Fail the pending operations for which `refusal` returns an error, and their dependents.
 

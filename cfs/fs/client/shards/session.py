@@ -4,9 +4,10 @@ A shard's leases are *trusted* until `term_ms` after the last acknowledged renew
 this process's monotonic clock. That is always before the leader revokes them. Afterwards every
 operation waits until the session is renewed.
 
-The client reasserts its leases to a new leader. If a leader has expired the session, all state
-cached from the shard is dropped and the session restarts without leases; mutation sequence numbers
-continue. The shard's fence keeps replies that race with a reopening out of the caches.
+The client reasserts its leases to a new leader, and after a stall in which some were revoked. If a
+leader has expired the session, all state cached from the shard is dropped and the session restarts
+without leases and locks; mutation sequence numbers continue. The shard's fence keeps replies that
+race with a reopening out of the caches.
 
 Leases are released lazily, with the next renewal. The READ lease of an evicted inode is kept until
 the trust period current at eviction ends, because the kernel may cache the inode that long.
@@ -195,6 +196,10 @@ class Session:
         state = self._shards.get(shard)
         return state.data if state and trio.current_time() < state.trust_until else None
 
+    def data_lane_of(self, shard: int) -> Lane:
+        """Return the data lane of a shard in use, whether or not its leases are valid."""
+        return self._shards[shard].data
+
     async def data_lane(self, shard: int, deadline: float) -> Lane:
         """Return the send queue for operations that never wait for lease recalls.
 
@@ -339,19 +344,36 @@ class Session:
     async def _assert(
         self, state: ShardSession, held: tuple[Held, ...], deadline: float, *, renewed: bool
     ) -> None:
-        request = meta.OpenSession(shard=state.shard, session=self.id, held=held, renewed=renewed)
-        sent = trio.current_time()
-        reply = await self._router.call(
-            group_of(ShardId(state.shard)), META_SESSION, request, deadline=deadline
-        )
-        assert isinstance(reply, meta.OpenSessionReply)
-        self._fences.close_shard(state.shard)
-        state.opened = reply.opened
-        state.trash = reply.trash
-        state.term_s = reply.term_ms / 1000
-        state.trust_until = sent + state.term_s
-        if reply.lost:
-            self._holder.lost(reply.lost)
+        """Open the session with the leader until it is renewed. Raises SessionExpired."""
+        while True:
+            request = meta.OpenSession(
+                shard=state.shard,
+                session=self.id,
+                held=held,
+                renewed=renewed,
+                revocations=state.revocations,
+            )
+            sent = trio.current_time()
+            reply = await self._router.call(
+                group_of(ShardId(state.shard)), META_SESSION, request, deadline=deadline
+            )
+            self._fences.close_shard(state.shard)
+            if not renewed and state.opened not in {0, reply.opened}:
+                # With no lease to reassert, the leader has reopened it; but its locks are gone.
+                raise SessionExpired(f"session {self.id} had expired on shard {state.shard}")
+            state.opened = reply.opened
+            state.trash = reply.trash
+            state.term_s = reply.term_ms / 1000
+            if reply.lost:
+                self._holder.lost(state.shard, reply.lost)
+            if reply.revocations == state.revocations:
+                state.trust_until = sent + state.term_s
+                return
+            LOG.warning("leases_revoked", shard=state.shard, session=self.id)
+            state.revocations = reply.revocations
+            state.deferred_drops.clear()
+            self._holder.revoked(state.shard, state.data.maybe_applied(reply.applied_seq))
+            held, renewed = tuple(self._held(state)), False
 
     # --- renewing
 

@@ -23,6 +23,7 @@ class ShardSession:
         "names",
         "opened",
         "opening",
+        "revocations",
         "shard",
         "term_s",
         "trash",
@@ -39,6 +40,8 @@ class ShardSession:
 
         See `OpenSessionReply.opened`.
         """
+        self.revocations = 0
+        """See `OpenSessionReply.revocations`."""
         self.at = 0
         """A Raft log index of the shard that covers all of this client's completed operations."""
         self.limits = -1

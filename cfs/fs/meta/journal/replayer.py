@@ -65,7 +65,7 @@ def ended_by(batch: Sequence[commands.Command]) -> int | None:
         match command:
             case commands.ClientOps() if any(type(op) is Release for op in command.ops):
                 sessions.add(command.session)
-            case commands.ExpireSession() | commands.DropLeases():
+            case commands.ExpireSession() | commands.DropLeases() | commands.RevokeLeases():
                 sessions.add(command.session)
             case commands.RetireKeys() | commands.Follow():
                 sessions.add(EVERY_SESSION)

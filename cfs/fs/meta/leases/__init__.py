@@ -2,6 +2,7 @@
 
 leases         the table of sessions and their READ leases and OPEN pins
 recalls        recalls leases from clients
+revocations    takes leases and locks from clients that do not answer
 latch          in-process locks on directory entries and inodes
 lock_queue     wait queues for file locks
 lock_graph     detects file lock deadlocks across shards

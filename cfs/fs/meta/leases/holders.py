@@ -6,6 +6,7 @@ import trio
 
 from cfs.core import lock_hosts
 from cfs.core.api.insight import GetHoldersReply, HolderInfo
+from cfs.core.api.locking import BLANKET
 from cfs.core.meta import file_locks, read
 from cfs.fs.meta.shard.leader import ShardLeader
 
@@ -26,6 +27,8 @@ def holders(leader: ShardLeader, ino: int) -> GetHoldersReply:
         kind = "flock" if flock else "POSIX lock"
         for lock in file_locks.holders(state, ino, flock=flock):
             description = kind if flock else f"{kind} {lock.start}-{lock.end} of pid {lock.pid}"
+            if lock.owner == BLANKET:
+                description = f"{kind}s granted by the client itself"
             held.setdefault(lock.session, []).append(description)
     names = {s: record.name for s in held if (record := read.session(state, s)) is not None}
     names |= {host: lock_hosts.describe(host) for host in held if lock_hosts.is_host(host)}

@@ -8,6 +8,10 @@ trusts.
 A session belongs to the member (role and name) that opened it with this leader. Requests for it
 from any other member are refused.
 
+A session that has not answered a recall is *lapsed*: it is neither renewed nor served until its
+client has acknowledged the revocation (`recalls`). An open file may be protected by nothing but its
+lease, so the revoked leases count as pins until then.
+
 While an operation is about to change an inode, the inode is *pending*: no other session is granted
 a lease on it, so none is granted between the recall and the change.
 """
@@ -36,7 +40,10 @@ REASSERT_MS = 2000
 Clients renew three times a lease term.
 """
 FORGET_S = 60.0
-"""The silence after which a client session expires even if it blocks no other client."""
+"""The silence after which a client session expires even if it blocks no other client.
+
+A longer `lock_grace_s` replaces it.
+"""
 
 
 class Session:
@@ -44,9 +51,11 @@ class Session:
 
     __slots__ = (
         "doomed",
+        "lapsed",
         "opened",
         "owner",
         "peer",
+        "presumed",
         "read",
         "reconnected",
         "renewed_at",
@@ -60,7 +69,10 @@ class Session:
         self.renewed_at = now
         self.read: set[int] = set()
         self.opened: set[int] = set()
+        self.presumed: set[int] = set()
+        """The inodes in `opened` that the client has not pinned itself."""
         self.doomed = False
+        self.lapsed = False
         self.reconnected = trio.Event()
 
     def bind(self, peer: Peer) -> None:
@@ -72,6 +84,11 @@ class Session:
             if (peer.role, peer.name) != self.owner:
                 raise not_owned(self.session, peer)
             self.peer = peer
+
+    def check_not_lapsed(self) -> None:
+        """Raise SessionUnknown if the client must first learn which leases were revoked."""
+        if self.lapsed:
+            raise SessionUnknown(f"session {self.session} has lost leases; open it, then retry")
 
     def trusted_until(self) -> float:
         """Return the trio time by which the client has stopped trusting its leases."""
@@ -104,6 +121,8 @@ class LeaseTable:
         self.sessions: dict[int, Session] = {}
         self.unasserted: set[int] = set()
         """The client sessions that have not reclaimed their leases since the leader changed."""
+        self.absent: set[int] = set()
+        """The sessions whose pins this leader does not know, even if it waits for them no more."""
         self.asserted = trio.Event()
         self._readers: dict[int, tuple[int, ...]] = {}
         self._openers: dict[int, tuple[int, ...]] = {}
@@ -132,6 +151,7 @@ class LeaseTable:
             raise not_owned(session, peer)
         if entry.doomed:
             raise SessionExpired(f"session {session} did not answer a recall in time")
+        entry.check_not_lapsed()
         return entry
 
     def open(self, session: int, peer: Peer, held: Iterable[Held]) -> Session:
@@ -149,7 +169,26 @@ class LeaseTable:
         entry.reconnected.set()
         entry.reconnected = trio.Event()
         self.settle(session)
+        self.absent.discard(session)
         return entry
+
+    def lapse(self, entry: Session, inos: Iterable[int]) -> None:
+        """Stop serving a session that is about to lose its READ leases and those on `inos`."""
+        entry.lapsed = True
+        for ino in {*entry.read, *inos} - entry.opened:
+            self._add(entry, ino, Lease.OPEN)
+            entry.presumed.add(ino)
+
+    def resume(self, entry: Session) -> None:
+        """Serve a lapsed session again, after its client has reasserted its pins."""
+        entry.lapsed = False
+        for ino in list(entry.presumed):
+            self._remove(entry, ino, Lease.OPEN)
+
+    def drop_reads(self, entry: Session) -> None:
+        """Remove all READ leases of a session."""
+        for ino in list(entry.read):
+            self._remove(entry, ino, Lease.READ)
 
     def extend_deadlines(self, seconds: float) -> None:
         """Extend all leases by the time this leader was suspended and could not renew them."""
@@ -166,11 +205,11 @@ class LeaseTable:
     def forget(self, session: int) -> set[int]:
         """Drop a client session and its leases; return the inodes that it had open."""
         self.settle(session)
+        self.absent.discard(session)
         entry = self.sessions.pop(session, None)
         if entry is None:
             return set()
-        for ino in list(entry.read):
-            self._remove(entry, ino, Lease.READ)
+        self.drop_reads(entry)
         opened = set(entry.opened)
         for ino in opened:
             self._remove(entry, ino, Lease.OPEN)
@@ -239,6 +278,8 @@ class LeaseTable:
         if modes & Lease.READ and ino not in entry.read:
             entry.read.add(ino)
             self._readers[ino] = (*self._readers.get(ino, ()), entry.session)
+        if modes & Lease.OPEN:
+            entry.presumed.discard(ino)
         if modes & Lease.OPEN and ino not in entry.opened:
             entry.opened.add(ino)
             self._openers[ino] = (*self._openers.get(ino, ()), entry.session)
@@ -249,6 +290,7 @@ class LeaseTable:
             _discard(self._readers, ino, entry.session)
         if modes & Lease.OPEN and ino in entry.opened:
             entry.opened.discard(ino)
+            entry.presumed.discard(ino)
             _discard(self._openers, ino, entry.session)
 
 

@@ -10,9 +10,9 @@ one. An earlier waiter that transitively waits for this owner's locks is ignored
 go first. So only held locks can form a cycle, and a cycle of POSIX locks is refused with EDEADLK.
 `lock_graph` finds cycles across shards.
 
-A blocking session that has stopped renewing is expired, which releases its locks. A client with
-WRITE on the file may have granted locks locally, so that lease is recalled before the queue
-applies.
+A blocking session that is presumed dead is expired, which releases its locks (`revocations`). A
+client with WRITE on the file may have granted locks locally, so that lease is recalled before the
+queue applies.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from cfs.core.api.meta import (
 from cfs.core.errors import FsError, NotLeader
 from cfs.core.lock_hosts import is_host
 from cfs.core.meta import read
-from cfs.fs.meta.leases.leases import LeaseTable
 from cfs.fs.meta.leases.recalls import Recalls
+from cfs.fs.meta.leases.revocations import Revocations
 from cfs.fs.meta.replicas.host import Group
 
 LONG_POLL_S = 2.0
@@ -129,10 +129,10 @@ class Waiter:
 class LockQueue:
     """The file lock waiters of one metadata shard leader."""
 
-    def __init__(self, *, group: Group, table: LeaseTable, recalls: Recalls) -> None:
+    def __init__(self, *, group: Group, recalls: Recalls, revocations: Revocations) -> None:
         self._group = group
         self._term = group.term
-        self._table = table
+        self._revocations = revocations
         self._recalls = recalls
         self._queues: dict[int, list[Waiter]] = {}
         self._by_owner: dict[Key, list[Waiter]] = {}
@@ -410,23 +410,13 @@ class LockQueue:
         return False
 
     async def _expire_dead(self, holders: Iterable[LockHolder]) -> bool:
-        """Expire lock holders' sessions that stopped renewing; return whether any had."""
-        now = trio.current_time()
-        dead = {h.session for h in holders if self._is_dead(h.session, now)}
-        for session in dead:
-            entry = self._table.sessions.get(session)
-            if entry is not None:
-                entry.doomed = True
-            await self._recalls.expire(session)
-        return bool(dead)
-
-    def _is_dead(self, session: int, now: float) -> bool:
-        if is_host(session):
-            return False
-        entry = self._table.sessions.get(session)
-        if entry is None:
-            return session not in self._table.unasserted or now >= self._recalls.term_over_at
-        return now >= entry.trusted_until()
+        """Expire the sessions of dead lock holders; return whether there were any."""
+        expired = False
+        for session in sorted({h.session for h in holders if not is_host(h.session)}):
+            if self._revocations.is_dead(session, self._recalls.term_over_at):
+                await self._revocations.expire(session)
+                expired = True
+        return expired
 
 
 def _acquires(op: Any) -> bool:

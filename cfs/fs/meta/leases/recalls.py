@@ -1,35 +1,32 @@
-"""Recalls leases from client sessions, and expires sessions that do not respond.
+"""Recalls leases from client sessions, and takes them from clients that do not respond.
 
 A recall is retried on the session's current connection until the client replies, which means that
 it has committed its dirty data and no longer trusts the lease. An unreachable client keeps its
-leases until they must have expired on its own clock; the session is then expired in the log. A
-reachable client that does not finish within `RECALL_S_MAX` is *doomed*: its renewals are refused,
-and it expires the same way. That time counts from the first attempt, because a recall outlives the
-request that caused it, and later requests for the lease join it.
+leases until they must have expired on its own clock; `revocations` then takes them. A reachable
+client that does not finish within `RECALL_S_MAX` is treated the same way. That time counts from the
+first attempt, because a recall outlives the request that caused it, and later requests for the
+lease join it.
 
 Time during which this leader was suspended is not counted, since no client could renew or reply.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
-import structlog
 import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
 from cfs.core.api.methods import CLIENT_RECALL
-from cfs.core.errors import CfsError, DeadlineExceeded, Retryable, Unavailable
+from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.core.meta import commands, read
 from cfs.fs.meta.leases.leases import LeaseTable, Session, grace_ends
+from cfs.fs.meta.leases.revocations import Revocations
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.replicas.ticks import TICK_S
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 RECALL_S_MAX = 20.0
 TRY_RECALL_S_MAX = 15.0
@@ -49,7 +46,7 @@ class _Recall:
     def __init__(self, began: float, soft_timeout_s: float) -> None:
         self.began = began
         self.soft_timeout_s = soft_timeout_s
-        """Seconds after which to abandon a lease recall; 0 waits for a reply or session expiry."""
+        """Seconds after which to abandon a lease recall; 0 waits for a reply or a revocation."""
         self.done = trio.Event()
 
     @property
@@ -69,7 +66,7 @@ class Recalls:
         table: LeaseTable,
         propose: Callable[..., Any],
         outliving: Callable[..., Awaitable[Any]],
-        on_unpinned: Callable[[], None],
+        revocations: Revocations,
     ) -> None:
         """Set up the lease recalls of one metadata shard leader.
 
@@ -82,7 +79,7 @@ class Recalls:
         self._table = table
         self._propose = propose
         self._outliving = outliving
-        self._on_unpinned = on_unpinned
+        self._revocations = revocations
         self._running: dict[tuple[int, int], _Recall] = {}
         self._stopped_s = 0.0
 
@@ -170,18 +167,6 @@ class Recalls:
             while (recall := self._running.get((session, ino))) is not None:
                 await recall.done.wait()
 
-    async def end(self, session: int) -> None:
-        """Expire a session that its client closed; on failure it times out later."""
-        with contextlib.suppress(Retryable):
-            await self.expire(session)
-
-    async def expire(self, session: int) -> None:
-        """Expire a client session through the Raft log, and drop its in-memory leases."""
-        _LOG.info("session_expire", shard=self._shard, session=session)
-        await self._propose(commands.ExpireSession(session=session))
-        if self._table.forget(session):
-            self._on_unpinned()
-
     def _holders(self, inos: Iterable[int], but: int, *, readers: bool) -> dict[int, list[int]]:
         holders: dict[int, list[int]] = {}
         for ino in dict.fromkeys(inos):  # a listing names an inode once for each of its links
@@ -202,8 +187,7 @@ class Recalls:
         while table.unasserted - {session}:
             left = self.term_over_at - trio.current_time()
             if left <= 0 and await self._was_awake():
-                for silent in table.unasserted - {session}:
-                    table.settle(silent)
+                await self._outliving(self._revocations.settle, table.unasserted - {session})
                 return
             asserted = table.asserted
             with trio.move_on_after(max(0, left)):
@@ -235,7 +219,7 @@ class Recalls:
     async def _run_recall(self, recall: _Recall, session: int, inos: list[int], keep: int) -> None:
         try:
             if not await self._recall_until_done(recall, session, inos, keep):
-                await self.expire(session)
+                await self._revocations.revoke(session, inos)
         finally:
             self._ended(recall, session, inos)
 
@@ -248,7 +232,7 @@ class Recalls:
     async def _recall_until_done(
         self, recall: _Recall, session: int, inos: list[int], keep: int
     ) -> bool:
-        """Repeat a lease recall until the client answers; False if its session must be expired."""
+        """Repeat a lease recall until the client answers; False if the leases must be revoked."""
         confirmed = False
         while True:
             now = trio.current_time()
@@ -270,12 +254,10 @@ class Recalls:
             if recall.soft_timeout_s and late:
                 return True
             if late or now >= entry.trusted_until():
-                if not confirmed:
-                    confirmed = await self._was_awake()
-                    continue
-                entry.doomed = True
-                await trio.sleep_until(entry.trusted_until())
-                return False
+                if confirmed or entry.lapsed:
+                    return False
+                confirmed = await self._was_awake()
+                continue
             reconnected = entry.reconnected
             if await self._recall_once(entry, inos, keep):
                 return True

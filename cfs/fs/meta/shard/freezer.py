@@ -40,6 +40,7 @@ HOLD_S = 0.03
 It is short because recovery points are frequent.
 """
 HOLD_POLL_S = 0.001
+_UNDER_LEASE = (meta.Commit, meta.SetAttr, meta.CopyRange, meta.Charge, meta.Lock)
 
 
 class Term(Protocol):
@@ -96,10 +97,7 @@ class Freezer:
         state = self._group.state
         return request.chained or any(
             isinstance(op, meta.Release)
-            or (
-                isinstance(op, meta.Commit | meta.SetAttr | meta.CopyRange | meta.Charge)
-                and read.write_lease(state, op.ino) == session
-            )
+            or (isinstance(op, _UNDER_LEASE) and read.write_lease(state, op.ino) == session)
             for op in request.ops
         )
 

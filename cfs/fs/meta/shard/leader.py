@@ -5,7 +5,7 @@ A mutation goes through five stages, whose order keeps caches coherent:
 1. *latch* the directory entries it touches, then the inodes (`latch`);
 2. mark those inodes *pending*, so that no other session is granted a lease on them;
 3. *recall* other sessions' conflicting leases (`recalls`), and wait until each has replied, or its
-   lease has run out and the session is expired in the log;
+   lease has run out and is revoked in the log (`revocations`);
 4. *propose*, and wait until applied;
 5. clear the marks, release the latches, reply.
 
@@ -30,6 +30,7 @@ import trio
 from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.cluster import Role
+from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.api.meta import Held, Lease
 from cfs.core.errors import (
     CfsError,
@@ -49,6 +50,7 @@ from cfs.fs.meta.leases.leases import FORGET_S, TERM_MS, LeaseTable, Session, no
 from cfs.fs.meta.leases.lock_graph import DeadlockDetector
 from cfs.fs.meta.leases.lock_queue import LockQueue
 from cfs.fs.meta.leases.recalls import Recalls
+from cfs.fs.meta.leases.revocations import Revocations
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.freezer import Freezer
 from cfs.fs.meta.shard.quota_share import QuotaShares
@@ -112,6 +114,7 @@ class ShardLeader:
         resolve: Resolve,
         belongs: Belongs = lambda _session, _role, _name: True,
         level: Callable[[], int] = lambda: levels.OLDEST,
+        lock_grace_s: Callable[[], float] = lambda: LOCK_GRACE_S,
     ) -> None:
         """Set up the state for leading one metadata shard during one Raft term.
 
@@ -123,15 +126,23 @@ class ShardLeader:
         self.term = group.term
         self.table = LeaseTable()
         self.latches = Latches()
+        self.revocations = Revocations(
+            shard=shard,
+            table=self.table,
+            propose=self.propose,
+            on_unpinned=self.wake_reaper,
+            level=lambda: max(level(), group.level),
+            lock_grace_s=lock_grace_s,
+        )
         self.recalls = Recalls(
             shard=shard,
             group=group,
             table=self.table,
             propose=self.propose,
             outliving=self.outliving,
-            on_unpinned=self.wake_reaper,
+            revocations=self.revocations,
         )
-        self.locks = LockQueue(group=group, table=self.table, recalls=self.recalls)
+        self.locks = LockQueue(group=group, recalls=self.recalls, revocations=self.revocations)
         self.freezer = Freezer(group=group, recalls=self.recalls, propose=self.propose)
         self.replayer = Replayer(group, self._propose)
         self.spreader = Spreader(group, clock)
@@ -170,6 +181,9 @@ class ShardLeader:
         state = self.group.state
         self.orphans.update(read.orphans(state, 0, ORPHANS_MAX))
         self.table.unasserted = {s for s, record in read.sessions(state).items() if record.open}
+        self.table.absent = set(self.table.unasserted)
+        self._inherited = frozenset(self.orphans if self.table.absent else ())
+        """The inodes that were unlinked before this term, which an absent client may have open."""
         for part in read.open_transactions(state):
             if part.phase is Phase.PREPARED:
                 self.open_parts[part.txid] = part.inos
@@ -405,11 +419,14 @@ class ShardLeader:
         Every `Reclaim` is proposed inside this block: a pin granted between the proposal and its
         application would protect nothing. None may be reclaimed while sessions of the previous
         leader can still reassert their pins. They can even after the lease term, until a
-        conflicting change or `FORGET_S` ends them.
+        conflicting change or `FORGET_S` ends them. Inodes that were already unlinked when this term
+        began wait for a stalled client for as long as its locks do.
         """
         table = self.table
         if table.unasserted:
             inos = ()
+        elif table.absent and not self._grace_is_over(self.revocations.grace_s()):
+            inos = [i for i in inos if i not in self._inherited]
         free = [i for i in dict.fromkeys(inos) if not table.opened(i) and i not in self._reaping]
         done = trio.Event()
         for ino in free:
@@ -421,6 +438,9 @@ class ShardLeader:
                 self._end_reaping(free, done)
             raise
         self._end_reaping(free, done)
+
+    def _grace_is_over(self, grace_s: float) -> bool:
+        return trio.current_time() - self.recalls.term_over_at >= grace_s
 
     async def _end_reaping_later(self, inos: list[int], done: trio.Event) -> None:
         """Let inodes be opened again once a cancelled Raft proposal to delete them has settled."""
@@ -478,17 +498,16 @@ class ShardLeader:
         await self.group.read_barrier()
         table, session = self.table, request.session
         self.check_owner(session, peer)
-        entry = table.sessions.get(session)
-        if entry is not None and entry.doomed:
-            await trio.sleep_until(entry.trusted_until())
-            await self.recalls.expire(session)
+        await self._conclude_revocations(session)
         status = read.session(self.group.state, session)
         is_open = status is not None and status.open
         registered = session in table.sessions
+        revocations = status.revocations if status else 0
+        informed = request.revocations == revocations
         if (
             request.held
             and not request.renewed
-            and not (is_open and (registered or session in table.unasserted))
+            and not (is_open and (registered or session in table.unasserted or not informed))
         ):
             # expired, or this leader's grace is over: conflicting changes may have happened
             raise SessionExpired(f"session {session} lost its leases on shard {self.shard}")
@@ -496,14 +515,10 @@ class ShardLeader:
             self._check_count(peer)
         if not is_open:
             await self.propose(commands.OpenSession(session=session, name=peer.name))
-        if registered and request.renewed:
-            table.forget(session)
-        entry = table.open(session, peer, () if request.renewed else request.held)
+        entry = self._register(peer, request, informed=informed)
         state = self.group.state
         lost: list[int] = []
         for held in request.held:
-            if registered:
-                table.grant(entry, held.ino, held.modes & Lease.OPEN)
             if read.write_lease(state, held.ino) == session:
                 continue
             if held.modes & Lease.WRITE or (held.modes & Lease.READ and held.ino not in entry.read):
@@ -516,7 +531,37 @@ class ShardLeader:
             lost=tuple(lost),
             opened=opened,
             trash=is_enabled(state),
+            revocations=revocations,
         )
+
+    def _register(self, peer: Any, request: meta.OpenSession, *, informed: bool) -> Session:
+        """Record a session's leases; only its pins count unless it knows of all revocations."""
+        table, session = self.table, request.session
+        is_new, was_absent = session not in table.sessions, session in table.absent
+        if request.renewed and not is_new:
+            table.forget(session)
+            is_new = True
+        entry = table.open(session, peer, request.held if informed and not request.renewed else ())
+        for held in request.held:
+            table.grant(entry, held.ino, held.modes & Lease.OPEN)
+        if was_absent or (informed and entry.lapsed):
+            self.wake_reaper()
+        if informed:
+            table.resume(entry)
+        elif is_new:
+            entry.lapsed = True
+        return entry
+
+    async def _conclude_revocations(self, session: int) -> None:
+        """Wait until all that a returning client is to lose has been taken from it."""
+        entry = self.table.sessions.get(session)
+        if entry is not None and entry.lapsed and not entry.doomed:
+            entry.renewed_at = trio.current_time()  # so that further recalls wait for its answer
+        await self.revocations.concluded(session)
+        entry = self.table.sessions.get(session)
+        if entry is not None and entry.doomed:
+            await self.revocations.expire(session, when_untrusted=True)
+            await self.revocations.concluded(session)
 
     def check_owner(self, session: int, peer: Any) -> None:
         """Raise Refused if a client session is known to belong to another member."""
@@ -539,9 +584,9 @@ class ShardLeader:
             )
 
     def renew(self, session: int, peer: Any, drop: Iterable[Held]) -> bool:
-        """Renew a client session; return False if it is unknown or expiring. Raises Refused."""
+        """Renew a client session; return False if it must be opened first. Raises Refused."""
         entry = self.table.sessions.get(session)
-        if entry is None or entry.doomed:
+        if entry is None or entry.doomed or entry.lapsed:
             return False
         entry.bind(peer)
         entry.renewed_at = trio.current_time()
@@ -554,7 +599,7 @@ class ShardLeader:
     def end_session(self, session: int, peer: Any, answered: int) -> None:
         """End a session at its client's request; see `meta.Renew`. Raises Refused."""
         self.check_owner(session, peer)
-        self.background(self.recalls.end, session)
+        self.background(self.revocations.end, session)
         if answered > 0:
             self._session_sweep.ended(session, answered, trio.current_time())
 
@@ -564,10 +609,11 @@ class ShardLeader:
         async def step() -> None:
             self.locks.sweep()
             page = self._session_sweep.next_page(self.group.state)
-            if trio.current_time() - self.recalls.term_over_at >= FORGET_S:
+            silence_s = max(FORGET_S, self.revocations.grace_s())
+            if self._grace_is_over(silence_s):
                 still_open = (session for session, record in page.items() if record.open)
                 await self._expire_silent(
-                    {*still_open, *self.table.sessions, *self.table.unasserted}
+                    {*still_open, *self.table.sessions, *self.table.unasserted}, silence_s
                 )
             obsolete = self._session_sweep.obsolete(page, trio.current_time())
             if self._level() >= levels.LARGE_CLUSTERS:
@@ -584,9 +630,9 @@ class ShardLeader:
             failure_event="session_sweep_failed",
         )
 
-    async def _expire_silent(self, sessions: set[int]) -> None:
-        """Expire those of the given client sessions that have been silent for `FORGET_S`."""
-        horizon = trio.current_time() - FORGET_S
+    async def _expire_silent(self, sessions: set[int], silence_s: float) -> None:
+        """Expire those of the given client sessions that have been silent for `silence_s`."""
+        horizon = trio.current_time() - silence_s
         for session in sorted(sessions):
             entry = self.table.sessions.get(session)
             if entry is not None and entry.renewed_at > horizon:
@@ -595,7 +641,7 @@ class ShardLeader:
             if record is None or not record.open:
                 continue
             try:
-                await self.recalls.expire(session)
+                await self.revocations.expire(session)
             except Retryable as error:
                 _LOG.info("session_expire_failed", session=session, error=str(error))
 

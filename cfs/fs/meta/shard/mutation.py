@@ -228,6 +228,7 @@ class Mutations:
                     await leader.recalls.recall(protected, but=NO_SESSION, keep=Lease.READ)
                 if not leader.group.is_leader:
                     raise NotLeader(f"shard {leader.shard} moved", leader=leader.group.leader)
+                session.check_not_lapsed()  # a new WRITE lease would vouch for its stale cache
                 lock = (
                     in_doubt(leader, _removed_directories(state, ops))
                     if leader.open_parts

@@ -7,10 +7,11 @@ import errno
 import msgspec
 import pytest
 
+from cfs.core import levels
 from cfs.core.api.meta import Acquire, Commit, Create, OpResult, Release, Unlink
 from cfs.core.errors import FsError, Malformed, SessionExpired, Unavailable, from_wire
 from cfs.core.levels import Newer
-from cfs.core.meta import read
+from cfs.core.meta import read, records
 from cfs.core.meta.commands import (
     Batch,
     ClientOps,
@@ -18,6 +19,7 @@ from cfs.core.meta.commands import (
     ForgetSession,
     OpenSession,
     Refuse,
+    RevokeLeases,
     encode_batch,
 )
 from cfs.core.meta.results import Done, Opened
@@ -174,3 +176,26 @@ def test_a_session_is_forgotten_only_when_expired_and_fully_answered() -> None:
         msgspec.msgpack.encode(ForgetSession(session=7, answered=9))
         == b"\x93\xaeforget_session\x07\x09"
     )
+
+
+def test_a_revocation_is_counted_and_takes_only_the_named_leases() -> None:
+    world = World()
+    inos = [world.op(create(name))[0].ino for name in (b"a", b"b")]
+    for ino in inos:
+        world.op(Acquire(ino=ino))
+    world.apply(0, RevokeLeases(session=SESSION, inos=(inos[0],)))
+    assert [read.write_lease(world.kvs[0], ino) for ino in inos] == [None, SESSION]
+    world.op(create(b"c"))
+    world.apply(0, ExpireSession(session=SESSION), RevokeLeases(session=SESSION, inos=()))
+    world.apply(0, OpenSession(session=SESSION, name="a"))
+    assert read.session(world.kvs[0], SESSION).revocations == 1
+
+
+def test_golden_bytes_of_revocations() -> None:
+    assert (
+        msgspec.msgpack.encode(RevokeLeases(session=7, inos=(9,))) == b"\x93\xa6revoke\x07\x91\x09"
+    )
+    session = records.Session("a", True, 3, 4, 5)
+    assert levels.pack(session) == b"\x95\xa1a\xc3\x03\x04\x05"
+    revoked = msgspec.structs.replace(session, revocations=6)
+    assert levels.pack(revoked) == b"\x96\xa1a\xc3\x03\x04\x05\x06"

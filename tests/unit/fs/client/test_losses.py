@@ -15,6 +15,7 @@ from cfs.core.api.locking import OFFSET_MAX
 from cfs.core.api.session import LOSSES_SHOWN_S
 from cfs.core.errors import FsError
 from cfs.fs.client.files import Files
+from cfs.fs.gateway.fuse.kernel.journals import SqliteJournals
 from cfs.fs.root.cluster.health.conditions import client_losses
 from tests.unit.fs.client.world import World, run
 
@@ -87,7 +88,7 @@ def test_every_call_fails_after_a_lost_lock_even_if_it_began_earlier(name: str) 
 def test_only_the_handles_that_relied_on_the_lock_are_fenced(*, flock: bool) -> None:
     async def scenario(world: World) -> None:
         a, b, ino, fh = await locked(world, flock=flock)
-        a.tell_processes_apart(lambda thread, pid: thread != pid)
+        a.handles.is_elsewhere = lambda thread, pid: thread != pid
         sibling, stranger = await a.open(ino, os.O_RDWR), await a.open(ino, os.O_RDWR)
         a.handle(sibling).opener, a.handle(stranger).opener = PID, PID + 1
         await take_over(world, b, ino, b"from b!", flock=flock)
@@ -113,7 +114,7 @@ def test_data_written_under_a_lost_lock_is_not_committed_later() -> None:
         await trio.sleep(10)
         assert await b.read_file("/f") == b"initial"
         await fails(a.fsync(fh))
-        await fails(a.fsync(await a.open(ino, os.O_RDONLY)), "discarded because its locks")
+        await fails(a.fsync(await a.open(ino, os.O_RDONLY)), "locks were lost")
 
     run(scenario)
 
@@ -169,3 +170,37 @@ def test_discarded_data_is_reported_by_the_next_fsync_and_in_the_status() -> Non
         assert a.client.loss_report() is None
 
     run(scenario, seeds=1)
+
+
+def test_the_journal_of_a_database_is_fenced_with_it() -> None:
+    async def scenario(world: World) -> None:
+        a, b, ino, fh = await locked(world)
+        a.handles.is_elsewhere = lambda thread, pid: thread != pid
+        journals = SqliteJournals(a)
+        await a.list_directory("/")
+
+        async def opened(name: bytes, thread: int) -> int:
+            await a.getattr(1)
+            handle, attr = await a.create_file(1, name, 0o644, os.O_RDWR)
+            a.handle(handle).opener = thread
+            journals.named(attr.ino, 1, name)
+            journals.opened(handle, attr.ino)
+            return handle
+
+        early, other = await opened(b"f-journal", PID), await opened(b"f.log", PID)
+        await a.write(early, 0, b"old pages")
+        await take_over(world, b, ino, b"from b!")
+        world.cut.clear()
+        assert not journals.may_remove(PID, 1, b"f-journal")
+        await fails(journals.check_removal(PID, 1, b"f-journal"))
+        await journals.check_removal(PID + 1, 1, b"f-journal")
+        await fails(a.fsync(early))
+        await fails(a.write(await opened(b"f-wal", PID), 0, b"frame"))
+        await a.write(await opened(b"f-wal", PID + 1), 0, b"frame")
+        await a.write(other, 0, b"line")
+        await trio.sleep(10)
+        assert await b.read_file("/f-journal") == b""
+        await a.release(fh)
+        await a.write(await opened(b"f-wal", PID), 0, b"frame")
+
+    run(scenario)

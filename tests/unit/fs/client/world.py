@@ -8,6 +8,7 @@ partitioned clients.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace
 from typing import Any
@@ -18,6 +19,7 @@ import trio.testing
 
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role, ShardPlacement
+from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.methods import BY_NAME
 from cfs.core.api.snapshots import GetSnapshotsReply, Snapshot
@@ -126,6 +128,7 @@ class Peer:
         self.name = name
         self.role = Role.CLIENT
         self.closed = trio.Event()
+        self.hung_up_at = math.inf
         self.files: Files | None = None
 
     async def call(self, method: str, request: Any, *, timeout_s: float) -> Any:
@@ -309,6 +312,7 @@ class World:
         self.clock = Clock()
         self.shared = SharedGroup(1)
         self.disks_full = False
+        self.lock_grace_s = LOCK_GRACE_S
         self.groups = {n: Group(n, self.shared) for n in (1, 2)}
         self.services = {
             n: MetaService(
@@ -316,6 +320,7 @@ class World:
                 clock=self.clock,
                 shard_count=lambda: 1,
                 level=lambda: self.map.level,
+                lock_grace_s=lambda: self.lock_grace_s,
                 is_full=lambda _group: self.disks_full,
             )
             for n, g in self.groups.items()
@@ -408,7 +413,7 @@ class World:
             for watcher in group.watchers:
                 watcher(group)
 
-    async def client(self, name: str, **limits: Any) -> Files:
+    async def client(self, name: str, session: int | None = None, **limits: Any) -> Files:
         peer = Peer(self, name)
         files = Files(
             pool=Pool(self, peer),
@@ -421,7 +426,7 @@ class World:
         )
         peer.files = self.clients[name] = files
         files.attach(SlowKernel())
-        await files.start(self.nursery)
+        await files.start(self.nursery, session=session)
         return files
 
     def calls(self, method: str, client: str | None = None) -> int:

@@ -20,6 +20,7 @@ import trio
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
+from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access
 from cfs.fs.gateway.fuse.invalidate import PAGE
 from cfs.fs.gateway.fuse.kernel import message
@@ -81,7 +82,10 @@ class Attributes(Handlers):
 
     async def _getattr(self, ino: int, fh: int | None) -> bytes:
         began, dropped = trio.current_time(), self.invalidator.pending(ino)
+        trusted = self.files.client.session.trusted(shard_of(Ino(ino)))
         attr = await self._settled(ino)
+        if not trusted and self.invalidator.pending(ino):  # the lease turned out to be lost
+            attr, dropped = await self._settled(ino), True
         dropped = dropped or self.invalidator.padding_hides(ino, attr.size)
         await self.invalidator.before_size(ino, attr.size)
         discarded = dropped or self.replies.overtaken(ino, began)

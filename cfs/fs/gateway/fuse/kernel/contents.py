@@ -64,6 +64,7 @@ class Contents(Handlers):
 
     def _opened(self, fh: int, ino: int, flags: int, thread: int) -> bytes:
         self.files.handle(fh).opener = thread
+        self.replies.journals.opened(fh, ino)
         reply_flags = 0
         flags &= self.open_flags
         self.files.handle(fh).flags &= self.open_flags
@@ -140,6 +141,7 @@ class Contents(Handlers):
         parent, name = request.node, request.names[0]
         fh, attr = await self.permissions.create_file(request, (parent, name), mode, flags, umask)
         await self.prefetcher.wait_idle(attr.ino)  # the file may already have existed
+        self.replies.journals.named(attr.ino, parent, name)
         opened = self._opened(fh, attr.ino, flags, request.pid)
         return self.entry(attr, parent, name) + opened
 

@@ -136,7 +136,7 @@ def build(
     """Build the handlers, session and notifier for a FUSE connection."""
     inodes = Inodes(options.root)
     inodes.report_to(files.client.unlinked)
-    files.tell_processes_apart(is_elsewhere)
+    files.handles.is_elsewhere = is_elsewhere
     inodes.on_cache = files.client.recovery_log.cached
     notifier = Notifier(device)
     entries = Entries(with_root_node(options.root, notifier.expire))

@@ -166,9 +166,15 @@ class Names(Handlers):
     def unlink(self, request: Request) -> HandlerResult:
         """Handle the FUSE UNLINK request."""
         name, caller = (request.node, request.names[0]), self.caller(request)
+        if not self.replies.journals.may_remove(request.pid, *name):
+            return self._unlink_journal(request, name)
         if self._is_decided(name) and self.files.try_unlink(*name, caller=caller):
             return DONE
         return self._remove(request, functools.partial(self.files.unlink, *name), name)
+
+    async def _unlink_journal(self, request: Request, name: Name) -> bytes:
+        await self.replies.journals.check_removal(request.pid, *name)
+        return await self._remove(request, functools.partial(self.files.unlink, *name), name)
 
     def rmdir(self, request: Request) -> HandlerResult:
         """Handle the FUSE RMDIR request."""

@@ -24,6 +24,7 @@ from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.aliases import Aliases
 from cfs.fs.gateway.fuse.kernel.entries import Entries
+from cfs.fs.gateway.fuse.kernel.journals import SqliteJournals
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.prefetch import RegionPrefetcher
 from cfs.fs.gateway.fuse.kernel.reopening import Reopening
@@ -55,6 +56,7 @@ class Replies:
         self.prefetcher = RegionPrefetcher(files, invalidator)
         self.permissions = Permissions(files, inodes, Callers())
         self.reopening = Reopening()
+        self.journals = SqliteJournals(files)
         self.aliases = Aliases()
         self._unleased: dict[int, float] = {}
         """When each inode's attributes were last sent to the kernel as uncacheable."""
@@ -95,6 +97,7 @@ class Replies:
 
     def record_entry(self, attr: Attr, parent: int, name: bytes) -> None:
         """Record that a reply passes a directory entry and its inode to the kernel."""
+        self.journals.named(attr.ino, parent, name)
         self.inodes.looked_up(attr.ino)
         self.inodes.reported(attr)
         self.aliases.given(attr, parent, name)

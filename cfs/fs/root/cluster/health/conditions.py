@@ -571,16 +571,15 @@ def client_losses(shards: Iterable[Mapping[str, LossReport]]) -> tuple[Problem, 
             if name not in latest or report.age_s < latest[name].age_s:
                 latest[name] = report
     names = sorted(latest, key=lambda name: (latest[name].age_s, name))
-    messages = [_describe_losses(name, latest[name]) for name in names[:NAMES_MAX]]
+    messages = []
+    for name in names[:NAMES_MAX]:
+        report = latest[name]
+        counts = {"unsynced changes to": report.changed, "its locks on": report.locked}
+        lost = " and ".join(f"{what} {n} file{'s' * (n > 1)}" for what, n in counts.items() if n)
+        messages.append(
+            f"client {name} lost {lost}, most recently {report.age_s // 60} min ago (inode "
+            f"{', '.join(map(str, report.inos))}): its log lists them all; check those files"
+        )
     if others := names[NAMES_MAX:]:
         messages.append(f"{join_names(others)} also lost changes or locks: see their logs")
     return tuple(Problem(kinds.CLIENT_LOSSES, message) for message in messages)
-
-
-def _describe_losses(name: str, report: LossReport) -> str:
-    counts = {"unsynced changes to": report.changed, "its locks on": report.locked}
-    lost = " and ".join(f"{what} {n} file{'s' * (n > 1)}" for what, n in counts.items() if n)
-    return (
-        f"client {name} lost {lost}, most recently {report.age_s // 60} min ago (inode "
-        f"{', '.join(map(str, report.inos))}): its log lists them all; check those files"
-    )

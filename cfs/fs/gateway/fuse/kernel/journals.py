@@ -1,0 +1,64 @@
+"""Extends the fence of a lost lock on an SQLite database to its journal and write-ahead log.
+
+SQLite locks only the database. A process that has lost that lock cannot write the database, but it
+could still complete a rollback journal with old pages, which the next reader would play back over
+other clients' commits. It could also overwrite their log, or remove their journal. These files are
+known by their names, so the mount tells `Handles` which database a handle belongs to.
+"""
+
+from __future__ import annotations
+
+import errno
+
+from cfs.core.errors import FsError
+from cfs.core.ids import Ino, shard_of
+from cfs.fs.client.files import Files
+
+SUFFIXES = (b"-journal", b"-wal")
+NAMES_MAX = 4096
+"""How many journals' names are remembered. One is needed only between its lookup and its open."""
+
+
+class SqliteJournals:
+    """Recognises the journals of SQLite databases among a mount's requests."""
+
+    def __init__(self, files: Files) -> None:
+        self._files = files
+        self._databases: dict[int, int] = {}
+        """By a journal's inode, that of its database; 0 if that was not cached."""
+
+    def named(self, ino: int, parent: int, name: bytes) -> None:
+        """Note that the kernel is given a directory entry."""
+        if name.endswith(SUFFIXES) and (database := self._database(parent, name)) is not None:
+            known = self._databases.pop(ino, 0)
+            self._databases[ino] = database or known
+            if len(self._databases) > NAMES_MAX:
+                del self._databases[next(iter(self._databases))]
+
+    def opened(self, fh: int, ino: int) -> None:
+        """Tie a new handle of a journal to its database's locks."""
+        if (database := self._databases.get(ino)) is not None:
+            self._files.handles.tie(fh, database)
+
+    def may_remove(self, thread: int, parent: int, name: bytes) -> bool:
+        """Return whether an unlink can go ahead at once; if not, call `check_removal`."""
+        return not name.endswith(SUFFIXES) or (
+            self._files.client.session.trusted(shard_of(Ino(parent)))
+            and not self._is_barred(thread, parent, name)
+        )
+
+    async def check_removal(self, thread: int, parent: int, name: bytes) -> None:
+        """Raise EIO if a thread's process has lost its lock on a journal's database."""
+        client = self._files.client
+        await client.session.ensure(shard_of(Ino(parent)), client.deadline())
+        if self._is_barred(thread, parent, name):
+            raise FsError(errno.EIO, f"{name!r}: the locks on its database were lost")
+
+    def _is_barred(self, thread: int, parent: int, name: bytes) -> bool:
+        database = self._database(parent, name)
+        return database is not None and self._files.handles.is_barred(thread, database)
+
+    def _database(self, parent: int, name: bytes) -> int | None:
+        """Return the inode of a journal's database, 0 if it is unknown, None if there is none."""
+        ino = self._files.said(parent, name.rpartition(b"-")[0])
+        return 0 if ino is None else ino or None

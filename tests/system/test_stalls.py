@@ -1,0 +1,169 @@
+"""Stalls of a mount's daemon, as programs see them through system calls."""
+
+import contextlib
+import errno
+import fcntl
+import mmap
+import os
+import random
+import sqlite3
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.system.cluster import cfs, paused, until
+
+GROUPS = 16
+OPTIONS = ("--meta", 1, "--storage", 1)
+DATA = random.Random(1).randbytes(4 << 20)
+"""Large enough for the native engine to serve it."""
+TRANSACTION = """
+import sqlite3, sys
+database = sqlite3.connect(sys.argv[1], isolation_level=None)
+database.executescript(sys.argv[2])
+print(flush=True)
+input()
+try:
+    database.executescript("insert into t values ('stalled'); commit")
+except sqlite3.Error as error:
+    sys.exit(str(error))
+"""
+
+
+def set_grace(cluster, seconds):
+    cfs("admin", "set", "lock_grace_s", seconds, "--dir", cluster.state / "admin")
+    time.sleep(1.5)  # the next heartbeat carries it to the shard leaders
+
+
+@pytest.fixture(scope="module")
+def other(cluster, tmp_path_factory):
+    with cluster.mounted(tmp_path_factory.mktemp("stalls") / "other") as mount:
+        yield mount
+
+
+def is_free(path, lock):
+    with path.open("r+b") as file:
+        try:
+            lock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+    return True
+
+
+def errno_of(call):
+    try:
+        call()
+    except OSError as error:
+        return error.errno
+    return 0
+
+
+@pytest.mark.acceptance
+def test_a_pause_costs_nothing_that_others_do_not_change(cluster, other):
+    here, there = cluster.mount / "pause", other / "pause"
+    here.mkdir()
+    with (
+        (here / "flock").open("wb", 0) as flocked,
+        (here / "posix").open("wb", 0) as locked,
+        (here / "unlinked").open("w+b", 0) as unlinked,
+    ):
+        (here / "unlinked").unlink()
+        fcntl.flock(flocked, fcntl.LOCK_EX)
+        fcntl.lockf(locked, fcntl.LOCK_EX)
+        for file in (flocked, locked, unlinked):
+            file.write(b"dirty")
+        (here / "new").write_bytes(b"queued")
+        with paused(cluster.pid("client")):
+            began = time.monotonic()
+            (there / "unrelated").touch()
+            assert not is_free(there / "flock", fcntl.flock)
+            assert not is_free(there / "posix", fcntl.lockf)
+            assert time.monotonic() - began < 15
+            time.sleep(began + 30 - time.monotonic())
+        for file in (flocked, locked, unlinked):
+            os.fsync(file.fileno())
+        assert os.pread(unlinked.fileno(), 9, 0) == (there / "flock").read_bytes() == b"dirty"
+        assert (there / "new").read_bytes() == b"queued"
+        assert not is_free(there / "flock", fcntl.flock)
+        assert not is_free(there / "posix", fcntl.lockf)
+
+
+def test_a_lost_lock_and_lost_data_are_reported_everywhere(cluster, other):
+    set_grace(cluster, 0)
+    here, there = cluster.mount / "lost", other / "lost"
+    there.mkdir()
+    for name in ("locked", "log"):
+        (there / name).write_bytes(DATA)
+    fd, bystander = os.open(here / "locked", os.O_RDWR), os.open(here / "locked", os.O_RDONLY)
+    fcntl.flock(fd, fcntl.LOCK_EX)
+    mapping = mmap.mmap(fd, 4096)
+    mapping[:5] = b"stale"
+    with (here / "log").open("ab") as log:
+        log.write(b"lost")
+    with paused(cluster.pid("client")):
+        with (there / "locked").open("r+b") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+        (there / "log").write_bytes(b"replaced")
+    for _ in range(2):
+        assert os.pread(bystander, len(DATA), 0) == DATA  # which fills the page cache
+        calls = {
+            "read": lambda: os.pread(fd, 4096, 2 << 20),
+            "write": lambda: os.pwrite(fd, b"stale", 0),
+            "truncate": lambda: os.ftruncate(fd, 0),
+            "fallocate": lambda: os.posix_fallocate(fd, 0, 8 << 20),
+            "fsync": lambda: os.fsync(fd),
+            "msync": mapping.flush,
+            "lock": lambda: fcntl.flock(fd, fcntl.LOCK_SH),
+        }
+        assert {name: errno_of(call) for name, call in calls.items()} == dict.fromkeys(
+            calls, errno.EIO
+        )
+    mapping.close()
+    for descriptor in (fd, bystander):
+        errno_of(lambda descriptor=descriptor: os.close(descriptor))
+    assert (there / "locked").read_bytes() == DATA
+    with (here / "log").open("rb") as log:
+        assert [errno_of(lambda: os.fsync(log.fileno())) for _ in range(2)] == [errno.EIO, 0]
+    assert until(
+        lambda: [p for p in cluster.status()["problems"] if "unsynced changes to" in p],
+        seconds=10,
+        what="the status shows the loss",
+    )
+
+
+@pytest.mark.acceptance
+def test_sqlite_cannot_undo_what_the_next_holder_of_its_lock_has_committed(cluster, other):
+    set_grace(cluster, 0)
+    beginnings = [
+        f"pragma journal_mode={mode}; pragma synchronous={sync}; select * from t; {begin}"
+        for mode in ("delete", "truncate", "persist", "wal")
+        for sync in ("normal", "full")
+        for begin in ("begin exclusive", "begin immediate", "begin exclusive; delete from t")
+    ]
+    (other / "sqlite").mkdir()
+    names = [f"sqlite/{number}.db" for number in range(len(beginnings))]
+
+    def execute(name, script):
+        with contextlib.closing(sqlite3.connect(other / name, timeout=60)) as database:
+            database.executescript(script)
+            assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
+            return database.execute("select * from t").fetchall()
+
+    programs = []
+    for name, beginning in zip(names, beginnings, strict=True):
+        execute(name, "create table t as select 'old' as who")
+        command = [sys.executable, "-c", TRANSACTION, cluster.mount / name, beginning]
+        programs.append(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        programs[-1].stdout.readline()
+    with paused(cluster.pid("client")), ThreadPoolExecutor(4) as threads:
+        list(threads.map(execute, names, ["insert into t values ('next')"] * len(names)))
+    for program in programs:
+        program.communicate(b"\n", timeout=120)
+    outcomes = {
+        beginning: (bool(program.returncode), execute(name, ""))
+        for name, beginning, program in zip(names, beginnings, programs, strict=True)
+    }
+    assert outcomes == dict.fromkeys(beginnings, (True, [("old",), ("next",)]))
