@@ -23,6 +23,7 @@ from botocore.exceptions import SSLError
 
 from cfs.cli.commands.up import free_port
 from tests.system.cluster import Cluster, cfs, full, run, until
+from tests.system.runbook import DOCS
 
 MIB = 1 << 20
 LARGE = full((64 * MIB, 1024 * MIB, 5 * 1024 * MIB), (9 * MIB,))
@@ -436,3 +437,33 @@ def test_a_private_bucket_opens_to_a_network_behind_a_trusted_proxy(cluster, s3)
     assert status(s3.meta.endpoint_url, "192.0.2.1") == 403
     with serving(cluster, "--trusted-proxy", "127.0.0.1") as (_, address):
         assert [status(address, peer) for peer in ("192.0.2.1", "198.51.100.1")] == [200, 403]
+
+
+def test_the_commands_of_the_migration_guide(cluster, s3, key, tree, tmp_path):
+    """A local directory stands for the NFS mount, and a local remote for the old bucket."""
+    needs("rclone")
+    old = tmp_path / "old"
+    shutil.copytree(tree, old)
+    (old / "deep/link").hardlink_to(old / "large")
+    run("setfacl", "-m", "u:1001:r", old / "plain")
+    os.setxattr(old / "plain", "user.colour", b"red")
+    settings = environment(key) | {"RCLONE_CONFIG_OLD_TYPE": "local"}
+    settings["PATH"] = f"{Path(sys.executable).parent}:{settings['PATH']}"
+    commands = re.findall(r"^ +# (.*)", (DOCS / "migrate.md").read_text(), re.MULTILINE)
+    assert len(commands) == 8
+    for command in commands:
+        if "--delete" in command and (old / "empty").exists():
+            (old / "empty").unlink()  # a change between the passes
+        for name, actual in (
+            ("/cfs", cluster.mount),
+            ("/mnt/old", old),
+            ("old:photos", f"old:{tree}"),
+        ):
+            command = command.replace(f" {name}", f" {actual}")  # noqa: PLW2901
+        printed = run("sh", "-c", command, env=settings).stdout
+        assert not (printed and command.startswith("rsync")), command
+    same(old, cluster.mount / "projects")
+    assert os.getxattr(cluster.mount / "projects", "user.cfs.spread") == b"1"
+    assert (
+        s3.get_object(Bucket="photos", Key="plain")["Body"].read() == (tree / "plain").read_bytes()
+    )
