@@ -49,7 +49,8 @@ _CLUSTER_SELECTION = (
 )
 _VALUES = (
     "Sizes, rates and counts are written 800K, 10G, 1.5 TiB, 100000; K is 1024.",
-    "Durations are written 90s, 30m, 12h, 7d, 2w, 1h30m. Fractions are written 0.8 or 80%.",
+    "Durations are written 90s, 30m, 12h, 7d, 2w, 6mo, 1y, 1h30m; an age may also be a date.",
+    "Fractions are written 0.8 or 80%.",
     'cfs.toml accepts the same forms as strings: cache_bytes = "256M".',
     "",
     ("Names are printed verbatim, except that control characters are escaped as \\x1b or \\n, and"),

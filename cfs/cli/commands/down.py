@@ -87,4 +87,5 @@ def _mountpoint(client: Path) -> Path | None:
     mount = None if point is None else mount_at(point)
     if mount is None or mount.kind != KIND:
         return None
-    return point if user_table.client_of(mount.point) in (None, client.absolute()) else None
+    owner = user_table.client_of(mount.point)
+    return point if owner is None or owner.resolve() == client.resolve() else None

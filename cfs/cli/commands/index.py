@@ -32,7 +32,7 @@ from cfs.cli.output.totals import size
 from cfs.core.api import admin
 from cfs.core.api.reports import Consumers, Filter, IndexMode, Rows
 from cfs.fs.display.escaping import one_line, stored_path
-from cfs.fs.node.quantity import ConfigurationError, parse_duration, parse_size
+from cfs.fs.node.quantity import ConfigurationError, parse_age, parse_size
 
 NUMBER_MAX = (1 << 63) - 1
 TYPES = {
@@ -160,8 +160,8 @@ def find(
         gid=account_id(group, group=True),
         larger=_number(larger, parse_size),
         smaller=_number(smaller, parse_size),
-        older_s=_number(older, parse_duration),
-        newer_s=_number(newer, parse_duration),
+        older_s=_number(older, parse_age),
+        newer_s=_number(newer, parse_age),
     )
     request = admin.Find(
         path=tree_path(path),
@@ -184,7 +184,9 @@ def find(
 def stale(
     path: Tree = ROOT,
     *,
-    older: Annotated[str, typer.Option(help="Neither read nor modified for this long.")] = "1y",
+    older: Annotated[
+        str, typer.Option(help="Neither read nor modified for this long (6mo) or since a date.")
+    ] = "1y",
     user: User = None,
     limit: Annotated[int, typer.Option(min=0, help="The number of files; 0 lists all.")] = 20,
     timeout: Timeout = "1m",
@@ -194,10 +196,11 @@ def stale(
 ) -> None:
     """Show the largest files that have not been used for a long time.
 
-    Reads through a mount with --noatime are not recorded, so check before you delete anything.
+    Reads through a read-only mount, or one with --noatime, are not recorded, so check before you
+    delete anything.
     """
     one_format(csv=as_csv, json=as_json)
-    where = Filter(type="file", uid=account_id(user), unused_s=_number(older, parse_duration))
+    where = Filter(type="file", uid=account_id(user), unused_s=_number(older, parse_age))
     top, seconds = tree_path(path), timeout_s(timeout)
     total = ask(directory, admin.TopUsers(path=top, where=where, timeout_s=seconds)).total
     request = admin.Find(

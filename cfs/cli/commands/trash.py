@@ -26,7 +26,7 @@ from cfs.cli.output.screen import Console
 from cfs.cli.output.totals import size
 from cfs.core.api.admin import TrashKeep
 from cfs.fs.display.escaping import one_line
-from cfs.fs.node.quantity import parse_duration
+from cfs.fs.node.quantity import parse_age, parse_duration
 from cfs.fs.trash.entries import oldest_first, purge_while_reading
 from cfs.fs.trash.search import entries_below
 from cfs.fs.trash.undelete import undelete_at
@@ -80,7 +80,7 @@ def empty(
     _cluster: ImpliedByPath = None,
 ) -> None:
     """Permanently purge the deleted files below a directory."""
-    horizon_ns = time.time_ns() - parse_duration(older) * 10**9
+    horizon_ns = time.time_ns() - parse_age(older) * 10**9
     place = place_of(directory)
     count = purge_while_reading(
         place.calls, (e for e in entries_below(place) if e.removed_ns <= horizon_ns)

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import ipaddress
 import re
+import time
 import unicodedata
+from datetime import datetime
 
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import CfsError
@@ -42,6 +44,9 @@ _TIMES_S = {
     "w": 604_800,
     "week": 604_800,
     "weeks": 604_800,
+    "mo": 2_628_000,
+    "month": 2_628_000,
+    "months": 2_628_000,
     "y": 31_536_000,
     "year": 31_536_000,
     "years": 31_536_000,
@@ -96,9 +101,26 @@ def parse_duration(text: str) -> int:
     rest = re.sub(rf"({_NUMBER})([a-zA-Z]+)[\s,]*", "", plain)
     wrong = [unit for _, unit in parts if unit == "M" or unit.lower() not in _TIMES_S]
     if not parts or rest or wrong:  # M: minutes or months
-        raise ConfigurationError(f"'{text}' is not a duration; write 7d, 12h, 30m, 90s or 1h30m")
+        raise ConfigurationError(f"'{text}' is not a duration; write 6mo, 7d, 12h, 30m or 1h30m")
     times = (_number(number, text) * _TIMES_S[unit.lower()] for number, unit in parts)
     return _to_int(sum(times), text)
+
+
+def parse_age(text: str) -> int:
+    """Parse a duration, or the time since a local date such as `2025-06-30`, into seconds.
+
+    Raises ConfigurationError.
+    """
+    plain = _normalised(text)
+    if not re.match(r"\d{4}-", plain):
+        return parse_duration(text)
+    try:
+        age_s = time.time() - datetime.fromisoformat(plain).timestamp()
+    except (ValueError, OverflowError):
+        raise ConfigurationError(f"'{text}' is not a date; write YEAR-MM-DD") from None
+    if age_s < 0:
+        raise ConfigurationError(f"'{text}' is in the future; give an earlier date")
+    return int(age_s)
 
 
 def parse_fraction(text: str) -> float:

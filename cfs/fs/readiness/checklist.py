@@ -291,6 +291,13 @@ def _versions(facts: Facts) -> Verdict:
     if level < levels.newest():
         detail = f"the feature level is {level} of {levels.newest()}"
         return Verdict(Result.WARN, detail, "run cfs admin upgrade finish")
+    beats = [(node.name, node.heartbeat) for node in facts.status.nodes if node.heartbeat]
+    slow = {name for name, beat in beats if not beat.native}
+    slow |= {name for _, beat in beats for name in beat.python_clients}
+    if slow:
+        fix = "install it there and restart them; see docs/install-from-source.md"
+        detail = f"the native engine is missing on {conditions.join_names(sorted(slow))}"
+        return Verdict(Result.WARN, detail, fix)
     return Verdict(Result.PASS, f"all nodes run one release, at feature level {level}")
 
 

@@ -30,14 +30,17 @@ class Services:
     """The CFS processes of this machine. Methods block, and raise CfsError or OSError."""
 
     def units(self) -> tuple[str, ...]:
-        """Return the running services other than mounts and the agent, in restart order."""
+        """Return the services that run `cfs serve`, except the agent, in restart order.
+
+        A unit that runs another command, such as a backup, may end at any time.
+        """
         listed = run("systemctl", "list-units", "--plain", "--no-legend", "cfs-*.service")
         names = {line.split()[0] for line in listed.splitlines()} - {AGENT_UNIT, MOUNT_UNIT}
-        mounts = {daemon.pid for daemon in _mounts()}
+        servers = {pid for pid, words in processes.command_lines() if b"serve" in words}
         ours = [
             unit
             for unit, pid in _main_pids(names).items()
-            if pid and pid not in mounts and (unit in NODE_UNITS or _version_of(pid))
+            if pid and (unit in NODE_UNITS or (pid in servers and _version_of(pid)))
         ]
         return tuple(sorted(ours, key=lambda unit: (unit not in NODE_UNITS, unit)))
 

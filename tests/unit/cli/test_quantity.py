@@ -1,5 +1,8 @@
 """Parsing of sizes, rates, durations and addresses, and refusal of ambiguous input."""
 
+import time
+from datetime import UTC, datetime
+
 import pytest
 
 from cfs.core.api.cluster import Profile
@@ -49,7 +52,7 @@ REFUSED = {
     quantity.parse_size: ("", "G", "-5", "1,500G", "1.5", "10 Gbit", "1 5G", "1e3", "nan"),
     quantity.parse_rate: ("fast", "10 Mbit/s", "-1M"),
     quantity.parse_count: ("", "x", "1,000", "-1"),
-    quantity.parse_duration: ("", "30", "1:30", "30M", "2 months", "d"),
+    quantity.parse_duration: ("", "30", "1:30", "30M", "2 moons", "d"),
     quantity.parse_fraction: ("80", "-1", "x"),
     quantity.parse_host: ("", "http://a", "a:7001", "192.0.2", "a b"),
     quantity.parse_address: (
@@ -92,3 +95,12 @@ def test_the_default_profile_fits_its_storage_nodes(storages):
     assert profile.total <= storages
     assert quantity.parse_profile(f"{profile.data}+{profile.parity}") == profile
     assert len(erasure.encode(bytes(1000), profile)) == profile.total
+
+
+def test_an_age_may_be_months_or_a_past_date():
+    assert quantity.parse_age("6 months") == quantity.parse_age("0.5y") == quantity.parse_age("6mo")
+    then = datetime.fromtimestamp(time.time() - 40 * 86_400, UTC).astimezone()
+    assert 40 * 86_400 <= quantity.parse_age(then.date().isoformat()) < 42 * 86_400
+    for text, fact in (("9999-01-01", "in the future"), ("2020-13-01", "not a date")):
+        with pytest.raises(quantity.ConfigurationError, match=fact):
+            quantity.parse_age(text)

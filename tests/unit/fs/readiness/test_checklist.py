@@ -56,7 +56,13 @@ def cluster(*, hosts="abc", domains="abc", last_heartbeat=None, site=None, **cha
     )
     group = GroupLoad(group=0, role="follower", term=1, leader=0, applied=1, committed=1, last=1)
     beat = Heartbeat(
-        node_id=0, epoch=1, started_ms=1, now_ms=NOW_MS, groups=(group,), store=disks(90)
+        node_id=0,
+        epoch=1,
+        started_ms=1,
+        now_ms=NOW_MS,
+        groups=(group,),
+        store=disks(90),
+        native=True,
     )
     beats = [beat] * 5 + [replace(beat, **last_heartbeat or {})]
     status = Status(
@@ -117,6 +123,8 @@ def findings(facts):
         ({"last_heartbeat": {"full": "the log"}}, {"space": "fail"}),
         ({"last_heartbeat": {"version": "0.1.0"}}, {"versions": "warn"}),
         ({"level": 1}, {"versions": "warn"}),
+        ({"last_heartbeat": {"native": False}}, {"versions": "warn"}),
+        ({"last_heartbeat": {"python_clients": ("c",)}}, {"versions": "warn"}),
         ({"site": {"peer": ""}}, {"replication": "warn"}),
         ({"site": {"paused": True}}, {"replication": "fail"}),
         ({"site": {"full": True}}, {"replication": "fail"}),
