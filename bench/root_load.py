@@ -103,7 +103,7 @@ def serve_leader(directory, admissions, placement, slowdown, ready):
             epoch = records.get_counters(replica.state).placement_epoch
             lists = tuple(enumerate(placement))
             await replica.propose(commands.Place(placement_epoch=epoch, lists=lists))
-            await replica.propose(commands.Whole(epoch=replica.degraded()))
+            await replica.propose(commands.MarkFullyEncoded(epoch=replica.degraded()))
             ready.set()
 
     trio.run(serve, clock=trio.testing.MockClock(rate=1 / slowdown))

@@ -11,7 +11,7 @@
     │   │   ├── Revoked         the node permanently rejects this certificate
     │   │   ├── Tiered          the node has only a stub; read the segment from the bucket
     │   │   ├── BucketUnavailable  the node works, but the tier's bucket does not
-    │   │   └── Answered        an operation with that number already has a result
+    │   │   └── DuplicateRequest  an operation with that number already has a result
     │   └── Locked       a cross-shard transaction holds the entry; resolve `txid`, then retry
     │       └── PlanAgain       directory entries changed, and no transaction holds them
     ├── DeadlineExceeded the caller's deadline passed; the outcome is unknown
@@ -150,10 +150,14 @@ class BucketUnavailable(Unavailable):
     marks: ClassVar[Mapping[str, Any]] = {"bucket": True}
 
 
-class Answered(Unavailable):
+class DuplicateRequest(Unavailable):
     """The error for a client operation whose sequence number already has a stored reply."""
 
     marks: ClassVar[Mapping[str, Any]] = {"answered": True}
+
+
+Answered = DuplicateRequest
+"""The former name, which programs may still import."""
 
 
 class Locked(Retryable):

@@ -34,10 +34,7 @@ class Format(NamedTuple):
     unknown: str
     """Text for the manual on what software does with a too-new version of this data format."""
     levels: tuple[int, ...] = (levels.OLDEST,)
-    """The cluster feature level that introduced each version of this data format.
-
-    It is empty for an unversioned format.
-    """
+    """The feature level that introduced each version; empty for an unversioned format."""
 
     @property
     def version(self) -> int:

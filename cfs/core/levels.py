@@ -117,10 +117,7 @@ def of_records(level: int) -> int:
 
 
 def require_supported(level: int, what: str) -> int:
-    """Return the given cluster feature level, or raise if this software is too old for it.
-
-    The error is Newer, and it names `what`.
-    """
+    """Return `level`. Raises Newer, naming `what`, if this software is too old for it."""
     if level > newest():
         raise Newer(
             (
@@ -181,18 +178,12 @@ def packer(kind: type) -> Callable[[Any], bytes]:
 
 
 def pack(record: Any) -> bytes:
-    """Encode a record for storage, omitting trailing newer fields at their default.
-
-    See `packer`.
-    """
+    """Encode a record for storage, omitting trailing newer fields at their default."""
     return packer(type(record))(record)
 
 
 def plain(record: Any) -> Any:
-    """Convert a struct to the plain lists and scalars of its stored form.
-
-    The result is for use in an untyped field.
-    """
+    """Convert a struct to the lists and scalars of its stored form, for an untyped field."""
     return _decode(pack(record))
 
 
@@ -202,10 +193,7 @@ _decode = msgspec.msgpack.Decoder().decode
 
 @functools.cache
 def later_fields(kind: type[msgspec.Struct]) -> dict[str, int]:
-    """Map each field added to a struct since its oldest format to the feature level it needs.
-
-    The oldest format is feature level 1.
-    """
+    """Map each field that was added to a struct to the feature level that it needs."""
     fields: dict[str, int] = {}
     for name, hint in typing.get_type_hints(kind, include_extras=True).items():
         for mark in getattr(hint, "__metadata__", ()):
@@ -232,56 +220,36 @@ def contained_structs(kind: Any) -> set[type[msgspec.Struct]]:
 
 
 class _Additions:
-    """The fields and nested types that a serialised struct gained after the first release.
-
-    That is, after feature level 1. The result is cached because the analysis is slow.
-    """
+    """The fields and nested types that a struct has gained since feature level 1."""
 
     def __init__(self, kind: type[msgspec.Struct]) -> None:
         later = later_fields(kind)
         self.level: int = getattr(kind, "LEVEL", OLDEST)
-        """The cluster feature level that introduced the struct type."""
+        """The level that introduced the struct itself."""
         self.later = tuple(
             (field.encode_name, _default(field), later[field.name])
             for field in reversed(msgspec.structs.fields(kind))
             if field.name in later
         )
-        """The fields added to a serialised struct since its oldest format (feature level 1).
-
-        Each is (name, default, level).
-
-        The last field comes first.
-        """
+        """The name, default and level of each added field, the last field first."""
         self.inside = any(
             getattr(nested, "LEVEL", OLDEST) > OLDEST or later_fields(nested)
             for nested in contained_structs(kind) - {kind}
         )
-        """Whether any nested struct, or a field of one, is newer than the oldest format.
-
-        The oldest format is feature level 1.
-        """
+        """Whether any nested struct, or a field of one, was added."""
         self.cuts_inside = any(later_fields(nested) for nested in contained_structs(kind) - {kind})
-        """Whether a nested struct has fields newer than the oldest format (feature level 1).
-
-        Encoding must then inspect each field.
-        """
+        """Whether a nested struct has added fields, so that encoding must inspect each field."""
         self.tag = () if kind.__struct_config__.tag is None else (kind.__struct_config__.tag,)
         count = len(self.tag) + len(kind.__struct_fields__)
         self._heads = [_head(count - less) for less in range(len(later) + 1)]
-        """A struct's precomputed msgpack array headers, by number of omitted trailing fields."""
+        """The msgpack array headers, by number of omitted fields."""
         self._tails = [0]
-        """The bytes to cut from an encoded struct to omit its last N default-valued fields.
-
-        The list is indexed by N.
-        """
+        """The bytes to cut from the end, by number of omitted fields."""
         for _, default, _ in self.later:
             self._tails.append(self._tails[-1] + len(_encode(default)))
 
     def trailing_defaults(self, record: Any) -> int:
-        """Count the trailing default-valued fields that a struct's encoding can omit.
-
-        Only fields newer than feature level 1 count.
-        """
+        """Count the added fields at the end that have their default."""
         count = 0
         for name, default, _ in self.later:
             if getattr(record, name) != default:
@@ -290,10 +258,7 @@ class _Additions:
         return count
 
     def encode(self, record: Any) -> bytes:
-        """Encode a struct, omitting unused trailing fields that older releases do not know.
-
-        These are the fields added after feature level 1 that have their default value.
-        """
+        """Encode a struct without those fields."""
         data = _encode(record)
         if count := self.trailing_defaults(record):
             return self._heads[count] + data[len(self._heads[0]) : -self._tails[count]]
@@ -302,10 +267,7 @@ class _Additions:
 
 @functools.cache
 def _additions(kind: type) -> _Additions | None:
-    """Return what a struct type gained since its oldest format (feature level 1), or None.
-
-    Additions to nested types are included.
-    """
+    """Return the additions of a type, or None if it has none. Cached, as the analysis is slow."""
     if not issubclass(kind, msgspec.Struct) or not kind.__struct_config__.array_like:
         return None
     additions = _Additions(kind)
@@ -323,10 +285,7 @@ def _default(field: Any) -> Any:
 
 
 def _strip_defaults(value: Any) -> Any:
-    """Recursively strip from a value the unused trailing fields that older releases lack.
-
-    These are the default-valued fields of later feature levels.
-    """
+    """Strip from a value, at any depth, the trailing added fields that have their default."""
     if isinstance(value, msgspec.Struct):
         additions = _additions(type(value))
         if additions is None:

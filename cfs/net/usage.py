@@ -70,10 +70,7 @@ class Usage:
         }
 
     def wrap(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
-        """Wrap RPC handlers to collect request statistics, and add one that reports them.
-
-        The added method is `node.usage`.
-        """
+        """Wrap RPC handlers to collect statistics, and add `node.usage`, which reports them."""
         counted = {name: self._counted(name, handler) for name, handler in handlers.items()}
         return {**counted, **handles(NODE_USAGE, self._report)}
 

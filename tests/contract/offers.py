@@ -24,6 +24,7 @@ import inspect
 import json
 import os
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from itertools import combinations, product
 from pathlib import Path
@@ -120,7 +121,9 @@ def of_commands() -> Iterator[Offer]:
             "cfs.fs.node.quantity",
         }
         if public:  # other imported subclasses are not part of the interface
-            yield (f"exit {exit_code_of(failure.__new__(failure))} {failure.__name__}",)
+            for name, value in vars(sys.modules[failure.__module__]).items():
+                if value is failure:  # also under a former name
+                    yield (f"exit {exit_code_of(failure.__new__(failure))} {name}",)
 
 
 def of_functions() -> Iterator[Offer]:

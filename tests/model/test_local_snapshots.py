@@ -13,13 +13,13 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.kv import MemoryStore, prefix_end
 from cfs.core.meta import history, keys, local_snapshots, mirror, read
 from cfs.core.meta.commands import (
+    ApplyStaged,
     Command,
     DropLocalSnapshot,
     Evict,
     Follow,
     PurgeRetired,
     RetireKeys,
-    Show,
     Stage,
     TakeLocalSnapshot,
     Unstage,
@@ -121,7 +121,7 @@ class LocalSnapshotModel(ReplicatedModel):
         records = sorted((k, relocated(k, v)) for k, v in shared(source.kvs[0]).items())
         self.follower.one(0, Follow())
         self.follower.one(0, Stage(records=tuple(records), reset=True, whole=True))
-        while self.follower.one(0, Show(count=7)).left:
+        while self.follower.one(0, ApplyStaged(count=7)).left:
             pass
 
 
@@ -191,7 +191,7 @@ def test_a_local_snapshot_is_refused_during_a_switch_or_after_it_was_abandoned()
     with pytest.raises(Refused, match="too late"):
         world.one(0, TakeLocalSnapshot(epoch=LOCAL + 1))
     world.one(0, Stage(records=((keys.inode(7), b"a"), (keys.inode(8), b"b")), reset=True))
-    world.one(0, Show(count=1))
+    world.one(0, ApplyStaged(count=1))
     with pytest.raises(Refused, match="switching"):
         world.one(0, TakeLocalSnapshot(epoch=LOCAL + 2))
 
@@ -202,7 +202,7 @@ def test_the_primary_cannot_send_records_of_local_snapshots() -> None:
     root = keys.inode(ROOT_INO)
     forged = (keys.LOCAL_SNAPSHOTS, b""), (keys.local_version(root, 1), b""), (root, b"")
     world.one(0, Stage(records=forged, reset=True, whole=True))
-    while world.one(0, Show()).left:
+    while world.one(0, ApplyStaged()).left:
         pass
     assert world.kvs[0].get(root) is None
     assert read.attr(history.snapshot_view(world.kvs[0], LOCAL + 1), ROOT_INO).ino == ROOT_INO

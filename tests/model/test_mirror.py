@@ -9,7 +9,7 @@ from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.errors import Refused
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import keys, mirror, pages
-from cfs.core.meta.commands import Lead, Show, Stage, SwapCheckpoint, Unstage
+from cfs.core.meta.commands import ApplyStaged, Lead, Stage, SwapCheckpoint, Unstage
 from cfs.core.meta.records import CHECKPOINT, Checkpoint, since_of
 from tests.model.shard_world import World
 from tests.model.test_history import SnapshotModel, _small_steps  # noqa: F401 - a fixture
@@ -57,7 +57,7 @@ class ReplicatedModel(SnapshotModel):
             self.follower.one(0, Stage(records=tuple(records[:half]), reset=True))
         self.follower.one(0, Stage(records=tuple(records[:half]), reset=True, whole=whole))
         self.follower.one(0, Stage(records=tuple(records[half:])))
-        while self.follower.one(0, Show(count=self.random.choice([1, 7, 1000]))).left:
+        while self.follower.one(0, ApplyStaged(count=self.random.choice([1, 7, 1000]))).left:
             pass
         self.replicated = now
         here = shared(self.follower.kvs[0])
@@ -95,11 +95,11 @@ def test_commands_of_an_earlier_replication_pass_are_refused() -> None:
     world = World()
     record = keys.inode(77), b"staged"
     world.one(0, Stage(records=(record,), reset=True, number=7))
-    for late in (Stage(records=(), reset=True, number=6), Unstage(number=6), Show(number=6)):
+    for late in (Stage(records=(), reset=True, number=6), Unstage(number=6), ApplyStaged(number=6)):
         with pytest.raises(Refused):
             world.one(0, late)
     assert world.kvs[0].get(keys.STAGED + record[0]) == record[1]
-    while world.one(0, Show(number=8)).left:
+    while world.one(0, ApplyStaged(number=8)).left:
         pass
     assert world.kvs[0].get(record[0]) == record[1]
 
@@ -141,7 +141,7 @@ def test_file_contents_survive_a_failover(seed: int) -> None:
     ReplicatedModel(seed, dirs=2).run_both(100, weights)
 
 
-@pytest.mark.parametrize("end", [Show(), Unstage(), Stage(records=(), reset=True), Lead()])
+@pytest.mark.parametrize("end", [ApplyStaged(), Unstage(), Stage(records=(), reset=True), Lead()])
 def test_a_checkpoint_ends_with_the_staged_records(end) -> None:
     world = World()
     value = CHECKPOINT.encode(Checkpoint((1, 2, 3), 4, b"i", (b"e",)), 0)

@@ -24,8 +24,8 @@ from cfs.core.meta.commands import (
     Detach,
     Empty,
     MakeInode,
+    PinParent,
     RenameLock,
-    Stay,
     Step,
     TxnDecide,
     TxnFinish,
@@ -141,7 +141,7 @@ class Cluster:
             above = self.parent(ino)
             if above is None:
                 return False
-            plan.setdefault(home(ino), []).append(Stay(ino=ino, parent=above))
+            plan.setdefault(home(ino), []).append(PinParent(ino=ino, parent=above))
             ino = above
         raise AssertionError("ancestors without end: a cycle")
 

@@ -26,7 +26,7 @@
     locking       advisory file locks
     xattr         reading extended attributes
     ranges        range copies and unnamed files
-    holding       acquiring and releasing WRITE leases; reserving inode numbers
+    lease_operations  acquiring and releasing WRITE leases; reserving inode numbers
     insight       diagnostics: lease holders, request statistics, state export
     drills        crashing a node on purpose (administrator -> node)
     scrub         scrub requests and findings

@@ -354,10 +354,7 @@ class OpResult(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The result of one operation: an error, or the attributes of the changed inodes."""
 
     error: list[Any] | None = None
-    """The failed metadata operation's error in wire format, or None on success.
-
-    It is encoded by `CfsError.to_wire()`.
-    """
+    """The error as `CfsError.to_wire` encodes it, or None on success."""
     attrs: tuple[Attr, ...] = ()
     """The new attributes of the inodes that a metadata operation changed.
 

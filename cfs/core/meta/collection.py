@@ -82,7 +82,7 @@ def withdraw(draft: Draft, command: Withdraw) -> Done:
     return Done()
 
 
-def standing(kv: Reader, number: int) -> CondemnedCount:
+def count_condemned(kv: Reader, number: int) -> CondemnedCount:
     """Count the data segments that a garbage collection round has marked for deletion."""
     return CondemnedCount(count=len(_condemned_keys(kv, number)))
 

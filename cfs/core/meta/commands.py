@@ -20,7 +20,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     RetireKeys         Done            refuse new extents under older volume keys
     Condemn            Condemned       forbid new references and count existing ones
     Withdraw           Done            lift a round's condemnations
-    Standing           CondemnedCount  count a round's condemnations, through the log
+    CountCondemned     CondemnedCount  count a round's condemnations, through the log
     Collected          Gone            record segments as permanently deleted
     TxnPrepare         Prepared        validate and lock this shard's part of a transaction
     TxnDecide          Decided         decide the outcome once, at the coordinator
@@ -40,9 +40,9 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     Recount            Reclaimed       fsck: recount quota usage
     Accessed           Done            update access times
     Stage              Done            store records from the primary, not yet visible
-    Show               Shown           make a batch of staged records visible
+    ApplyStaged        BatchResult     make a batch of staged records visible
     SwapCheckpoint     Scanned         read or store the progress of staging
-    Unstage            Shown           discard a batch of staged records
+    Unstage            BatchResult     discard a batch of staged records
     Follow             Done            make the shard a read-only secondary
     Lead               Done            make the shard writable
     Evict              Scanned         release data that the primary has deleted
@@ -52,7 +52,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     BeginLoad          Done            make an empty shard read-only for a restore
     LoadRecords        Done            add records from a backup
     EndLoad            Done            make a restored shard writable
-    Unload             Shown           remove the records of an aborted restore
+    Unload             BatchResult     remove the records of an aborted restore
     TakeLocalSnapshot  Done            take a snapshot at this site only
     DropLocalSnapshot  Scanned         delete a local snapshot and a batch of its versions
     PurgeRetired       Scanned         erase local snapshots' inline data under retired keys
@@ -78,12 +78,12 @@ from cfs.core.formats import UNREADABLE, Format
 from cfs.core.meta.index_commands import IndexNames as IndexNames
 from cfs.core.meta.index_commands import IndexTrash as IndexTrash
 from cfs.core.meta.index_commands import Reindex as Reindex
+from cfs.core.meta.mirror_commands import ApplyStaged as ApplyStaged
 from cfs.core.meta.mirror_commands import BeginLoad as BeginLoad
 from cfs.core.meta.mirror_commands import EndLoad as EndLoad
 from cfs.core.meta.mirror_commands import Evict as Evict
 from cfs.core.meta.mirror_commands import Follow as Follow
 from cfs.core.meta.mirror_commands import Lead as Lead
-from cfs.core.meta.mirror_commands import Show as Show
 from cfs.core.meta.mirror_commands import Stage as Stage
 from cfs.core.meta.mirror_commands import SwapCheckpoint as SwapCheckpoint
 from cfs.core.meta.mirror_commands import Unload as Unload
@@ -184,7 +184,7 @@ class Empty(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="emp
     """The parent and name of the removed directory, recorded in the trash."""
 
 
-class Stay(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stay"):
+class PinParent(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="stay"):
     """A cross-shard transaction step that keeps a directory from being moved out of `parent`.
 
     A transaction that moves a directory names every ancestor of its new place, so no concurrent
@@ -199,7 +199,7 @@ class RenameLock(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
     """The cluster's one lock for moving directories across shards; on shard 0."""
 
 
-Step: TypeAlias = Attach | Detach | MakeInode | Adjust | Empty | Stay | RenameLock
+Step: TypeAlias = Attach | Detach | MakeInode | Adjust | Empty | PinParent | RenameLock
 
 
 # --- commands ------------------------------------------------------------------------------------
@@ -359,7 +359,7 @@ class Withdraw(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="
     round: int
 
 
-class Standing(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="standing"):
+class CountCondemned(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="standing"):
     """Count the data segments that a garbage collection round marked for deletion in a shard.
 
     The count goes through the Raft log.
@@ -474,7 +474,7 @@ Command: TypeAlias = (
     | RetireKeys
     | Condemn
     | Withdraw
-    | Standing
+    | CountCondemned
     | Collected
     | TxnPrepare
     | TxnDecide
@@ -494,7 +494,7 @@ Command: TypeAlias = (
     | Recount
     | Accessed
     | Stage
-    | Show
+    | ApplyStaged
     | Unstage
     | SwapCheckpoint
     | Evict

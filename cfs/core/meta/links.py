@@ -85,12 +85,7 @@ def change_links(
 
 
 def adopt(draft: Draft, parent: Inode, ino: int) -> None:
-    """Let a directory inherit its new parent's flag that marks hidden gateway state.
-
-    The flag is `IN_ANNEX`.
-
-    This applies to a directory that is created in or moved into `parent`.
-    """
+    """Let a directory inherit `IN_ANNEX`, the mark of hidden gateway state, from its new parent."""
     if parent.flags & IN_ANNEX:
         inode = draft.inode(ino)
         draft.set_inode(ino, replace(inode, flags=inode.flags | IN_ANNEX))

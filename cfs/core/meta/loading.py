@@ -21,7 +21,7 @@ from cfs.core.meta import collection, keys, mirror, name_index
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Follow, Lead, Unload
 from cfs.core.meta.records import ENTRIES, HEAD_BYTES, INODE, PAGE, PRESENT, XATTR, Inode, Present
-from cfs.core.meta.results import Done, Shown
+from cfs.core.meta.results import BatchResult, Done
 
 UNLOAD_RECORDS = 512
 """The most records that one log entry removes."""
@@ -85,10 +85,10 @@ def end(draft: Draft, _command: EndLoad) -> Done:
     return mirror.lead(draft, Lead())
 
 
-def unload(draft: Draft, _command: Unload) -> Shown:
+def unload(draft: Draft, _command: Unload) -> BatchResult:
     """Remove a batch of loaded records; without any, make the empty shard writable."""
     if draft.get(keys.LOADING) is None:
-        return Shown(left=False)
+        return BatchResult(left=False)
     draft.put(keys.LOADING, PRESENT.encode(Present(0), 0))  # no fence matches
     scans = (draft.kv.scan(kind, prefix_end(kind)) for kind in (b"d", b"e", b"x", b"i"))
     loaded = (record for scan in scans for record in scan if record[0] != keys.inode(ROOT_INO))
@@ -103,11 +103,11 @@ def unload(draft: Draft, _command: Unload) -> Shown:
             draft.refer_page(key, value, -1)
         draft.delete(key)
     if batch:
-        return Shown(left=True)
+        return BatchResult(left=True)
     if (root := draft.find(ROOT_INO) if draft.is_local(ROOT_INO) else None) and root.size:
         draft.set_inode(ROOT_INO, _emptied(root))
     end(draft, EndLoad())
-    return Shown(left=False)
+    return BatchResult(left=False)
 
 
 def check(command: LoadRecords) -> None:

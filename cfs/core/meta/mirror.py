@@ -1,10 +1,10 @@
 """A metadata shard at a secondary site, which mirrors the same shard at the primary.
 
 Records first arrive *staged* (`Stage`) and invisible. Once every shard has its records, they are
-applied, a few thousand per log entry (`Show`). Readers wait meanwhile, so they see one recovery
-point across all shards or the next, never a mixture. The shard then equals the primary's, including
-inode numbers, snapshots, trash and quotas. Only chunk locations differ: pages arrive with this
-site's segments, and their references are counted here.
+applied, a few thousand per log entry (`ApplyStaged`). Readers wait meanwhile, so they see one
+recovery point across all shards or the next, never a mixture. The shard then equals the primary's,
+including inode numbers, snapshots, trash and quotas. Only chunk locations differ: pages arrive with
+this site's segments, and their references are counted here.
 
 A secondary shard (`keys.FOLLOWS`) makes no changes of its own, such as trimming or recounting.
 Sessions, leases, locks, garbage collection state and local snapshots are per site (`SHARED` omits
@@ -21,9 +21,17 @@ from cfs.core.errors import Refused
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import collection, keys, local_snapshots
 from cfs.core.meta.draft import Draft
-from cfs.core.meta.mirror_commands import Evict, Follow, Lead, Show, Stage, SwapCheckpoint, Unstage
+from cfs.core.meta.mirror_commands import (
+    ApplyStaged,
+    Evict,
+    Follow,
+    Lead,
+    Stage,
+    SwapCheckpoint,
+    Unstage,
+)
 from cfs.core.meta.records import INODE, PAGE, PRESENT, STATE, Present, since_of
-from cfs.core.meta.results import Done, Scanned, Shown
+from cfs.core.meta.results import BatchResult, Done, Scanned
 from cfs.core.meta.versions import EPOCH_MAX
 
 SHARED = frozenset(b"idEebnxouhHNyYgqm")
@@ -93,27 +101,27 @@ def stage(draft: Draft, command: Stage) -> Done:
     return Done()
 
 
-def show(draft: Draft, command: Show) -> Shown:
-    """Make the next batch of pending updates from the primary site visible (`Show`)."""
+def apply_staged(draft: Draft, command: ApplyStaged) -> BatchResult:
+    """Make the next batch of pending updates from the primary site visible (`ApplyStaged`)."""
     _check_pass(draft, command.number)
     draft.kv.delete(keys.CHECKPOINT)
     kv, count = draft.kv, max(1, command.count)
     cursor = kv.get(keys.SHOWING) or b"\0"
     if kv.get(keys.STAGED) is not None:
         kv.put(keys.SHOWING, _clear(draft, cursor, count))
-        return Shown(left=True)
+        return BatchResult(left=True)
     batch = list(itertools.islice(kv.scan(keys.STAGED, prefix_end(keys.STAGED)), count))
     if not batch:
         kv.delete(keys.SHOWING)
-        return Shown(left=False)
+        return BatchResult(left=False)
     kv.put(keys.SHOWING, cursor)
     for staged, value in batch:
         _replace(draft, staged[1:], value or None)
         kv.delete(staged)
-    return Shown(left=True)
+    return BatchResult(left=True)
 
 
-def unstage(draft: Draft, command: Unstage) -> Shown:
+def unstage(draft: Draft, command: Unstage) -> BatchResult:
     """Discard the next batch of pending updates from the primary site (`Unstage`)."""
     _check_pass(draft, command.number)
     draft.kv.delete(keys.CHECKPOINT)
@@ -121,7 +129,7 @@ def unstage(draft: Draft, command: Unstage) -> Shown:
     batch = [key for key, _ in itertools.islice(staged, max(1, command.count))]
     for key in batch:
         draft.kv.delete(key)
-    return Shown(left=bool(batch))
+    return BatchResult(left=bool(batch))
 
 
 def swap_checkpoint(draft: Draft, command: SwapCheckpoint) -> Scanned:

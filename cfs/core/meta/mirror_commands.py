@@ -35,7 +35,7 @@ class Stage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="sta
     number: int = 0
 
 
-class Show(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="show"):
+class ApplyStaged(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="show"):
     """Make up to `count` pending metadata updates from the primary site visible."""
 
     LEVEL: ClassVar[int] = 2

@@ -95,10 +95,7 @@ class Operation(NamedTuple):
     names: Callable[[Any], tuple[Name, ...]] = _nothing
     """The directory entries that the operation changes, along with their directories."""
     leads: Callable[[Any], tuple[Name, ...]] = _nothing
-    """A function that lists the entries that an operation changes along with their inodes.
-
-    These are directory entries.
-    """
+    """A function that lists the directory entries that an operation changes with their inodes."""
     ends: Callable[[Any], tuple[Name, ...]] = _nothing
     """A function that lists the directory entries whose inodes an operation may unlink.
 

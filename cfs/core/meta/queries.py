@@ -1,7 +1,7 @@
 """Read-only queries from a metadata node to a shard leader, which bypass the Raft log.
 
 They travel as `Internal(read=True)`: one tagged msgpack array each way. The answers are hints for
-the collector; what makes collection safe are the commands `Condemn` and `Standing`.
+the collector; what makes collection safe are the commands `Condemn` and `CountCondemned`.
 """
 
 from __future__ import annotations
@@ -117,10 +117,7 @@ _ENCODER = msgspec.msgpack.Encoder()
 
 
 class References(msgspec.Struct, frozen=True, array_like=True):
-    """A query reply that lists the data segments that a metadata shard's files reference.
-
-    The query is `Referred`.
-    """
+    """The reply to `Referred`: the segments that the shard's files reference."""
 
     references: tuple[Reference, ...]
 

@@ -40,10 +40,7 @@ if TYPE_CHECKING:
     from cfs.core.meta.draft import Draft
 
 ALL = (1 << 64) - 1
-"""The cursor value that marks a recount of quota usage as complete for all inodes.
-
-The cursor is `State.counted`.
-"""
+"""The value of `State.counted` once a recount has covered all inodes."""
 STEP_INODES = 256
 """The number of inodes counted per Raft log entry during a recount of quota usage."""
 _KIND, _DIRECTORY = 0o170000, stat.S_IFDIR

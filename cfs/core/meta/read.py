@@ -274,9 +274,9 @@ def condemned(kv: Reader) -> dict[bytes, int]:
     }
 
 
-def standing(kv: Reader, number: int) -> int:
+def count_condemned(kv: Reader, number: int) -> int:
     """Count the data segments that a garbage collection round has marked for deletion."""
-    return collection.standing(kv, number).count
+    return collection.count_condemned(kv, number).count
 
 
 def is_deleted(kv: Reader, segment: bytes) -> bool:

@@ -61,7 +61,7 @@ class Packed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="pa
     replaced: int
 
 
-class Shown(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="shown"):
+class BatchResult(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="shown"):
     """The result of processing one batch of pending updates from the primary site.
 
     `left` means that more may remain.
@@ -183,7 +183,7 @@ Result: TypeAlias = (
     | Relocated
     | Scanned
     | Reencrypted
-    | Shown
+    | BatchResult
     | Emptied
     | Condemned
     | CondemnedCount

@@ -8,7 +8,7 @@ possible. What each holds:
     MakeInode        a quota reservation only, since its number is not visible yet
     Adjust           the inode
     Empty            the inode, shut: no entry comes in
-    Stay             a pin on the directory and on its parent
+    PinParent        a pin on the directory and on its parent
     RenameLock       the rename lock
 """
 
@@ -20,7 +20,16 @@ from typing import assert_never
 
 from cfs.core.errors import FsError, Unavailable
 from cfs.core.meta import change, keys, limiting, links, locks, namespace, protection, trash
-from cfs.core.meta.commands import Adjust, Attach, Detach, Empty, MakeInode, RenameLock, Stay, Step
+from cfs.core.meta.commands import (
+    Adjust,
+    Attach,
+    Detach,
+    Empty,
+    MakeInode,
+    PinParent,
+    RenameLock,
+    Step,
+)
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.entries import check_name, find, remove_entry, require, set_entry
 from cfs.core.meta.records import Inode, Lock, Pin
@@ -46,8 +55,8 @@ def check(draft: Draft, step: Step) -> None:
             protection.check_names(draft, step.ino, -1)
             namespace.check_empty(removed, step.ino)
             locks.check_removable(draft, step.ino)
-        case Stay():
-            _check_stay(draft, step)
+        case PinParent():
+            _check_pin_parent(draft, step)
         case RenameLock():
             locks.check_rename_lock_free(draft)
         case _:
@@ -68,7 +77,7 @@ def hold(draft: Draft, txid: bytes, coordinator: int, step: Step) -> int:
             locks.take(draft, keys.ino_lock(step.ino), lock)
         case Empty():
             locks.take(draft, keys.ino_lock(step.ino), Lock(txid, coordinator, shut=True))
-        case Stay():
+        case PinParent():
             locks.pin(draft, step.ino, Pin(txid, coordinator, stay=True))
         case RenameLock():
             locks.take(draft, keys.RENAME_LOCK, lock)
@@ -87,7 +96,7 @@ def release(draft: Draft, txid: bytes, step: Step) -> None:
             limiting.hold(draft, step.project, step.uid, step.gid, -1)
         case Adjust() | Empty():
             locks.drop(draft, keys.ino_lock(step.ino), txid)
-        case Stay():
+        case PinParent():
             locks.unpin(draft, step.ino, txid)
         case RenameLock():
             locks.drop(draft, keys.RENAME_LOCK, txid)
@@ -128,7 +137,7 @@ def apply(draft: Draft, step: Step, new_ino: int) -> int | None:
             links.change_links(draft, step.ino, -1)
             _move_to_trash(draft, step)
             return step.ino
-        case Stay() | RenameLock():
+        case PinParent() | RenameLock():
             return None
         case _:
             assert_never(step)
@@ -173,7 +182,7 @@ def _check_make(step: MakeInode) -> None:
         raise FsError(errno.EINVAL, f"mode {step.mode:o} is not a directory's")
 
 
-def _check_stay(draft: Draft, step: Stay) -> None:
+def _check_pin_parent(draft: Draft, step: PinParent) -> None:
     inode = links.directory(draft, step.ino)
     locks.check_ino_free(draft, step.ino)
     if inode.parent != step.parent:

@@ -12,7 +12,14 @@ answer is the decision made before, and finishing brings the part to it.
 from __future__ import annotations
 
 from cfs.core.api.meta import Attr
-from cfs.core.errors import Answered, CfsError, Corrupt, Refused, SessionExpired, Unavailable
+from cfs.core.errors import (
+    CfsError,
+    Corrupt,
+    DuplicateRequest,
+    Refused,
+    SessionExpired,
+    Unavailable,
+)
 from cfs.core.levels import Newer
 from cfs.core.meta import keys, receipts, sessions, steps
 from cfs.core.meta.commands import Step, TxnDecide, TxnFinish, TxnForget, TxnPrepare
@@ -162,7 +169,7 @@ def _check_number(draft: Draft, command: TxnDecide) -> None:
     if session is None:
         raise SessionExpired(f"session {command.session} is not open in this shard")
     if not sessions.is_open(draft, command.session, command.seq):
-        raise Answered(f"operation {command.seq} was answered already")
+        raise DuplicateRequest(f"operation {command.seq} was answered already")
 
 
 def _answer(draft: Draft, command: TxnDecide) -> int:

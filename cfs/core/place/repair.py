@@ -35,15 +35,7 @@ class Copies(msgspec.Struct, kw_only=True, gc=False):
 def lacking(
     copies: Copies, members: Sequence[int], position: int, source: int, *, source_answers: bool
 ) -> list[int]:
-    """Return the indexes of a segment's fragments that a placement group member is missing.
-
-    The member is the one at `position`.
-
-    `members` already names the target at that position, and `source` is its predecessor. The target
-    must hold whatever the source holds. If the source is unreachable or holds nothing (it may have
-    lost its disk), its contents are inferred: the fragment for this position, or a replica if there
-    are too few.
-    """
+    """Return the indexes of a segment's fragments that the member at `position` is missing."""
     target = members[position]
     geometry = copies.held[0][1]
     if geometry.data > 1:

@@ -202,7 +202,7 @@ class SetDisks(Command, frozen=True, kw_only=True, tag="disks"):
     mended_ms: int = 0
 
 
-class Tidied(Command, frozen=True, kw_only=True, tag="tidied"):
+class MarkNodeCleaned(Command, frozen=True, kw_only=True, tag="tidied"):
     """Record that a storage node that was out of service holds no misplaced fragments any more."""
 
     node_id: int
@@ -218,7 +218,7 @@ class RemoveNode(Command, frozen=True, kw_only=True, tag="remove"):
     now_ms: int = 0
 
 
-class Whole(Command, frozen=True, kw_only=True, tag="whole"):
+class MarkFullyEncoded(Command, frozen=True, kw_only=True, tag="whole"):
     """Record that all segments match the erasure profile, unless degraded after `epoch`."""
 
     epoch: int
@@ -354,12 +354,7 @@ class OpenRound(Command, frozen=True, kw_only=True, tag="open"):
 
 
 class AdvanceRound(Command, frozen=True, kw_only=True, tag="advance"):
-    """Advance a garbage collection round to its next phase.
-
-    The phase is DELETING, WITHDRAWING or OWED.
-
-    For DELETING, `pending` lists the nodes that must delete fragments.
-    """
+    """Advance a garbage collection round to DELETING, WITHDRAWING or OWED."""
 
     number: int
     phase: int
@@ -465,8 +460,8 @@ AnyCommand = (
     | Audit
     | AuditWithExpiry
     | SetDisks
-    | Tidied
-    | Whole
+    | MarkNodeCleaned
+    | MarkFullyEncoded
     | RemoveNode
     | SetProfile
     | Set

@@ -177,7 +177,7 @@ def set_disks(kv: Writer, command: commands.SetDisks) -> int:
     return len(command.disks)
 
 
-def tidied(kv: Writer, command: commands.Tidied) -> int:
+def mark_node_cleaned(kv: Writer, command: commands.MarkNodeCleaned) -> int:
     """Record that a node no longer holds misplaced fragments."""
     record = _node(kv, command.node_id)
     records.put_node(kv, msgspec.structs.replace(record, stray=False))
@@ -239,7 +239,7 @@ def set_profile(kv: Writer, command: commands.SetProfile) -> int:
     return profile.total
 
 
-def whole(kv: Writer, command: commands.Whole) -> int:
+def mark_fully_encoded(kv: Writer, command: commands.MarkFullyEncoded) -> int:
     """Record that all segments match the erasure profile again.
 
     The degraded marker stays if it was set again after the command's epoch.

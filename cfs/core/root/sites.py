@@ -36,10 +36,7 @@ SHARED = (
 
 
 class SiteRole(enum.StrEnum):
-    """A site's replication role: primary, secondary, or former primary with unmerged changes.
-
-    These are WRITES, FOLLOWS and ASIDE.
-    """
+    """A site's role: primary (WRITES), secondary (FOLLOWS) or diverged former primary (ASIDE)."""
 
     WRITES = "writes"
     FOLLOWS = "follows"

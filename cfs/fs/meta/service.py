@@ -548,7 +548,7 @@ class MetaService:
                 result = await participant.decide(leader, command)
             case commands.TxnFinish():
                 result = await participant.finish(leader, command)
-            case commands.Show():
+            case commands.ApplyStaged():
                 if not leader.barrier.closed:
                     await leader.barrier.close(leader)
                 _, (result,) = await leader.propose(command)

@@ -327,10 +327,7 @@ class Transfers:
 
 
 def page_of(disk: Disk, request: ListHeld, limit: int) -> tuple[list[Held], _Key | None]:
-    """List one batch of a disk's fragments in some placement groups, with the next cursor.
-
-    The cursor is None at the end.
-    """
+    """List a batch of fragments in some placement groups, with the next cursor or None."""
     groups = frozenset(request.groups)
     rows: list[Held] = []
     sound, omit = disk.usable, request.omit

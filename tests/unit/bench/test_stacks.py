@@ -25,7 +25,7 @@ def test_top_functions_can_be_limited_to_cfs():
     assert ours == ["step (cfs/core/raft/machine.py)"]
 
 
-def test_no_samples_have_no_top():
+def test_an_empty_profile_ranks_no_functions():
     total, own, _ = stacks.parse("")
     assert stacks.top(own, total, 3) == []
 

@@ -100,10 +100,7 @@ class Revoke(Request[Revoked], frozen=True, kw_only=True):
 
 
 class Readmitted(msgspec.Struct, frozen=True, kw_only=True):
-    """The serial number of a member certificate that the cluster accepts again.
-
-    It is in hexadecimal.
-    """
+    """The hexadecimal serial number of the certificate that the cluster accepts again."""
 
     serial: str
 

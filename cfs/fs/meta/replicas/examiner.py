@@ -19,10 +19,7 @@ from cfs.net.handlers import Context, Handler, handles
 
 
 class Examiner:
-    """Serves the RPCs that return a Raft replica's state digests and that rebuild a replica.
-
-    They are `meta.digest` and `meta.rebuild`.
-    """
+    """Serves `meta.digest` and `meta.rebuild`, which compare and rebuild a Raft replica."""
 
     def __init__(self, host: Host, marker: RebuildMarker) -> None:
         self._host = host

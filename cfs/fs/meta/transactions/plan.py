@@ -19,7 +19,7 @@ from cfs.core.api.meta import Attr, Entry
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO, Ino, shard_of
 from cfs.core.meta import access, change, quota
-from cfs.core.meta.commands import Adjust, Attach, Detach, Empty, MakeInode, Stay, Step
+from cfs.core.meta.commands import Adjust, Attach, Detach, Empty, MakeInode, PinParent, Step
 from cfs.core.meta.namespace import check_same
 from cfs.core.meta.renaming import check_replaced
 
@@ -235,7 +235,7 @@ async def _plan_rename(space: Namespace, op: meta.Rename) -> Plan:
         )
         result.add(target.ino, gone)
     for ino, above in chain:
-        result.add(ino, Stay(ino=ino, parent=above), answers=False)
+        result.add(ino, PinParent(ino=ino, parent=above), answers=False)
     return result
 
 
@@ -275,7 +275,7 @@ async def _plan_exchange(space: Namespace, op: meta.Rename) -> Plan:
         result.add(parent, attach)
     result.order = [result.order[0], result.order[2], result.order[3], result.order[1]]
     for ino, above in chain.items():
-        result.add(ino, Stay(ino=ino, parent=above), answers=False)
+        result.add(ino, PinParent(ino=ino, parent=above), answers=False)
     return result
 
 

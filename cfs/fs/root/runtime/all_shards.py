@@ -96,5 +96,5 @@ async def repeat(
     left = True
     while left:
         result = await shards.command(group, command, timeout_s=timeout_s)
-        assert isinstance(result, results.Shown)
+        assert isinstance(result, results.BatchResult)
         left = result.left

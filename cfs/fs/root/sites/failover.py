@@ -57,7 +57,7 @@ PEER_TIMEOUT_S = 6.0
 """Timeout for reaching the other site; longer than a leader election there."""
 
 
-class Impossible(Refused):
+class UnsafeFailover(Refused):
     """Raised when a failover would lose data although both sites are reachable."""
 
 
@@ -210,7 +210,7 @@ class Failover:
         try:
             async with self._connect() as link:
                 await self._planned_failover(link, current)
-        except Impossible:
+        except UnsafeFailover:
             raise
         except CfsError as error:
             current = read_site(self._replica.state) or current
@@ -245,13 +245,13 @@ class Failover:
         """Run a planned failover: stop the primary, replicate the rest, promote this site."""
         remote: Site = await link.call(SITE_STATE, GetSite(), timeout_s=PEER_TIMEOUT_S)
         if SiteRole.ASIDE in (current.role, remote.role):
-            raise Impossible(
+            raise UnsafeFailover(
                 "the sites have diverged: run cfs failback at the primary to merge the "
                 "changes and swap the roles"
             )
         if remote.role == SiteRole.WRITES:
             if not current.moment:
-                raise Impossible(
+                raise UnsafeFailover(
                     f"cannot fail over: the initial sync from {remote.name} is "
                     "incomplete; check cfs site status"
                 )
@@ -269,7 +269,7 @@ class Failover:
         published = await self._follower.fetch_point(link, last)
         remote = await link.call(SITE_STATE, GetSite(), timeout_s=PEER_TIMEOUT_S)
         if (remote.role, remote.term) != (SiteRole.FOLLOWS, term):
-            raise Impossible(
+            raise UnsafeFailover(
                 f"{remote.name} is the primary again: another command has undone this failover"
             )
         await self._site_state.promote(published, term, alone=False)

@@ -690,7 +690,7 @@ class Follower:
         self._worker.state = "showing"
         async with self._site_state.switching():
             await self._all.stage(site.showing, Stage.HIDE, timeout_s=COMMAND_S)
-            command = shard_commands.Show(number=self._begin_pass())
+            command = shard_commands.ApplyStaged(number=self._begin_pass())
             await self._all.repeat(command, timeout_s=COMMAND_S)
         arrived_ms = self._replica.now_ms() if site.arrived_ms else 0  # restored while showing
         published = msgspec.structs.replace(

@@ -12,7 +12,7 @@ from cfs.core.errors import CfsError, Condemned, FsError, Malformed, Unavailable
 from cfs.core.ids import SessionId, make_segment_id
 from cfs.core.meta import keys, pages, read, trimming
 from cfs.core.meta import results as r
-from cfs.core.meta.commands import Collected, Condemn, Pack, Reclaim, Standing, Withdraw
+from cfs.core.meta.commands import Collected, Condemn, CountCondemned, Pack, Reclaim, Withdraw
 from cfs.core.meta.files import SIZE_MAX
 from tests.model.shard_world import REG, World, check, chunk, inline, labels
 
@@ -205,13 +205,13 @@ def test_condemned_and_deleted_segments_are_refused() -> None:
     live = world.one(0, Condemn(round=3, segments=(segment(4), segment(5)))).live
     assert live == (1, 0)
     assert world.one(0, Condemn(round=4, segments=(segment(5),))).live == (-1,)
-    assert world.one(0, Standing(round=3)) == r.CondemnedCount(count=2)
+    assert world.one(0, CountCondemned(round=3)) == r.CondemnedCount(count=2)
     with pytest.raises(Condemned) as refused:
         commit(world, ino, chunk(5, 5, 1, segment=4), chunk(10, 5, 2, segment=5))
     assert refused.value.detail["segments"] == [segment(4), segment(5)]
     check(world)
     world.one(0, Withdraw(round=3))
-    assert world.one(0, Standing(round=3)) == r.CondemnedCount(count=0)
+    assert world.one(0, CountCondemned(round=3)) == r.CondemnedCount(count=0)
     assert world.one(0, Condemn(round=3, segments=(segment(5),))).live == (-1,), "late, void"
     commit(world, ino, chunk(5, 5, 1, segment=5))
     with pytest.raises(Malformed):

@@ -16,9 +16,9 @@ from cfs.core.meta.commands import (
     Detach,
     Empty,
     MakeInode,
+    PinParent,
     Reclaim,
     RenameLock,
-    Stay,
     Step,
     TxnDecide,
     TxnFinish,
@@ -97,7 +97,7 @@ def test_a_prepared_part_holds_names_inodes_and_directories() -> None:
         Attach(parent=directory, name=b"n", ino=1 << 47 | 5, kind=REG),
         Adjust(ino=file),
         Empty(ino=empty),
-        Stay(ino=other, parent=1),
+        PinParent(ino=other, parent=1),
         RenameLock(),
     )
     for op in (
@@ -165,7 +165,7 @@ def test_one_invalid_step_fails_the_whole_prepare(step: Step, number: int) -> No
     assert (directory, make(world, b"f")) == (2, 3)
     make(world, b"x", REG, directory)
     with pytest.raises(FsError) as refused:
-        prepare(world, 0, Stay(ino=2, parent=1), step)
+        prepare(world, 0, PinParent(ino=2, parent=1), step)
     assert refused.value.errno == number
     check(world)
     assert read.open_transactions(world.kvs[0]) == ()
@@ -179,7 +179,7 @@ def test_a_stale_plan_gets_a_retryable_error() -> None:
         Detach(parent=1, name=b"f", ino=2),
         Attach(parent=1, name=b"f", ino=9, kind=REG, replaces=2),
         Attach(parent=1, name=b"absent", ino=9, kind=REG, replaces=2),
-        Stay(ino=2, parent=3),
+        PinParent(ino=2, parent=3),
     ):
         with pytest.raises(Unavailable):
             prepare(world, 0, step)
@@ -305,7 +305,7 @@ def test_moving_a_directory_across_shards_and_back() -> None:
     world = World(2)
     far = remote_directory(world)
     near = make(world, b"near", DIR | 0o755)
-    remote = (Attach(parent=far, name=b"n", ino=near, kind=DIR), Stay(ino=far, parent=1))
+    remote = (Attach(parent=far, name=b"n", ino=near, kind=DIR), PinParent(ino=far, parent=1))
     prepared = prepare(world, 1, *remote)
     own = (Detach(parent=1, name=b"near", ino=near), Adjust(ino=near, parent=far), RenameLock())
     decided = world.one(0, TxnDecide(txid=TX, commit=True, steps=own))

@@ -58,7 +58,7 @@ def test_match_falls_when_the_peer_lost_its_tail():
     assert (progress.match_index, progress.next_index) == (7, 8)
 
 
-def test_two_silent_heartbeats_repeat_what_was_lost():
+def test_entries_are_resent_if_two_heartbeats_are_answered_before_them():
     progress = _replicating()
     assert not progress.beat_answered(), "nothing is awaited"
     progress.sent(11, 10)

@@ -149,7 +149,7 @@ def test_nodes_with_possibly_misplaced_fragments_are_recorded() -> None:
         return record.stray
 
     assert stray(nodes[0])
-    root.do(c.Tidied(node_id=nodes[0]))
+    root.do(c.MarkNodeCleaned(node_id=nodes[0]))
     assert not stray(nodes[0])
     root.do(c.SetStates(changes=(c.StateChange(nodes[1], NodeState.IN, NodeState.OUT, False),)))
     assert stray(nodes[1]), "a node that was out may return with misplaced fragments"
@@ -188,9 +188,9 @@ def test_a_profile_change_needs_enough_domains_and_marks_existing_data_degraded(
     since = degraded_since(root.kv)
     assert since
     root.do(c.SetStates(changes=(c.StateChange(nodes[3], NodeState.IN, NodeState.DOWN, False),)))
-    root.do(c.Whole(epoch=since))
+    root.do(c.MarkFullyEncoded(epoch=since))
     assert degraded_since(root.kv) > since, "the cluster degraded again meanwhile"
-    root.do(c.Whole(epoch=degraded_since(root.kv)))
+    root.do(c.MarkFullyEncoded(epoch=degraded_since(root.kv)))
     assert degraded_since(root.kv) == 0
 
 

@@ -62,7 +62,7 @@ class FakeShard:
                 self.condemned = {s: r for s, r in self.condemned.items() if r != command.round}
                 self.closed = max(self.closed, command.round)
                 return results.Done()
-            case shard_commands.Standing():
+            case shard_commands.CountCondemned():
                 count = sum(r == command.round for r in self.condemned.values())
                 return results.CondemnedCount(count=count)
             case shard_commands.Collected():
@@ -382,7 +382,7 @@ def test_nothing_is_deleted_when_a_shard_does_not_confirm_the_round(tmp_path: Pa
         b.shards.shards[0].noted = {segment(1)}
 
         def lose(command: Any) -> None:
-            if isinstance(command, shard_commands.Standing):
+            if isinstance(command, shard_commands.CountCondemned):
                 b.shards.shards[1].condemned.clear()
 
         b.shards.before = lose

@@ -178,10 +178,7 @@ def probe_errors(nodes: Iterable[NodeStatus]) -> dict[int, dict[int, str]]:
 
 
 def unreachable_ids(errors: Mapping[int, Mapping[int, str]]) -> set[int]:
-    """Return the nodes that enough other nodes have reported as unreachable.
-
-    The threshold is `REPORTS`.
-    """
+    """Return the nodes that at least `REPORTS` others cannot reach."""
     return {node_id for node_id, by in errors.items() if len(by) >= REPORTS}
 
 

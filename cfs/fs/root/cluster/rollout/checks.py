@@ -57,10 +57,7 @@ def internal_errors(node: NodeStatus) -> str:
 
 
 def regression(requests: Requests, baseline_s: Mapping[str, float], max_slowdown: float) -> str:
-    """Describe an RPC method that fails too often or is too slow after an upgrade, if any.
-
-    The result is empty if there is none.
-    """
+    """Describe an RPC method that fails too often or is too slow since the upgrade, if any."""
     for method, totals in sorted(requests.items()):
         if totals.count < REQUESTS_MIN:
             continue

@@ -169,7 +169,7 @@ class Redundancy:
             raise Unavailable(
                 f"{remaining} fragments on {node.name} are not verified elsewhere yet"
             )
-        await self._replica.propose(commands.Tidied(node_id=node.node_id))
+        await self._replica.propose(commands.MarkNodeCleaned(node_id=node.node_id))
         return {"node": node.name, "bytes": context.done}
 
     # --- drain preconditions

@@ -321,7 +321,7 @@ class Collector:
 
     async def _is_confirmed(self, record: RoundRecord) -> bool:
         answers = await self._on_all_shards(
-            shard_commands.Standing(round=record.number), results.CondemnedCount
+            shard_commands.CountCondemned(round=record.number), results.CondemnedCount
         )
         return all(answer.count == len(record.segments) for answer in answers)
 

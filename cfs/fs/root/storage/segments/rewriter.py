@@ -114,7 +114,7 @@ class Rewriter:
             wait_s = min(1.5 * wait_s, WAIT_S_MAX)
             left = await self._scan(work, left)
         if degraded:
-            await self._replica.propose(commands.Whole(epoch=degraded))
+            await self._replica.propose(commands.MarkFullyEncoded(epoch=degraded))
         context.total = context.done
         return {"segments": work.rewritten, "bytes": context.done}
 
@@ -216,10 +216,7 @@ def profile_for(length: int, profile: Profile) -> Profile:
 
 
 def batches(segments: Iterable[Segment]) -> list[list[Segment]]:
-    """Group the data segments to re-encode into batches of limited total size.
-
-    The limit is about `BATCH_BYTES`.
-    """
+    """Group the segments to re-encode into batches of about `BATCH_BYTES`."""
     result: list[list[Segment]] = []
     size = BATCH_BYTES
     for segment in segments:

@@ -15,7 +15,7 @@ import trio.testing
 from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
-from cfs.core.meta.results import Scanned, Shown
+from cfs.core.meta.results import BatchResult, Scanned
 from cfs.core.root.records import get_counters, put_counters
 from cfs.core.root.replication import SetReplication, set_replication
 from cfs.fs.meta.state.exporter import IDLE_S
@@ -76,7 +76,7 @@ class Site:
     async def ready(self) -> None:
         await trio.lowlevel.checkpoint()
 
-    async def command(self, group: int, command: Any, *, timeout_s: float) -> Shown | Scanned:
+    async def command(self, group: int, command: Any, *, timeout_s: float) -> BatchResult | Scanned:
         del timeout_s
         await trio.lowlevel.checkpoint()
         if isinstance(command, shard_commands.SwapCheckpoint):
@@ -88,7 +88,7 @@ class Site:
             self.checkpoints.pop(group, None)
         if isinstance(command, shard_commands.Stage):
             self.staged[group].update(command.records)
-        return Shown(left=False)
+        return BatchResult(left=False)
 
     async def bring(self, number: int, pieces: Sequence[Any], *, moment: int = 1) -> None:
         """Replicate metadata from a fake primary site that gives one batch or error per shard."""
