@@ -31,6 +31,7 @@ parent by its `marks` in `detail`.
 from __future__ import annotations
 
 import errno as _errno
+import re
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
@@ -76,14 +77,30 @@ class CfsError(Exception):
         return self.message or type(self).__name__
 
 
+_REWORDED = {
+    "may not make what is another's": "cannot create a file owned by another user or group",
+    "may not make a device": "cannot create a device file",
+    "may not: the directory is sticky": "cannot remove another user's entry in a sticky directory",
+    "may not: mode ": "has no permission under mode ",
+}
+_DENIAL = re.compile(rf"^(user \d+ )({'|'.join(_REWORDED)})")
+
+
 class FsError(CfsError):
-    """A POSIX error with an errno."""
+    """A POSIX error with an errno.
+
+    A shard stores `message` in its replies, so the replicas of all releases must build the same
+    one. `str` gives the current wording of those that have aged badly.
+    """
 
     code = 2
 
     def __init__(self, errno: int, message: str = "", **detail: Any) -> None:
         super().__init__(message or _errno.errorcode.get(errno, str(errno)), **detail)
         self.errno = errno
+
+    def __str__(self) -> str:
+        return _DENIAL.sub(lambda match: match[1] + _REWORDED[match[2]], super().__str__())
 
 
 class Retryable(CfsError):

@@ -74,6 +74,8 @@ TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
 SHARD_INDEXES = 5
 """The feature level for the trash index and the name indexes of large directories."""
+CODED_EVENTS = 6
+"""From this level, an event is stored as a code and arguments instead of a sentence."""
 DRILLS = 4
 """Software that supports this level serves `node.crash`, whatever the cluster's level."""
 ROLLOUTS = 4

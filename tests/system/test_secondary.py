@@ -198,7 +198,7 @@ def test_a_lost_primary_is_rebuilt_and_local_snapshots_outlast_its_keys(sites, t
     assert b.status()["health"] == "ok"
     b.admin("snapshot", "delete", "last-common-2")
     b.admin("key", "rotate", "--reseal")
-    assert "they are gone" in b.admin("admin", "events").stdout
+    assert "were deleted" in b.admin("admin", "events").stdout
     cfs("down", "--state", b.state)  # so that nothing is read from a cache
     b.up()
     b.assert_keeps_files()

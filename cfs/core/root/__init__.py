@@ -16,6 +16,7 @@ splits             splitting of placement groups
 jobs               background job records
 restore_hold       the hold on deletions after a metadata restore
 events             the cluster's event log
+event_texts        the wording of events
 audit              the audit log
 findings           scrub and fsck findings
 snapshot_commands  the snapshot and trash commands

@@ -4,25 +4,29 @@ The state machine derives most events from commands as they take effect, so none
 invented. Others, such as leader changes, are recorded with `NoteEvent`. The latest `KEPT_MAX` are
 kept. Times come from the proposer's wall clock.
 
-Every replica builds and stores the text of a derived event, so it counts in the state digest. Do
-not reword these texts: replicas that run different releases would diverge.
+From feature level 6 an event is stored as a code and arguments, and below it as a sentence.
+`event_texts` has the wording of both.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
 from cfs.core.kv import Reader, Writer, prefix_end
+from cfs.core.levels import CODED_EVENTS, Since
 from cfs.core.root import commands, findings, records
+from cfs.core.root import event_texts as texts
+from cfs.core.root.event_texts import Event
 from cfs.core.root.records import NodeRecord, number_key
 
 EVENT_PREFIX = b"e"
 LAST_KEY = b"E"
 KEPT_MAX = 2000
 TEXT_MAX = 400
+ARGUMENTS_MAX = 4
 
 
 class EventRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -32,6 +36,22 @@ class EventRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     at_ms: int
     kind: str
     text: str
+    """The event as a sentence; empty if it has a code."""
+    code: Annotated[str, Since(CODED_EVENTS)] = ""
+    arguments: Annotated[tuple[str, ...], Since(CODED_EVENTS)] = ()
+
+    def identify(self) -> Event | None:
+        """Return the event, or None for free text or a code of a later release."""
+        if not self.code:
+            return texts.identify(self.kind, self.text)
+        wording = texts.BY_CODE.get(self.code)
+        return None if wording is None else Event(wording, self.arguments)
+
+    def describe(self) -> str:
+        """Return the event in the current wording."""
+        if (event := self.identify()) is not None:
+            return event.text
+        return self.text or f"{self.code}: {', '.join(self.arguments)}"
 
 
 class Last(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -69,50 +89,52 @@ def last_number(kv: Reader) -> int:
 
 
 def note_event(kv: Writer, command: commands.NoteEvent) -> int:
-    """Add an explicitly reported event to the cluster's event log.
-
-    Such an event does not derive from another command.
-    """
-    return _add(kv, command.kind, command.text, command.now_ms)
-
-
-def follow(kv: Writer, command: Any, value: int) -> None:
-    """Add the events that a successful command implies to the cluster's event log."""
-    now_ms = getattr(command, "now_ms", 0)
-    for kind, text in _events_of(kv, command, value):
-        _add(kv, kind, text, now_ms)
-
-
-def _add(kv: Writer, kind: str, text: str, now_ms: int) -> int:
+    """Add an event that the root leader reports, and that derives from no other command."""
     last = records.get(kv, Last, LAST_KEY) or Last()
-    number, at_ms = last.number + 1, now_ms or last.at_ms
+    number, at_ms = last.number + 1, command.now_ms or last.at_ms
     kv.put(LAST_KEY, records.encode(Last(number=number, at_ms=max(at_ms, last.at_ms))))
-    record = EventRecord(number=number, at_ms=at_ms, kind=kind[:TEXT_MAX], text=text[:TEXT_MAX])
+    record = EventRecord(
+        number=number,
+        at_ms=at_ms,
+        kind=command.kind[:TEXT_MAX],
+        text=command.text[:TEXT_MAX],
+        code=command.code[:TEXT_MAX],
+        arguments=tuple(argument[:TEXT_MAX] for argument in command.arguments[:ARGUMENTS_MAX]),
+    )
     kv.put(records.long_key(EVENT_PREFIX, number), records.encode(record))
     if number > KEPT_MAX:
         kv.delete(records.long_key(EVENT_PREFIX, number - KEPT_MAX))
     return number
 
 
-def _events_of(kv: Reader, command: Any, value: int) -> list[tuple[str, str]]:
+def command_for(event: Event, level: int, now_ms: int = 0) -> commands.NoteEvent:
+    """Return the command that records an event in the form of a feature level."""
+    kind, code = event.wording.kind, event.wording.code
+    if level < CODED_EVENTS:
+        return commands.NoteEvent(kind=kind, text=event.sentence, now_ms=now_ms)
+    return commands.NoteEvent(
+        kind=kind, text="", now_ms=now_ms, code=code, arguments=event.arguments
+    )
+
+
+def follow(kv: Writer, command: Any, value: int) -> None:
+    """Add the events that a successful command implies."""
     describe = _DESCRIBERS.get(type(command))
-    return [] if describe is None else describe(kv, command, value)
+    for event in () if describe is None else describe(kv, command, value):
+        level = records.get_counters(kv).level
+        note_event(kv, command_for(event, level, getattr(command, "now_ms", 0)))
 
 
-def _findings(kv: Reader, command: commands.NoteFindings) -> list[tuple[str, str]]:
+def _findings(kv: Reader, command: commands.NoteFindings) -> list[Event]:
     events = []
     for finding in command.findings[:SHOWN_MAX]:
         key = findings.FINDING_PREFIX + finding.key[: findings.KEY_MAX].encode()
         record = records.get(kv, findings.FindingRecord, key)
         if record is not None and (record.since_ms == command.now_ms or finding.repaired):
-            events.append(("scrub", f"{finding.key} {finding.where}: {finding.detail}"))
+            events.append(texts.FINDING(finding.key, finding.where, finding.detail))
     if len(command.findings) > SHOWN_MAX:
-        events.append(("scrub", f"and {len(command.findings) - SHOWN_MAX} more"))
+        events.append(texts.MORE_FINDINGS(len(command.findings) - SHOWN_MAX))
     return events
-
-
-_REFUSED = " certificates are refused from now on"
-_REMOVED = " was removed"
 
 
 def may_have_revoked(kv: Reader, since_ms: int) -> bool:
@@ -124,10 +146,11 @@ def may_have_revoked(kv: Reader, since_ms: int) -> bool:
     kept = read_events(kv, 0, KEPT_MAX)
     if not kept or (kept[0].number > 1 and kept[0].at_ms > since_ms):
         return True
+    recent = (e.identify() for e in kept if e.at_ms >= since_ms)
     return any(
-        (e.text.endswith(_REFUSED) and not e.text.startswith("0 ")) or e.text.endswith(_REMOVED)
-        for e in kept
-        if e.at_ms >= since_ms and e.kind in ("certificate", "node")
+        event.wording in (texts.REVOKED, texts.NODE_REMOVED) and event != texts.REVOKED(0)
+        for event in recent
+        if event is not None
     )
 
 
@@ -140,60 +163,40 @@ def _node(kv: Reader, node_id: int) -> str:
     return record.node.name if record is not None else f"node {node_id}"
 
 
-def _job_end(command: commands.ReportJob) -> list[tuple[str, str]]:
-    reason = f": {command.last_error}" if command.last_error else ""
-    return [("job", f"job {command.number} {command.state}{reason}")] if command.state else []
+def _job_end(command: commands.ReportJob) -> list[Event]:
+    if command.state and command.last_error:
+        return [texts.JOB_ENDED_WITH_ERROR(command.number, command.state, command.last_error)]
+    return [texts.JOB_ENDED(command.number, command.state)] if command.state else []
 
 
-_DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[tuple[str, str]]]] = {
-    commands.CreateCluster: lambda _kv, c, _: [
-        ("cluster", f"cluster {c.name} was made with node {c.node.name}")
-    ],
+_DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[Event]]] = {
+    commands.CreateCluster: lambda _kv, c, _: [texts.CLUSTER_CREATED(c.name, c.node.name)],
     commands.SetStates: lambda kv, c, _: [
-        ("node", f"{_node(kv, change.node_id)}: {change.old} -> {change.new}")
-        for change in c.changes
+        texts.NODE_STATE(_node(kv, change.node_id), change.old, change.new) for change in c.changes
     ],
-    commands.Admit: lambda _kv, c, _: [("join", f"{c.role} {c.name} joined")],
-    commands.RevokeCertificates: lambda _kv, _c, value: [("certificate", f"{value}{_REFUSED}")],
-    commands.RotateAuthority: lambda _kv, _c, value: [
-        ("certificate", f"the authority, or what is trusted, changed: version {value}")
-    ],
-    commands.AddVolumeKey: lambda _kv, _c, value: [
-        ("key", f"new chunks are sealed with volume key {value}")
-    ],
-    commands.RetireVolumeKeys: lambda _kv, c, _: [
-        ("key", f"nothing is sealed with volume keys before {c.below} any more: they are gone")
-    ],
-    commands.SetNode: lambda kv, c, _: [
-        ("config", f"{_node(kv, c.node_id)}: address, domain or weight changed")
-    ],
-    commands.SetProcesses: lambda kv, c, _: [
-        ("config", f"{_node(kv, c.node_id)}: number of processes set to {c.count}")
-    ],
-    commands.PlaceGroups: lambda _kv, c, _: [
-        ("config", f"replicas of {len(c.groups)} Raft groups are placed anew")
-    ],
-    commands.Place: lambda _kv, c, _: [
-        ("config", f"{len(c.lists)} placement groups are placed anew")
-    ],
+    commands.Admit: lambda _kv, c, _: [texts.JOINED(c.role, c.name)],
+    commands.RevokeCertificates: lambda _kv, _c, value: [texts.REVOKED(value)],
+    commands.RotateAuthority: lambda _kv, _c, value: [texts.CA_CHANGED(value)],
+    commands.AddVolumeKey: lambda _kv, _c, value: [texts.KEY_ADDED(value)],
+    commands.RetireVolumeKeys: lambda _kv, c, _: [texts.KEYS_RETIRED(c.below)],
+    commands.SetNode: lambda kv, c, _: [texts.NODE_CHANGED(_node(kv, c.node_id))],
+    commands.SetProcesses: lambda kv, c, _: [texts.PROCESSES_SET(_node(kv, c.node_id), c.count)],
+    commands.PlaceGroups: lambda _kv, c, _: [texts.REPLICAS_PLACED(len(c.groups))],
+    commands.Place: lambda _kv, c, _: [texts.GROUPS_PLACED(len(c.lists))],
     commands.SplitGroups: lambda _kv, c, added: (
-        [("config", f"{c.count - added} placement groups split into {c.count}")] if added else []
+        [texts.GROUPS_SPLIT(c.count - added, c.count)] if added else []
     ),
-    commands.RemoveNode: lambda _kv, c, _: [("node", f"node {c.node_id}{_REMOVED}")],
+    commands.RemoveNode: lambda _kv, c, _: [texts.NODE_REMOVED(c.node_id)],
     commands.SetProfile: lambda _kv, c, _: [
-        ("config", f"the erasure profile is {c.profile.data}+{c.profile.parity} from now on")
+        texts.PROFILE_SET(f"{c.profile.data}+{c.profile.parity}")
     ],
-    commands.ActivateShards: lambda _kv, c, _: [("config", f"the cluster has {c.count} shards")],
-    commands.Set: lambda _kv, c, _: [("config", f"{c.name} set to {c.value:g}")],
-    commands.StartJob: lambda _kv, c, value: [
-        ("job", f"job {value} ({c.kind}) started by {c.started_by}")
-    ],
+    commands.ActivateShards: lambda _kv, c, _: [texts.SHARDS_ADDED(c.count)],
+    commands.Set: lambda _kv, c, _: [texts.SETTING_SET(c.name, f"{c.value:g}")],
+    commands.StartJob: lambda _kv, c, value: [texts.JOB_STARTED(value, c.kind, c.started_by)],
     commands.ReportJob: lambda _kv, c, _: _job_end(c),
     commands.ControlJob: lambda _kv, c, _: (
-        [("job", f"job {c.number} set {c.state}")] if c.state else []
+        [texts.JOB_CONTROLLED(c.number, c.state)] if c.state else []
     ),
-    commands.ReleaseHold: lambda _kv, _c, value: (
-        [("job", f"job {value}: the hold after the restore was released")] if value else []
-    ),
+    commands.ReleaseHold: lambda _kv, _c, value: [texts.HOLD_RELEASED(value)] if value else [],
     commands.NoteFindings: lambda kv, c, _: _findings(kv, c),
 }

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from cfs.core.api.scrub import Finding
+from cfs.core.levels import CODED_EVENTS, Since
 from cfs.core.root.command import Command
 
 
@@ -14,14 +17,13 @@ class NoteFindings(Command, frozen=True, kw_only=True, tag="found"):
 
 
 class NoteEvent(Command, frozen=True, kw_only=True, tag="event"):
-    """Add an explicitly reported event to the cluster's event log.
-
-    Such an event does not derive from another command.
-    """
+    """Add an event that derives from no other command: free text, or a code with arguments."""
 
     kind: str
     text: str
     now_ms: int = 0
+    code: Annotated[str, Since(CODED_EVENTS)] = ""
+    arguments: Annotated[tuple[str, ...], Since(CODED_EVENTS)] = ()
 
 
 class CloseFindings(Command, frozen=True, kw_only=True, tag="unfound"):

@@ -25,6 +25,7 @@ from cfs.core.errors import NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Unload
 from cfs.core.root import commands, quotas, records, sites
+from cfs.core.root import event_texts as texts
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
 from cfs.fs.backup.tree import END
 from cfs.fs.root.backups.catalog import Catalog
@@ -134,8 +135,7 @@ class Restores:
                 await self._apply(request.settings)
             if request.finish:
                 await self._shards.command(EndLoad(), timeout_s=COMMAND_S)
-                text = f"{request.backup} was restored"
-                await self._replica.propose(commands.NoteEvent(kind="backup", text=text))
+                await self._replica.note(texts.BACKUP_RESTORED(request.backup))
             async with self._catalog.changing() as contents:
                 contents.cursor = max(contents.cursor, request.cursor)
                 contents.restoring = "" if request.finish else request.backup
@@ -166,8 +166,7 @@ class Restores:
             version = records.get_counters(self._replica.state).key_version + 1
             blob = self._vault.new_volume_key(version)
             await self._replica.propose(commands.AddVolumeKey(version=version, blob=blob))
-        text = f"the restore of {backup} was aborted"
-        await self._replica.propose(commands.NoteEvent(kind="backup", text=text))
+        await self._replica.note(texts.RESTORE_ABORTED(backup))
         async with self._catalog.changing() as contents:
             contents.restoring, contents.cursor = "", b""
 

@@ -12,6 +12,7 @@ import trio
 from cfs.core import levels
 from cfs.core.errors import CfsError
 from cfs.core.root import commands, records
+from cfs.core.root import event_texts as texts
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.net.workers import Worker
 
@@ -48,8 +49,7 @@ async def create_cluster(runtime: Runtime, worker: Worker) -> None:
 
 async def announce_leader(runtime: Runtime) -> None:
     """Note the new leader in the event log, if that is possible at once."""
-    text = f"{runtime.member.name} leads the root group"
     try:
-        await runtime.replica.propose(commands.NoteEvent(kind="leader", text=text))
+        await runtime.replica.note(texts.LEADER(runtime.member.name))
     except CfsError as error:
         _LOG.info("leader_not_announced", error=str(error))

@@ -74,7 +74,7 @@ class Insight:
         records = events.read_events(state, after, limit)
         return admin.Events(
             events=tuple(
-                admin.EventRow(number=e.number, at_ms=e.at_ms, kind=e.kind, text=e.text)
+                admin.EventRow(number=e.number, at_ms=e.at_ms, kind=e.kind, text=e.describe())
                 for e in records
             ),
             last=last,

@@ -16,8 +16,9 @@ from cfs.core.api.cluster import ClusterMap
 from cfs.core.errors import NotLeader, Unavailable
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.kv import Reader
-from cfs.core.root import commands, records
+from cfs.core.root import commands, events, records
 from cfs.core.root.commands import AnyCommand
+from cfs.core.root.event_texts import Event
 from cfs.core.root.map import read_map
 from cfs.core.root.nodes import degraded_since
 from cfs.core.root.records import ClusterRecord, NodeRecord
@@ -121,6 +122,10 @@ class RootReplica:
         self.sync()
         assert isinstance(result, commands.Result)
         return result.unwrap()
+
+    async def note(self, event: Event) -> None:
+        """Add an event to the cluster's event log. Raises as `propose` does."""
+        await self.propose(events.command_for(event, self.require().level))
 
     async def settle(self) -> None:
         """Wait until every earlier proposal to the root Raft group is applied or discarded.

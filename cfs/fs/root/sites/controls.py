@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable
 from cfs.core.api import admin
 from cfs.core.errors import Malformed, Refused
 from cfs.core.root import commands
+from cfs.core.root import event_texts as texts
+from cfs.core.root.event_texts import Event
 from cfs.core.root.sites import read_site
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.progress import amount
@@ -28,7 +30,7 @@ class Controls:
         *,
         replica: RootReplica,
         follower: Follower,
-        announce: Callable[[str], Awaitable[object]],
+        announce: Callable[[Event], Awaitable[object]],
         status: Callable[[], Awaitable[admin.SiteStatusReply]],
     ) -> None:
         self._replica = replica
@@ -49,11 +51,12 @@ class Controls:
         if request.rate is not None:  # also before the first copy, which needs it most
             await replica.propose(commands.SetReplication(rate=request.rate))
             limit = f"{amount(request.rate)}/s" if request.rate else "none"
-            await self._announce(f"{by} set the rate limit of replication to {limit}")
+            await self._announce(texts.REPLICATION_LIMITED(by, limit))
         if request.paused is not None and site is not None:
             term = site.term if request.paused else 0
             await replica.propose(commands.SetReplication(paused_term=term))
-            await self._announce(f"{by} {'paused' if request.paused else 'resumed'} replication")
+            wording = texts.REPLICATION_PAUSED if request.paused else texts.REPLICATION_RESUMED
+            await self._announce(wording(by))
             if request.paused:
                 await self._follower.settle()
             else:

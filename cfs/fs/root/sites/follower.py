@@ -46,6 +46,7 @@ from cfs.core.errors import (
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import commands, rounds
+from cfs.core.root import event_texts as texts
 from cfs.core.root.machine import read_secret
 from cfs.core.root.records import Phase, get_counters
 from cfs.core.root.replication import read_replication
@@ -343,8 +344,7 @@ class Follower:
             number=self._begin_pass(),
         )
         if released:
-            text = f"out of space: released the data of files that {site.peer} has deleted"
-            await self._replica.propose(commands.NoteEvent(kind="site", text=text))
+            await self._replica.note(texts.SPACE_RELEASED(site.peer))
         else:
             await self._replica.propose(commands.SetReplication(evicted_moment=before))
         await self._unstage()

@@ -7,7 +7,6 @@ from contextlib import AbstractAsyncContextManager
 
 from cfs.core.api.admin import SiteStatus, TokenCreate, UpgradeFinish
 from cfs.core.api.cluster import Role
-from cfs.core.root.commands import NoteEvent
 from cfs.fs.root.cluster.health.replication_lag import Observed
 from cfs.fs.root.namespace.shard_growth import ShardGrowth
 from cfs.fs.root.namespace.snapshots import Snapshots
@@ -55,12 +54,9 @@ class SiteReplication:
         def enrol(invitation: str) -> Awaitable[None]:
             return links.enrol(replica, invitation)
 
-        def announce(text: str) -> Awaitable[int]:
-            return replica.propose(NoteEvent(kind="site", text=text))
-
         site_state = SiteState(
             replica=replica, shards=all_shards, snapshots=snapshots, observed=observed,
-            announce=announce,
+            announce=replica.note,
         )  # fmt: skip
         self.role_lock = site_state.role_lock
         self.follower = Follower(
@@ -70,7 +66,7 @@ class SiteReplication:
             match_shards=growth.match,
         )  # fmt: skip
         controls = Controls(
-            replica=replica, follower=self.follower, announce=announce,
+            replica=replica, follower=self.follower, announce=replica.note,
             status=lambda: administer(SiteStatus()),
         )  # fmt: skip
         self.source = Source(

@@ -25,6 +25,8 @@ from cfs.core.errors import CfsError, Retryable
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import commands, snapshots
+from cfs.core.root import event_texts as texts
+from cfs.core.root.event_texts import Event
 from cfs.core.root.sites import ABSENT, SITE_KEY, PromotionPhase, SiteRecord, SiteRole, read_site
 from cfs.fs.root.cluster.health import replication_lag
 from cfs.fs.root.namespace.snapshots import Snapshots
@@ -46,7 +48,7 @@ class SiteState:
         shards: AllShards,
         snapshots: Snapshots,
         observed: replication_lag.Observed | None = None,
-        announce: Callable[[str], Awaitable[object]] | None = None,
+        announce: Callable[[Event], Awaitable[object]] | None = None,
     ) -> None:
         """Set up access to this site's replication role.
 
@@ -141,24 +143,22 @@ class SiteState:
         return (await self._snapshots.take(name, scope=ROOT_INO, path="/")).epoch
 
 
-def _event(name: str, was: SiteRecord | None, now: SiteRecord) -> str:
-    """Describe a change of site roles for the event log; empty if the roles stay the same."""
+def _event(name: str, was: SiteRecord | None, now: SiteRecord) -> Event | None:
+    """Describe a change of site roles for the event log; None if the roles stay the same."""
     peer = now.peer
     if was is None:
         primary, secondary = (name, peer) if now.role == SiteRole.WRITES else (peer, name)
-        return f"replication from {primary} to {secondary} begins"
+        return texts.REPLICATION_BEGUN(primary, secondary)
     if not peer:
-        return f"{was.peer} was forgotten: {name} is the only site"
+        return texts.SITE_FORGOTTEN(was.peer, name)
     if now.role == was.role:
         merged = was.common and not now.common
-        return f"failback: {peer} replicates from {name} again" if merged else ""
+        return texts.FAILED_BACK(peer, name) if merged else None
     if now.role == SiteRole.WRITES:
-        how = f"with all changes of {peer}"
-        if now.opening == PromotionPhase.ALONE or was.role == SiteRole.ASIDE:
-            how = f"without the last changes of {peer}, which wait for cfs failback"
-        return f"failover: {name} is the primary (term {now.term}), {how}"
+        alone = now.opening == PromotionPhase.ALONE or was.role == SiteRole.ASIDE
+        return (texts.PROMOTED_ALONE if alone else texts.PROMOTED)(name, now.term, peer)
     if now.role == SiteRole.ASIDE:
-        return f"failover: {peer} has taken over; the last changes of {name} wait for cfs failback"
+        return texts.DIVERGED(peer, name)
     if was.role == SiteRole.ASIDE:
-        return f"failback: {name} replicates from {peer} again"
-    return f"failover: {name} has handed over to {peer} and is the secondary"
+        return texts.FAILED_BACK(name, peer)
+    return texts.HANDED_OVER(name, peer)
