@@ -174,6 +174,7 @@ class Quotas:
         await self.fetch_limits(file.inode.shard, deadline)
         attr = file.inode.attr
         owners = quota.domains(attr) if attr is not None else ()
+        first_refusal = math.inf
         while True:
             try:
                 async with file.acquiring:  # serialize charges: the last one wins
@@ -185,13 +186,15 @@ class Quotas:
                     raise
                 now = trio.current_time()
                 refused_s = now - self._refused.get(owners, -math.inf)
-                if RETRY_FOR_S <= refused_s < FULL_S:
+                # Another file's success clears `_refused`, so each call also has its own limit.
+                first_refusal = min(first_refusal, now)
+                if RETRY_FOR_S <= refused_s < FULL_S or now - first_refusal >= 2 * RETRY_FOR_S:
                     raise
             await self._trim(file)
-            if refused_s < RETRY_FOR_S:
-                await trio.sleep(RETRY_PAUSE_S)
-            else:
+            if refused_s >= RETRY_FOR_S:
                 self._refused[owners] = now
+            if now > first_refusal or refused_s < RETRY_FOR_S:
+                await trio.sleep(RETRY_PAUSE_S)
 
     async def _charge(self, file: File, end: int, ahead: int, deadline: float) -> bool:
         """Reserve quota for a file; return False if its lease was lost. Raises EDQUOT."""

@@ -194,3 +194,27 @@ def test_writers_of_the_same_files_do_not_starve_each_other_of_quota():
             assert (await clients[0].getattr(ino)).size == 5 * 3 * 100
 
     run(scenario)
+
+
+def test_a_write_over_quota_is_refused_promptly_beside_a_growing_file():
+    async def scenario(world):
+        for service in world.services.values():
+            service.transactions.leaders = ExhaustedRoot()
+        await limit(world, MIB)
+        files = await world.client("a")
+        log, _ = await files.create_file(ROOT_INO, b"log", 0o644, os.O_WRONLY | os.O_APPEND)
+        big, _ = await files.create_file(ROOT_INO, b"big", 0o644, os.O_WRONLY)
+
+        async def keep_logging():
+            for _ in range(1000):
+                await files.write(log, 0, b"line")
+                await trio.sleep(0.3)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_logging)
+            with trio.fail_after(10), pytest.raises(FsError) as error:
+                await files.write(big, 2 * MIB, b"x")
+            nursery.cancel_scope.cancel()
+        assert error.value.errno == errno.EDQUOT
+
+    run(scenario)
