@@ -61,6 +61,8 @@ class Contents:
         self._locks = locks
         self._reader = reader
         self._retention = retention
+        self.pages_extend = True
+        """Whether the write-back of pages may extend a file; see `Files.expect_mapped_pages`."""
 
     # --- opening, closing
 
@@ -361,16 +363,24 @@ class Contents:
     # --- writing
 
     async def write(
-        self, fh: int, offset: int, data: bytes | SlabSlice, *, placed: bool = False
+        self,
+        fh: int,
+        offset: int,
+        data: bytes | SlabSlice,
+        *,
+        placed: bool = False,
+        flags: int | None = None,
     ) -> int:
         """Buffer a write and return the number of bytes accepted."""
         handle = self.handles.handle(fh)
-        at = None if handle.flags & _APPEND and not placed else offset
+        flags = handle.flags if flags is None else flags
+        at = None if flags & _APPEND and not placed else offset
         while (count := self._buffer(handle, at, data, placed=placed)) is None:
             await self.prepare_write(handle.file, at, len(data))
             if placed and handle.file.protection is not None:
-                return await self._append_pages(fh, offset, data)
-        if count and handle.flags & SYNCED:
+                count = await self._append_pages(fh, offset, data)
+                break
+        if count and flags & SYNCED:
             await self.fsync(fh)
         return count
 
@@ -391,8 +401,6 @@ class Contents:
         at, new = offset + len(existing), pages[len(existing) :]
         while self._buffer(handle, at, new) is None:
             await self.prepare_write(file, at, len(new))
-        if handle.flags & SYNCED:
-            await self.fsync(fh)
         return len(pages)
 
     def try_write(
@@ -403,15 +411,17 @@ class Contents:
         landing: ReceiveBuffer | None = None,
         *,
         placed: bool = False,
+        flags: int | None = None,
     ) -> int | None:
         """Buffer a write if that needs no waiting; `data` may be a memoryview.
 
         Raises EBADF, EFBIG, EIO.
         """
         handle = self.handles.handle(fh)
-        if handle.flags & SYNCED:
+        flags = handle.flags if flags is None else flags
+        if flags & SYNCED:
             return None
-        at = None if handle.flags & _APPEND and not placed else offset
+        at = None if flags & _APPEND and not placed else offset
         return self._buffer(handle, at, data, landing, placed=placed)
 
     def _buffer(
@@ -442,9 +452,13 @@ class Contents:
             if placed:
                 return None
             file.check_write(appends=offset >= file.size)
+        if placed and not self.pages_extend and offset + count > file.size:
+            # another client has truncated the file under the mapping
+            self._buffer(handle, at, _first(data, max(0, file.size - offset)), placed=True)
+            return count
         if offset + count > SIZE_MAX:
             count = bytes_left_at(offset)
-            data = data.first(count) if isinstance(data, SlabSlice) else data[:count]
+            data = _first(data, count)
         client = self.client
         if landing is not None:
             data = landing.keep(count) or data
@@ -498,6 +512,10 @@ def _check_open(attr: Attr, flags: int, caller: Caller | None) -> None:
         raise FsError(errno.EISDIR)
     if caller is not None:
         access.check(attr, caller, access.wanted(flags))
+
+
+def _first(data: Any, count: int) -> Any:
+    return data.first(count) if isinstance(data, SlabSlice) else data[:count]
 
 
 def _end(file: File, at: int | None, count: int) -> int:

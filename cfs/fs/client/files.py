@@ -132,6 +132,10 @@ class Files:
         """The table of open files, for a gateway that knows which processes they belong to."""
         return self._handles
 
+    def expect_mapped_pages(self) -> None:
+        """Declare that `placed` writes come only from mappings, and so never extend a file."""
+        self._contents.pages_extend = False
+
     def lend_to(self, tables: Tables) -> Loans:
         """Return the means to lend the extents of open files to the native engine."""
         return Loans(self.client, tables, self._reader.tiles)
@@ -658,15 +662,21 @@ class Files:
         await self._contents.keep(ino, seconds)
 
     async def write(
-        self, fh: int, offset: int, data: bytes | SlabSlice, *, placed: bool = False
+        self,
+        fh: int,
+        offset: int,
+        data: bytes | SlabSlice,
+        *,
+        placed: bool = False,
+        flags: int | None = None,
     ) -> int:
         """Buffer a write and return the number of bytes accepted.
 
         O_APPEND ignores `offset` unless `placed` is set. `placed` marks pages modified through
-        mmap, which the kernel may write back through any open handle. Raises ENOSPC, EDQUOT, EFBIG,
-        EPERM, EIO.
+        mmap, which the kernel may write back through any open handle. `flags` replaces the handle's
+        O_APPEND, O_SYNC and O_DSYNC for this write. Raises ENOSPC, EDQUOT, EFBIG, EPERM, EIO.
         """
-        return await self._contents.write(fh, offset, data, placed=placed)
+        return await self._contents.write(fh, offset, data, placed=placed, flags=flags)
 
     def try_write(
         self,
@@ -676,6 +686,7 @@ class Files:
         landing: ReceiveBuffer | None = None,
         *,
         placed: bool = False,
+        flags: int | None = None,
     ) -> int | None:
         """Buffer a write if that needs no waiting; `data` may be a memoryview.
 
@@ -683,7 +694,7 @@ class Files:
 
         The data is copied, unless it was received into `landing` and can stay there.
         """
-        return self._contents.try_write(fh, offset, data, landing, placed=placed)
+        return self._contents.try_write(fh, offset, data, landing, placed=placed, flags=flags)
 
     async def wait_writable(self, fh: int, offset: int, count: int) -> None:
         """Wait until `try_write` accepts `count` bytes at `offset`. Raises as `write`."""

@@ -11,5 +11,6 @@ losses     lost changes and locks, until they are reported
 buffer     the limit on dirty data across all files
 space      checks the cluster's free space before data is buffered
 quotas     reserves quota before data is buffered
+split_append  delays a recall between the parts of one append
 fifo_lock  a compact FIFO lock
 """

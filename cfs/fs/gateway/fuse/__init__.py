@@ -9,6 +9,7 @@ invalidate     invalidates the kernel's attribute and page caches
 known_inodes   tracks the inodes and pages that the kernel has cached
 mount_table    parses /proc/self/mountinfo and resolves mount point paths
 control_requests control requests that `cfs` commands send to a mount
+page_reads     reads data for the page cache under a lease
 permissions    decides which requests are checked again after the kernel's check
 seal           makes the directory below a mount immutable
 user_table     the mount's entry in /run/mount/utab, for umount(8) and systemd

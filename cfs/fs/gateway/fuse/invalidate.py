@@ -12,12 +12,16 @@ before it reads from its pages, and `settled` withholds them until the pages are
 
 A last page that the kernel padded with zeroes is invalidated before the kernel learns that the file
 has grown (`Inodes.ends`, `before_size`).
+
+An invalidation writes modified pages back first, but a store overwrites them. Data is therefore
+stored only into files that are not open for writing (`kernel.prefetch`).
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import math
 from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
@@ -29,6 +33,8 @@ _LOG = structlog.get_logger()
 
 THREADS = 8
 PAGE = 4096
+TAINTED_S = 0.02
+"""How long pages that no lease covers stay cached, so that their reader can make progress."""
 STOP_S = 1.0
 """How long in-flight notifications may take at shutdown before the connection is aborted."""
 
@@ -39,6 +45,9 @@ Notify = Callable[[int, bool], None]
 Store = Callable[[int, int, bytes], None]
 """Callback that inserts file data into the page cache: inode, offset, data."""
 
+Extend = Callable[[int, int], None]
+"""Callback that raises the kernel's size of a file and changes no page: inode, size."""
+
 ExpireEntries = Callable[[int], Awaitable[None]]
 """Callback that expires the kernel's cached entries of a directory."""
 
@@ -46,7 +55,7 @@ ExpireEntries = Callable[[int], Awaitable[None]]
 class _Pending:
     """An in-flight invalidation of an inode's pages."""
 
-    __slots__ = ("again", "attributes_dropped", "done", "releasable")
+    __slots__ = ("again", "attributes_dropped", "done", "drop_began", "releasable")
 
     def __init__(self) -> None:
         self.again = False
@@ -55,6 +64,8 @@ class _Pending:
         """Event set once kernel cache invalidation allows the inode's lease to be released."""
         self.attributes_dropped = False
         """Whether the kernel's cached attributes of the inode have been invalidated yet."""
+        self.drop_began = math.inf
+        """When the kernel was last told to drop the pages."""
 
 
 class _Drop:
@@ -76,11 +87,15 @@ class Invalidator:
         notify: Notify,
         end_names: ExpireEntries | None = None,
         store: Store | None = None,
+        extend: Extend | None = None,
     ) -> None:
         self._inodes = inodes
         self._notify = notify
         self._end_names = end_names
         self._store = store
+        self._extend = extend
+        self._expiring: set[int] = set()
+        """The tainted inodes whose invalidation is scheduled."""
         self._ends: dict[int, _Drop] = {}
         """In-flight invalidations of zero-padded pages, by inode."""
         self._stores: dict[int, trio.Event] = {}
@@ -156,31 +171,58 @@ class Invalidator:
         The data must be current. A recalled lease is released only after the data is invalidated
         again.
         """
+        if self._store is not None:
+            if len(data) % PAGE and self._inodes.is_cached(ino):
+                self._inodes.padded(ino, offset + len(data))
+            await self._insert(ino, functools.partial(self._store, ino, offset, data))
+
+    async def extend(self, ino: int, size: int) -> None:
+        """Raise the kernel's size of a file, if it is smaller. Call `before_size` first."""
+        if self._extend is not None and size:
+            await self._insert(ino, functools.partial(self._extend, ino, size))
+
+    async def _insert(self, ino: int, call: Callable[[], None]) -> None:
         while (earlier := self._stores.get(ino)) is not None:
             await earlier.wait()
-        if self._stopped or self._store is None or not self._inodes.is_cached(ino):
+        if self._stopped or not self._inodes.is_cached(ino):
             return
-        if len(data) % PAGE:
-            self._inodes.padded(ino, offset + len(data))
         done = self._stores[ino] = trio.Event()
         try:
-            await trio.to_thread.run_sync(self._store, ino, offset, data, limiter=self._limiter)
-        except FileNotFoundError:
-            pass  # the kernel has evicted the inode
-        except OSError as error:
-            _LOG.warning("store_failed", ino=ino, error=str(error))
+            await self._in_thread(ino, call, self._limiter)
         finally:
             del self._stores[ino]
             done.set()
+
+    def taint(self, ino: int) -> None:
+        """Record that a file has pages that no recall will invalidate, and drop them shortly."""
+        self._inodes.tainted.add(ino)
+        if ino not in self._expiring:
+            self._expiring.add(ino)
+            assert self._nursery is not None, "start the invalidator first"
+            self._nursery.start_soon(self._expire, ino)
+
+    async def _expire(self, ino: int) -> None:
+        await trio.sleep(TAINTED_S)
+        self._expiring.remove(ino)
+        await self.settled(ino)
+
+    def will_drop(self, ino: int, cached_at: float) -> bool:
+        """Return whether an invalidation in flight has yet to meet a page locked since a time."""
+        pending = self._pending.get(ino)
+        return pending is not None and (pending.again or pending.drop_began > cached_at)
 
     def pending(self, ino: int) -> bool:
         """Return whether the kernel may still cache pages read before the last lease recall."""
         return ino in self._pending or ino in self._inodes.tainted
 
     async def settled(self, ino: int) -> None:
-        """Wait until the kernel caches no pages read before the last lease recall."""
-        if ino in self._inodes.tainted and ino not in self._pending and not self._stopped:
+        """Wait until the kernel has dropped the pages that may have been stale at this call."""
+        await self._idle(ino)
+        if ino in self._inodes.tainted and not self._stopped:
             self._begin(ino)
+            await self._idle(ino)
+
+    async def _idle(self, ino: int) -> None:
         while (pending := self._pending.get(ino)) is not None:
             await pending.done.wait()
 
@@ -270,20 +312,21 @@ class Invalidator:
         with trio.CancelScope(shield=True):
             try:
                 while True:
-                    pending.again = False
+                    pending.again, pending.drop_began = False, math.inf
                     await self._send(ino, attributes_only=True)
                     pending.attributes_dropped = True
                     if self._writes.get(ino):
                         pending.releasable.set()
                     if (storing := self._stores.get(ino)) is not None:
                         await storing.wait()
+                    self._inodes.tainted.discard(ino)
+                    pending.drop_began = trio.current_time()
                     await self._drop_pages(ino)
                     if self._end_names is not None:
                         await self._end_names(ino)
                     if not pending.again:
                         break
             finally:
-                self._inodes.tainted.discard(ino)
                 del self._pending[ino]
                 pending.done.set()
                 pending.releasable.set()

@@ -6,7 +6,7 @@ evicted the inode and needs no invalidation.
 
 Cached pages survive an open if the same lease has been held since they were read. Pages read
 without a lease are *tainted*: no recall will invalidate them, so they are dropped before the kernel
-next receives attributes.
+next receives attributes, and for the sake of mappings also unprompted (`Invalidator.taint`).
 
 After a short READ, the kernel pads the last page with zeroes (`ends`). Linux applies a larger file
 size before it drops that page, so a concurrent reader would get zeroes instead of the new data. The

@@ -22,7 +22,6 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access
-from cfs.fs.gateway.fuse.invalidate import PAGE
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.flags import GETATTR_FH, SETXATTR_ACL_KILL_SGID, Fattr
 from cfs.fs.gateway.fuse.kernel.message import Request
@@ -92,7 +91,7 @@ class Attributes(Handlers):
         if fh is not None and stat.S_ISREG(attr.mode):
             self.files.handle(fh).check_fence()
         if fh is not None and stat.S_ISREG(attr.mode) and discarded:
-            await self._force_size(ino, fh, attr.size)
+            await self._force_size(attr)
         return self.attributes(attr)
 
     async def _settled(self, ino: int) -> Attr:
@@ -101,19 +100,16 @@ class Attributes(Handlers):
             await self.invalidator.settled(ino)
         return await self.files.getattr(ino)
 
-    async def _force_size(self, ino: int, fh: int, size: int) -> None:
+    async def _force_size(self, attr: Attr) -> None:
         """Force the kernel to learn a file's size when it would discard the GETATTR reply.
 
         The kernel discards attributes that it requested before an invalidation or before it
         accepted other attributes. The read(2) that requested them would then stop at the old end of
-        file. Storing the last page also updates the size.
+        file.
         """
-        start = max(0, size - 1) // PAGE * PAGE
-        data = await self.files.read(fh, start, size - start)
-        if len(data) == size - start and not self.inodes.writes_back:
-            if self.files.lease_epoch(ino) is None:
-                self.inodes.tainted.add(ino)
-            await self.invalidator.store(ino, start, data)
+        if not self.inodes.writes_back:
+            latest = self.files.try_getattr(attr.ino) or attr  # it may have been truncated since
+            await self.invalidator.extend(attr.ino, min(attr.size, latest.size))
 
     def statx(self, request: Request) -> HandlerResult:
         """Handle the FUSE STATX request: the GETATTR fields plus the birth time."""

@@ -6,6 +6,10 @@ A read of cached data is answered directly, without a task or another copy.
 Files opened with O_APPEND bypass the page cache. The kernel would append at the last size it saw,
 which another client may have changed, whereas `Files` appends at the true end. With the write-back
 cache (an exclusive mount), the kernel's offset is correct.
+
+Each WRITE carries the flags of its call, which F_SETFL and RWF_DSYNC make differ from those of the
+open, and they decide about appending and durability. If O_APPEND is set later, the append goes
+through the page cache, where it may land at the wrong offset and be split at a page boundary.
 """
 
 from __future__ import annotations
@@ -20,11 +24,13 @@ from cfs.core.errors import FsError
 from cfs.fs.client.names import is_gone
 from cfs.fs.client.receive_buffer import SlabSlice
 from cfs.fs.gateway.fuse.callers import Creator
+from cfs.fs.gateway.fuse.invalidate import PAGE
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.attributes import Attributes
 from cfs.fs.gateway.fuse.kernel.flags import (
     FSYNC_DATA,
     OPEN_KILL_SUIDGID,
+    READ_LOCKOWNER,
     WRITE_CACHE,
     WRITE_KILL_SUIDGID,
     Fopen,
@@ -38,13 +44,12 @@ from cfs.fs.gateway.fuse.kernel.replies import (
     Replies,
     done,
 )
+from cfs.fs.gateway.fuse.page_reads import read_pages
 from cfs.fs.gateway.fuse.permissions import Origin
 from cfs.fs.gateway.privileges import may_have_privileges
 
 _KEEP_CACHE = int(Fopen.KEEP_CACHE)
 _CHANGING = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
-_BYPASS_CACHE = os.O_APPEND | os.O_DIRECT
-"""Open flags with which writes bypass the page cache."""
 _DIRECT = int(Fopen.DIRECT_IO | Fopen.PARALLEL_DIRECT_WRITES)
 
 
@@ -147,57 +152,67 @@ class Contents(Handlers):
 
     def read(self, request: Request) -> HandlerResult:
         """Handle the FUSE READ request."""
-        fh, offset, size, *_ = request.fields
+        fh, offset, size, flags, *_ = request.fields
         data = self.files.try_read(fh, offset, size)
         if data is None:
-            return self._read(request.node, fh, offset, size, request.pid)
+            direct = bool(flags & READ_LOCKOWNER)
+            return self._read(request.node, fh, offset, size, request.pid, direct=direct)
         if len(data) < size:
             self.inodes.padded(request.node, offset + len(data), request.pid)
         return data
 
-    async def _read(self, ino: int, fh: int, offset: int, size: int, reader: int) -> bytes:
-        if not self.files.handle(fh).flags & os.O_DIRECT:  # such reads bypass the page cache
-            self.prefetcher.fetched(ino, fh, offset, size)
-        data = await self.files.read_to_end(fh, offset, size)
+    async def _read(
+        self, ino: int, fh: int, offset: int, size: int, reader: int, *, direct: bool
+    ) -> bytes:
+        if direct:
+            return await self.files.read_to_end(fh, offset, size)
+        self.prefetcher.fetched(ino, fh, offset, size)
+        data = await read_pages(self.files, self.invalidator, fh, offset, size)
         if len(data) < size:
             self.inodes.padded(ino, offset + len(data), reader)
-        if self.files.lease_epoch(ino) is None:
-            self.inodes.tainted.add(ino)
         return data
 
     def write(self, request: Request) -> HandlerResult:
         """Handle the FUSE WRITE request."""
-        fh, offset, size, flags, _, opened, _ = request.fields
+        fh, offset, size, flags, _, how, _ = request.fields
         data = request.data
         if len(data) != size:
             raise FsError(errno.EINVAL)
         ino = request.node
+        how &= self.open_flags
         placed = flags & WRITE_CACHE != 0
         ids = flags & WRITE_KILL_SUIDGID != 0 or self.permissions.callers.squash
         if not may_have_privileges(self.files, ino, ids=ids):
-            written = self.files.try_write(fh, offset, data, self.receive_buffer, placed=placed)
+            written = self.files.try_write(
+                fh, offset, data, self.receive_buffer, placed=placed, flags=how
+            )
             if written is not None:
                 reply = message.WRITE_OUT.pack(written, 0)
-                if self._is_hidden(ino, fh, offset + written, opened) and not (
+                if self._wrote(ino, fh, offset + written, how, placed=placed) and not (
                     self.drops_first and self.inodes.dropped_by(ino, request.pid)
                 ):
                     return self._reply_when_visible(ino, fh, reply)
                 return reply
         held = self.receive_buffer.keep(size) or bytes(data)
-        return self._write(
-            ino, fh, offset, held, placed=placed, ids=ids, origin=request, opened=opened
-        )
+        return self._write(ino, fh, offset, held, placed=placed, ids=ids, origin=request, how=how)
 
-    def _is_hidden(self, ino: int, fh: int, end: int, opened: int) -> bool:
-        """Return whether zero padding in the page cache hides data that was just written.
+    def _wrote(self, ino: int, fh: int, end: int, how: int, *, placed: bool) -> bool:
+        """Record a write's effect on the page cache; return whether zero padding hides its data.
 
         That cannot happen for a buffered write, which the kernel has copied into its pages up to
-        `end`. `opened` holds the file's open flags.
+        `end`. Its reply must not wait for an invalidation, because one of those pages is locked.
         """
+        if placed:
+            return False
         handle = self.files.handle(fh)
-        if (handle.flags | opened) & _BYPASS_CACHE:
-            return self.invalidator.padding_hides(ino, handle.file.size)
+        file = handle.file
+        if handle.flags & os.O_APPEND or how & os.O_DIRECT:
+            return self.invalidator.padding_hides(ino, file.size)
         self.inodes.filled(ino, end)
+        if how & os.O_APPEND:
+            self.files.client.split_appends.wrote(ino, may_continue=not end % PAGE)
+            if end != file.size:
+                self.invalidator.taint(ino)
         return False
 
     async def _reply_when_visible(self, ino: int, fh: int, reply: bytes) -> bytes:
@@ -214,17 +229,17 @@ class Contents(Handlers):
         placed: bool,
         ids: bool,
         origin: Origin,
-        opened: int,
+        how: int,
     ) -> bytes:
         self.invalidator.write_begins(ino)
         try:
             if may_have_privileges(self.files, ino, ids=ids):
                 await self.strip(ino, origin if ids else None)
-            written = await self.files.write(fh, offset, data, placed=placed)
+            written = await self.files.write(fh, offset, data, placed=placed, flags=how)
         finally:
             self.invalidator.write_ends(ino)
         reply = message.WRITE_OUT.pack(written, 0)
-        hidden = self._is_hidden(ino, fh, offset + written, opened)
+        hidden = self._wrote(ino, fh, offset + written, how, placed=placed)
         return await self._reply_when_visible(ino, fh, reply) if hidden else reply
 
     def flush(self, request: Request) -> HandlerResult:

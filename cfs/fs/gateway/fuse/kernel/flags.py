@@ -63,6 +63,8 @@ class Fattr(IntFlag):
 
 GETATTR_FH = 1 << 0
 OPEN_KILL_SUIDGID = 1 << 0
+READ_LOCKOWNER = 1 << 1
+"""Set exactly on the reads that bypass the page cache."""
 WRITE_CACHE = 1 << 0
 WRITE_KILL_SUIDGID = 1 << 2
 RELEASE_FLOCK_UNLOCK = 1 << 1

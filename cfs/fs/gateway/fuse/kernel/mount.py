@@ -141,7 +141,11 @@ def build(
     notifier = Notifier(device)
     entries = Entries(with_root_node(options.root, notifier.expire))
     invalidator = Invalidator(
-        inodes, with_root_node(options.root, notifier.drop), entries.end, notifier.store
+        inodes,
+        with_root_node(options.root, notifier.drop),
+        entries.end,
+        notifier.store,
+        notifier.extend,
     )
     operations = Operations(files, inodes, invalidator, entries)
     operations.replies.aliases.invalidate = with_root_node(options.root, notifier.drop_entry)

@@ -14,6 +14,8 @@ They must therefore be sent from a worker thread, never from the event loop that
 from __future__ import annotations
 
 import contextlib
+import errno
+import mmap
 import os
 from collections.abc import Collection, Iterable
 from struct import Struct
@@ -63,6 +65,7 @@ class Notifier:
 
     def __init__(self, device: int) -> None:
         self._device = device
+        self._unreadable = mmap.mmap(-1, 1, prot=0)
 
     def drop(self, ino: int, attributes_only: bool) -> None:  # noqa: FBT001 the port's shape
         """Invalidate a cached inode. Raises FileNotFoundError if it is not cached."""
@@ -71,6 +74,19 @@ class Notifier:
     def store(self, ino: int, offset: int, data: bytes) -> None:
         """Insert data into the page cache. Raises FileNotFoundError for an uncached inode."""
         os.writev(self._device, (store(ino, offset, len(data)), data))
+
+    def extend(self, ino: int, size: int) -> None:
+        """Raise the kernel's size of a file without changing a page. Raises FileNotFoundError.
+
+        Only STORE sets the size unconditionally, and only if it carries data, which could overwrite
+        a store through a mapping. The kernel sets the size before it copies (`fuse_notify_store`),
+        so the data is one byte of unreadable memory, and the copy fails with nothing written.
+        """
+        try:
+            os.writev(self._device, (store(ino, size - 1, 1), self._unreadable))
+        except OSError as error:
+            if error.errno != errno.EFAULT:
+                raise
 
     def expire(self, parent: int, names: Collection[bytes]) -> None:
         """Expire cached directory entries; blocks on the directory lock."""

@@ -45,7 +45,7 @@ class SyncingSession(SharedSession):
         self._handlers.update(self._offering)
 
     def _write_or_burst(self, request: Request) -> HandlerResult:
-        if self._files.handle(request.fields[0]).flags & SYNCED and self._burst(request):
+        if request.fields[5] & SYNCED and self._burst(request):
             return None
         return self._in_python[request.opcode](request)
 

@@ -11,6 +11,10 @@ ACL. With libfuse the kernel clears set-id bits, except for O_TRUNC, which is ha
 
 Files opened with O_APPEND bypass the page cache. The kernel would append at the last size it saw,
 which another client may have changed, whereas `Files` appends at the true end.
+
+pyfuse3 hides the flags of a write, so those of the open apply. The kernel follows a synchronous
+write with FSYNC only if it went through the page cache or was not asynchronous. A write through a
+file opened with O_DIRECT may therefore carry an unseen RWF_DSYNC, and is always made durable.
 """
 
 # ruff: noqa: ARG002  pyfuse3 names the arguments of its handlers
@@ -37,6 +41,7 @@ from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import whiteout
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.fs.gateway.fuse.libfuse.listing import Listing
+from cfs.fs.gateway.fuse.page_reads import read_pages
 from cfs.fs.gateway.fuse.permissions import Permissions
 from cfs.fs.gateway.subtree import inode_in
 
@@ -382,9 +387,7 @@ class FuseHandlers(pyfuse3.Operations):
     @translate_errors
     async def read(self, fh: int, off: int, size: int) -> bytes:
         ino = self.files.handle(fh).file.ino
-        data = await self.files.read_to_end(fh, off, size)
-        if self.files.lease_epoch(ino) is None:
-            self.inodes.tainted.add(ino)
+        data = await read_pages(self.files, self.invalidator, fh, off, size)
         if len(data) < size:
             self.inodes.padded(ino, off + len(data))
         return data
@@ -393,9 +396,10 @@ class FuseHandlers(pyfuse3.Operations):
     async def write(self, fh: int, off: int, buf: bytes) -> int:
         handle = self.files.handle(fh)
         ino = handle.file.ino
+        flags = handle.flags | (os.O_DSYNC if handle.flags & os.O_DIRECT else 0)
         self.invalidator.write_begins(ino)
         try:
-            written = await self.files.write(fh, off, buf)
+            written = await self.files.write(fh, off, buf, flags=flags)
         finally:
             self.invalidator.write_ends(ino)
         if handle.flags & (os.O_APPEND | os.O_DIRECT):  # bypasses the page cache
