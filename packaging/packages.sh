@@ -14,7 +14,7 @@ fi
 [ "${1:-}" = guests ] && packages="$packages git iproute2 mmdebstrap nftables systemd-container"
 case "${1:-}" in dist | guests | test) packages="$packages git openssl patchelf" ;; esac
 [ "${1:-}" = lintian ] && packages=lintian
-[ "${1:-}" = test ] && packages="$packages chromium"
+[ "${1:-}" = test ] && packages="$packages chromium cpio"
 samba="samba samba-vfs-modules libnss-wrapper smbclient"
 [ "${1:-}" = test ] && packages="$packages $samba libnfs13 libnfs-utils"
 [ "${1:-}" = guests ] && packages="$packages $samba samba-testsuite user-mode-linux kmod rpcbind nfs-common cifs-utils nfs-ganesha nfs-ganesha-vfs acl rsync sqlite3"

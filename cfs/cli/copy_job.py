@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from cfs.cli.commands.jobs import follow_on
-from cfs.cli.mount_control import open_control
+from cfs.cli.mount_control import handle_of, open_control
 from cfs.cli.mounted import MountedPath
 from cfs.cli.output.report import report
 from cfs.core.errors import Refused
@@ -27,7 +27,7 @@ Rate = Annotated[
 
 
 def run_copy_job(
-    source: str,
+    source: MountedPath,
     target: MountedPath,
     *,
     restore: bool,
@@ -36,16 +36,14 @@ def run_copy_job(
     as_json: bool,
     detach: bool,
 ) -> None:
-    """Start a tree copy job, or attach to the running one, and follow it. Raises Refused.
-
-    `source`: a path from the mount's root.
-    """
+    """Start a tree copy job, or attach to the running one, and follow it. Raises Refused."""
     name = b"" if target.path == target.root else os.fsencode(target.path.name)
     directory = target.path.parent if name else target.path
     if not os.access(directory, os.R_OK) and target.path.is_dir():
         directory, name = target.path, b""
     request = ControlRequest(
-        source=os.fsencode(source),
+        source=os.fsencode(source.served),
+        handle=handle_of(source.path),
         name=name,
         path=stored_path(target.inside),
         restore=restore,

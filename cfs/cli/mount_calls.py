@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from cfs.cli.mount_control import MountControl
+from cfs.cli.mount_control import MountControl, handle_of
 from cfs.cli.mounted import locate
+from cfs.fs.client.numbers import inode_of
 from cfs.fs.display.escaping import stored_path
 from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from cfs.fs.trash.calls import Node, Place
@@ -56,7 +57,7 @@ class MountCalls:
     def link(self, path: Path, ino: int, name: str, parent: int) -> bool:
         file = os.open(path, os.O_PATH | os.O_NOFOLLOW)
         try:
-            if same := os.fstat(file).st_ino == ino:
+            if same := inode_of(os.fstat(file).st_ino) == ino:
                 os.link(f"/proc/self/fd/{file}", name, dst_dir_fd=parent)
         finally:
             os.close(file)
@@ -69,6 +70,7 @@ class MountCalls:
         target = self.root / destination.lstrip("/")
         mount = MountControl(target.parent if name else target, parent)
         request = ControlRequest(
+            handle=handle_of(source),
             source=os.fsencode(source.relative_to(self.root)),
             name=os.fsencode(name),
             path=stored_path(destination),

@@ -10,14 +10,15 @@ import errno
 import fcntl
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from cfs.cli.mounted import locate
 from cfs.core.errors import Refused
-from cfs.fs.gateway.fuse.control_requests import ATTRIBUTE, ControlRequest
+from cfs.fs.gateway.fuse.control_requests import ATTRIBUTE, HANDLE_ATTRIBUTE, ControlRequest
 
 
 class MountControl:
@@ -47,6 +48,11 @@ class MountControl:
         """Send a control request to the mount daemon and return the reply. Raises Refused."""
         from cfs.fs.gateway.fuse.kernel.controls import ORDER, pack, unpack  # noqa: PLC0415 - slow import
 
+        if order.job:  # it may work anywhere in this process's view of the mount
+            with suppress(Refused):
+                order = msgspec.structs.replace(
+                    order, handle=handle_of(locate(self.directory).root)
+                )
         body = msgspec.msgpack.encode(order)
         buffer = bytearray(pack(body))
         try:
@@ -68,6 +74,19 @@ class MountControl:
         if "error" in reply:
             raise Refused(reply["error"])
         return reply
+
+
+def handle_of(path: Path) -> bytes:
+    """Return the proof that this process can reach a path on a mount. Raises Refused.
+
+    It is empty if the mount runs an earlier release, which needs none.
+    """
+    try:
+        return os.getxattr(path, HANDLE_ATTRIBUTE, follow_symlinks=False)
+    except OSError as error:
+        if error.errno in {errno.EOPNOTSUPP, errno.ENODATA}:
+            return b""
+        raise Refused(f"{path}: {error.strerror}") from error
 
 
 @contextmanager

@@ -36,6 +36,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
     dev: bool = False
     subdir: str = ""
     exclusive: bool = False
+    renumber: bool = False
+    no_control: bool = False
     cache: CacheSettings = CacheSettings()
 
     def words(self) -> list[str]:
@@ -46,6 +48,8 @@ class View(msgspec.Struct, frozen=True, kw_only=True):
         words += ["--suid"] if self.suid else []
         words += ["--dev"] if self.dev else []
         words += ["--exclusive"] if self.exclusive else []
+        words += ["--renumber-inodes"] if self.renumber else []
+        words += ["--no-control"] if self.no_control else []
         words += self.cache.words()
         return [*words, "--subdir", self.subdir] if self.subdir else words
 
@@ -105,6 +109,10 @@ _SWITCHES: dict[str, tuple[str, bool]] = {
     "seal": ("seal", True),
     "noseal": ("seal", False),
     "exclusive": ("exclusive", True),
+    "renumber_inodes": ("renumber", True),
+    "nocontrol": ("no_control", True),
+    "no_control": ("no_control", True),
+    "control": ("no_control", False),
     "remount": ("remount", True),
 }
 """The field and value that each flag-style mount option sets."""

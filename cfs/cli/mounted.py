@@ -9,6 +9,7 @@ from pathlib import Path
 
 from cfs.core.api.snapshots import PATH_XATTR, ROOT_PREFIX
 from cfs.core.errors import Refused
+from cfs.fs.client.numbers import inode_of
 from cfs.fs.display.escaping import stored_path
 from cfs.fs.gateway.fuse.mount_table import KIND, mounts, resolved
 from cfs.fs.node.quantity import ConfigurationError
@@ -102,7 +103,7 @@ def directory_of(path: Path) -> tuple[int, str]:
     place = locate(path)
     if not place.path.is_dir():
         raise Refused(f"{path} is not a directory; snapshots apply to directory trees")
-    return place.path.stat().st_ino, place.inside
+    return inode_of(place.path.stat().st_ino), place.inside
 
 
 def in_snapshot(place: MountedPath, name: str) -> Path:

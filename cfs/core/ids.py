@@ -14,6 +14,7 @@ group *s + 1*.
 
 from __future__ import annotations
 
+import functools
 from typing import NewType
 
 Ino = NewType("Ino", int)
@@ -57,6 +58,17 @@ def shard_of(ino: Ino) -> ShardId:
 def serial_of(ino: Ino) -> int:
     """Return the per-shard serial number of an inode."""
     return ino & SERIAL_MAX
+
+
+@functools.cache
+def serial_start(shard: ShardId) -> int:
+    """Return the number above which a shard counts its inodes, from feature level 6.
+
+    Programs that keep 32 bits of an inode number must not confuse files of different shards. The
+    start is the shard's number with its bits reversed, so that any count of shards divides the
+    32-bit range evenly, within a factor of two. Shard 0 starts at 0.
+    """
+    return int(f"{shard:032b}"[::-1], 2)
 
 
 def group_of(shard: ShardId) -> GroupId:

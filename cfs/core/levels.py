@@ -70,6 +70,12 @@ TRUSTED_TIME = 6
 """From this level, commands carry a separate time by which retention and audit entries expire."""
 ADOPTION = 6
 """The feature level from which a joining storage node can adopt the disks of a lost one."""
+UNPRIVILEGED_ROOT = 6
+"""From this level, a caller can be user 0 without privileges."""
+ENTRY_CHECKS = 6
+"""The feature level for `meta.check_entries`."""
+STAGGERED_SERIALS = 6
+"""From this level, each shard numbers its new inodes from its own start."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
 SHARD_INDEXES = 5

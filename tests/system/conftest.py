@@ -16,7 +16,10 @@ elif not Path("/dev/fuse").exists():
 
 TOGETHER = (
     "bindings",
+    "containers",
+    "data_interface",
     "locks",
+    "moved_directories",
     "permissions",
     "programs",
     "races",

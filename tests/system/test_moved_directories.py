@@ -4,10 +4,11 @@ import os
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
-from tests.system.cluster import full
+from tests.system.cluster import full, run, until
 
 
 @pytest.fixture(scope="module")
@@ -65,3 +66,27 @@ def test_a_working_directory_follows_the_move(views):
     shown = subprocess.check_output(["sh", "-c", script, "sh", here, there], cwd=here / "todo/job")
     assert shown.decode() == f"{here}/doing/job\n"
     assert (there / "doing/job/made").exists()
+
+
+@pytest.mark.parametrize("below", [".", "part"])
+def test_dot_dot_is_right_immediately_after_another_mount_moves_a_directory(views, below):
+    here, there = views
+    (here / "todo/job/part").mkdir(parents=True)
+    for parent in ("todo", "doing", "done"):
+        (here / parent / "conf").write_text(parent + " ")
+    script = """
+        mv "$1/todo/job" "$1/doing"; cat "$2/conf"
+        mv "$1/doing/job" "$1/done/renamed"; cat "$2/conf"; env pwd -P
+    """
+    up = ".." if below == "." else "../.."
+    shown = run("sh", "-ec", script, "sh", there, up, cwd=here / "todo/job" / below).stdout
+    assert shown == f"doing done {here / 'done/renamed' / below}\n"
+
+
+def test_getcwd_follows_the_rename_of_an_ancestor_unprompted(views):
+    here, there = views
+    (here / "todo/job").mkdir()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, cwd=here / "todo/job") as idle:
+        (there / "todo").rename(there / "later")
+        cwd = Path(f"/proc/{idle.pid}/cwd")
+        until(lambda: cwd.readlink() == here / "later/job", seconds=30, what=cwd.readlink)

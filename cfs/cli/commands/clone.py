@@ -45,6 +45,4 @@ def clone(
         raise Refused(f"{target} exists; choose another name, or continue a clone with --resume")
     if from_.path == to.path or from_.path in to.path.parents:
         raise Refused(f"{target} is inside {source}; choose a target outside it")
-    run_copy_job(
-        from_.served, to, restore=False, remove=False, rate=rate, as_json=as_json, detach=detach
-    )
+    run_copy_job(from_, to, restore=False, remove=False, rate=rate, as_json=as_json, detach=detach)

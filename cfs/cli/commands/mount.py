@@ -112,6 +112,19 @@ def mount(
     ] = "",
     cache_dir: CacheDir = "",
     cache_size: CacheSize = "",
+    no_control: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option(
+            "--no-control", help="Refuse the requests of cfs clone, warmup and similar commands."
+        ),
+    ] = False,
+    renumber: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option(
+            "--renumber-inodes",
+            help="Give files from before feature level 6 inode numbers that differ in 32 bits.",
+        ),
+    ] = False,
 ) -> None:
     """Mount the file system.
 
@@ -119,9 +132,17 @@ def mount(
     non-root user is private to that user unless /etc/fuse.conf contains user_allow_other.
     """
     view = View(
-        read_only=read_only, root_squash=root_squash, noatime=noatime, suid=suid, dev=dev,
-        subdir=subdir, exclusive=exclusive, cache=CacheSettings.parse(cache_dir, cache_size),
-    )  # fmt: skip
+        read_only=read_only,
+        root_squash=root_squash,
+        noatime=noatime,
+        suid=suid,
+        dev=dev,
+        subdir=subdir,
+        exclusive=exclusive,
+        cache=CacheSettings.parse(cache_dir, cache_size),
+        no_control=no_control,
+        renumber=renumber,
+    )
     check_options(view, binding)
     startup = _startup(wait, take_over=take_over)
     if take_over and (not foreground or binding == "pyfuse3"):
@@ -338,6 +359,8 @@ def _options(
         suid=view.suid,
         dev=view.dev,
         exclusive=view.exclusive,
+        renumber=view.renumber,
+        control=not view.no_control,
         kernel_flags=startup.kernel_flags(),
     )
 

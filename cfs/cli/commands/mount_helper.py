@@ -42,13 +42,11 @@ def mount_helper(
 ) -> None:
     """Mount from fstab or mount -t cfs (run by /sbin/mount.cfs).
 
-    The options ro, root_squash, noatime, suid, dev, exclusive, subdir=PATH,
-    cache_dir=PATH, cache_size=SIZE, binding=NAME, metrics=HOST:PORT and
-    wait=SECONDS are those of cfs mount. The
-    kernel enforces noexec and nosymfollow. With seal, the directory below the
-    mount is made immutable, so that nothing is written to the local disk while
-    the mount is absent; it is the default when systemd mounts, and noseal turns
-    it off.
+    The options ro, root_squash, noatime, suid, dev, exclusive, nocontrol,
+    renumber_inodes, subdir=PATH, cache_dir=PATH, cache_size=SIZE, binding=NAME, metrics=HOST:PORT
+    and wait=SECONDS are those of cfs mount. The kernel enforces noexec and nosymfollow. With seal,
+    the directory below the mount is made immutable, so that nothing is written to the local disk
+    while the mount is absent; it is the default when systemd mounts, and noseal turns it off.
 
     Their opposites and the options of mount itself (_netdev, nofail, noauto,
     x-*) are accepted. Any other option is refused, including sync, dirsync and
@@ -105,7 +103,7 @@ def _check_remount(mountpoint: Path, text: str, wanted: Options) -> None:
         return  # a bind mount, or a dead one: there are only the kernel's flags
     daemon, view = serving[0], wanted.view
     subdir = daemon.value("--subdir")
-    negated = mount_options.parse(f"root_squash,noatime,{text}", sloppy=True).view
+    negated = mount_options.parse(f"root_squash,noatime,nocontrol,{text}", sloppy=True).view
     cache = CacheSettings.parse(daemon.value("--cache-dir"), daemon.value("--cache-size"))
     changed = {
         "no_root_squash": not negated.root_squash and daemon.has("--root-squash"),
@@ -114,6 +112,9 @@ def _check_remount(mountpoint: Path, text: str, wanted: Options) -> None:
         "root_squash": view.root_squash and not daemon.has("--root-squash"),
         "noatime": view.noatime and not daemon.has("--noatime"),
         "exclusive": view.exclusive and not daemon.has("--exclusive"),
+        "control": not negated.no_control and daemon.has("--no-control"),
+        "nocontrol": view.no_control and not daemon.has("--no-control"),
+        "renumber_inodes": view.renumber and not daemon.has("--renumber-inodes"),
         "subdir": bool(view.subdir) and view.subdir.strip("/") != subdir.strip("/"),
         "cache_dir": view.cache.directory not in {"", cache.directory},
         "cache_size": view.cache.bytes_max not in {0, cache.bytes_max},

@@ -26,6 +26,7 @@ from cfs.cli.output.totals import size
 from cfs.core.api import admin
 from cfs.core.api.quota import GROUP, NAMES, TREE, UNLIMITED, USER
 from cfs.core.errors import NotFound, Refused
+from cfs.fs.client.numbers import inode_of
 from cfs.fs.display.escaping import one_line, stored_path
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_count, parse_duration, parse_size
@@ -189,7 +190,7 @@ def _target(
                 return TREE, row.id, name
     if not place.path.is_dir() or place.path.is_symlink():
         raise Refused(f"{tree} is not a directory; quotas apply to directory trees")
-    return TREE, place.path.stat().st_ino, name
+    return TREE, inode_of(place.path.stat().st_ino), name
 
 
 def _number(text: str, by_name: Any, noun: str) -> int:

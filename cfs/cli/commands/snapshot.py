@@ -209,7 +209,7 @@ def restore(
         return
     recreate_parents(place, source)
     run_copy_job(
-        replace(place, path=source).served,
+        replace(place, path=source),
         place,
         restore=True,
         remove=not keep_new,

@@ -13,6 +13,10 @@ TIME_MAX = (1 << 63) - 1
 """The largest absolute value of a stored timestamp, in nanoseconds since the epoch."""
 
 
+UNPRIVILEGED = (1 << 32) - 1
+"""An invalid group id. From feature level 6, it marks user 0 without capabilities."""
+
+
 class Caller(msgspec.Struct, frozen=True, array_like=True):
     """The credentials of the user behind an operation; `core.meta.access` checks them."""
 
@@ -20,6 +24,11 @@ class Caller(msgspec.Struct, frozen=True, array_like=True):
     gid: int = 0
     groups: tuple[int, ...] = ()
     """The supplementary POSIX group ids of the calling user."""
+
+    @property
+    def is_root(self) -> bool:
+        """Whether the caller has root's privileges: user 0, unless it is in `UNPRIVILEGED`."""
+        return not self.uid and UNPRIVILEGED not in self.groups
 
 
 class Attr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

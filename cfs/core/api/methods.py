@@ -22,6 +22,7 @@ from cfs.core.api import (
     audit,
     backup,
     drills,
+    entry_checks,
     garbage,
     gateways,
     insight,
@@ -249,6 +250,9 @@ META_REPLAY = _row(48, "meta.replay", journal.ReplayAll, _E, _metas)
 META_SNAPSHOT = _row(52, "meta.snapshot", snapshots.RunStage, _E, _metas)
 META_CHANGED = _row(168, "meta.changed", snapshots.GetChanged, snapshots.Changed, _READERS)
 META_NAMES = _row(169, "meta.names", snapshots.FindNames, snapshots.FoundNames, _READERS)
+META_CHECK_ENTRIES = _row(
+    187, "meta.check_entries", entry_checks.CheckEntries, entry_checks.OutdatedEntries, _READERS
+)
 META_COMPARE_ENTRIES = _row(
     170, "meta.compare_entries", snapshots.CompareEntries, snapshots.ChangedEntries, _READERS
 )

@@ -1,9 +1,9 @@
 """Permission checks shared by shards, clients with delegations, and all gateways.
 
 A *caller* is a uid, a gid and supplementary groups. None stands for the cluster itself or for root
-on a mount without squashing, and skips all checks. User 0 has root's privileges. A check depends
-only on the operation and the inode's mode, owner and ACL, so a client that holds the inode's lease
-reaches the same decision as the shard.
+on a mount without squashing, and skips all checks. User 0 has root's privileges (`Caller.is_root`).
+A check depends only on the operation and the inode's mode, owner and ACL, so a client that holds
+the inode's lease reaches the same decision as the shard.
 
 These are the checks that Linux makes before it calls a file system (path_resolution(7),
 `fs/namei.c`, `fs/attr.c`, `fs/xattr.c`), with the same errno: EACCES for permission bits, EPERM for
@@ -51,7 +51,7 @@ class Subject(Protocol):
 def permits(inode: Subject, caller: Caller, want: int) -> bool:
     """Return whether the mode or ACL grants the caller all of `want` (READ, WRITE, SEARCH)."""
     mode, uid = inode.mode, caller.uid
-    if not uid:
+    if caller.is_root:
         return want != SEARCH or bool(mode & 0o111) or stat.S_ISDIR(mode)
     if uid == inode.uid:
         return mode >> 6 & want == want
@@ -122,7 +122,7 @@ def may_make(directory: Subject, op: Create | MakeOrphan) -> None:
     if caller is None:
         return
     check(directory, caller, _CHANGE)
-    if not caller.uid:
+    if caller.is_root:
         return
     if stat.S_IFMT(op.mode) in _DEVICES:
         raise FsError(errno.EPERM, f"user {caller.uid} may not make a device")
@@ -137,7 +137,7 @@ def may_remove(directory: Subject, inode: Subject, caller: Caller | None) -> Non
     check(directory, caller, _CHANGE)
     if (
         directory.mode & stat.S_ISVTX
-        and caller.uid
+        and not caller.is_root
         and caller.uid not in {inode.uid, directory.uid}
     ):
         raise FsError(errno.EPERM, f"user {caller.uid} may not: the directory is sticky")
@@ -180,7 +180,7 @@ def may_set(inode: Subject, op: SetAttr) -> None:
     Raises EPERM (not the owner) or EACCES (no write permission to truncate or touch).
     """
     caller = op.caller
-    if caller is None or not caller.uid:
+    if caller is None or caller.is_root:
         return
     owner = caller.uid == inode.uid
     gid_allowed = op.gid is None or (owner and (op.gid == inode.gid or in_group(caller, op.gid)))
@@ -203,7 +203,7 @@ def mode_after(inode: Subject, op: SetAttr) -> int:
     """
     mode = inode.mode if op.mode is None else stat.S_IFMT(inode.mode) | op.mode & 0o7777
     caller = op.caller
-    if op.mode is not None and mode & stat.S_ISGID and caller is not None and caller.uid:
+    if op.mode is not None and mode & stat.S_ISGID and caller is not None and not caller.is_root:
         gid = inode.gid if op.gid is None else op.gid
         if not in_group(caller, gid):
             mode &= ~stat.S_ISGID
@@ -216,7 +216,7 @@ def mode_after(inode: Subject, op: SetAttr) -> int:
 
 def keeps_group_id(inode: Subject, caller: Caller | None) -> bool:
     """Return whether the caller's write preserves setgid on a file without group execute."""
-    return caller is None or not caller.uid or in_group(caller, inode.gid)
+    return caller is None or caller.is_root or in_group(caller, inode.gid)
 
 
 def without_ids(mode: int) -> int:
@@ -231,7 +231,7 @@ def without_ids(mode: int) -> int:
 def may_set_xattr(inode: Subject, op: SetXattr | RemoveXattr) -> None:
     """Check that the caller may set or remove an xattr. Raises EPERM, EACCES, EOPNOTSUPP."""
     caller = op.caller
-    if caller is None or not caller.uid:
+    if caller is None or caller.is_root:
         return
     space = op.name.partition(b".")[0]
     owner = caller.uid == inode.uid
@@ -260,7 +260,7 @@ def check_namespace(name: bytes) -> None:
 
 def may_get_xattr(inode: Subject, name: bytes, caller: Caller | None) -> None:
     """Check that the caller may read an xattr. Raises EACCES, or ENODATA if it is hidden."""
-    if caller is None or not caller.uid:
+    if caller is None or caller.is_root:
         return
     if name.startswith(b"trusted."):
         raise FsError(errno.ENODATA)

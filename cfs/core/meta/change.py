@@ -138,7 +138,7 @@ def inherit(parent: Inode | Attr, op: Create | MakeOrphan) -> dict[str, Any]:
 
 def _keeps_group(parent: Inode | Attr, op: Create | MakeOrphan) -> bool:
     caller = op.caller
-    return caller is None or not caller.uid or access.in_group(caller, parent.gid)
+    return caller is None or caller.is_root or access.in_group(caller, parent.gid)
 
 
 def heritage(parent: Inode | Attr) -> bytes:

@@ -47,6 +47,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     Lead               Done            make the shard writable
     Evict              Scanned         release data that the primary has deleted
     SetShardCount      Done            record that shards are being added
+    StaggerSerials     Done            number new inodes from the shard's own start
     AddDeleted         Done            copy ranges of deleted segments into a new shard
     Seed               Done            give a new shard the state that all shards share
     BeginLoad          Done            make an empty shard read-only for a restore
@@ -94,6 +95,7 @@ from cfs.core.meta.quota_commands import SetCaps as SetCaps
 from cfs.core.meta.seed_commands import AddDeleted as AddDeleted
 from cfs.core.meta.seed_commands import Seed as Seed
 from cfs.core.meta.seed_commands import SetShardCount as SetShardCount
+from cfs.core.meta.seed_commands import StaggerSerials as StaggerSerials
 from cfs.core.meta.snapshot_commands import DropLocalSnapshot as DropLocalSnapshot
 from cfs.core.meta.snapshot_commands import DropSnapshot as DropSnapshot
 from cfs.core.meta.snapshot_commands import EmptyTrash as EmptyTrash
@@ -502,6 +504,7 @@ Command: TypeAlias = (
     | DropLocalSnapshot
     | PurgeRetired
     | SetShardCount
+    | StaggerSerials
     | AddDeleted
     | Seed
     | BeginLoad

@@ -159,7 +159,7 @@ def _check_request(inode: Inode, op: Protect) -> None:
     if op.retention is not None and not 0 < op.retention.until_ns <= TIME_MAX:
         raise FsError(errno.EINVAL, "a retention period must end between 1970 and 2262")
     caller = op.caller
-    if caller is not None and caller.uid and (sets_flags or caller.uid != inode.uid):
+    if caller is not None and not caller.is_root and (sets_flags or caller.uid != inode.uid):
         raise FsError(errno.EPERM, f"user {caller.uid} may not protect inode {op.ino}")
 
 

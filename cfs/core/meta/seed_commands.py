@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import msgspec
 
-from cfs.core.levels import SHARD_GROWTH
+from cfs.core.levels import SHARD_GROWTH, STAGGERED_SERIALS
 from cfs.core.meta.quota_commands import Cap
 
 
@@ -16,6 +16,12 @@ class SetShardCount(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
     LEVEL: ClassVar[int] = SHARD_GROWTH
 
     count: int
+
+
+class StaggerSerials(msgspec.Struct, frozen=True, array_like=True, tag="stagger_serials"):
+    """Number new inodes from the shard's own start, `cfs.core.ids.serial_start`."""
+
+    LEVEL: ClassVar[int] = STAGGERED_SERIALS
 
 
 class AddDeleted(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="add_deleted"):

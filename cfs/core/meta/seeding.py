@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cfs.core.errors import Refused
+from cfs.core.ids import ShardId, serial_start
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import collection, keys, mirror, quota, read
 from cfs.core.meta.draft import Draft
@@ -27,7 +28,7 @@ from cfs.core.meta.records import (
     Usage,
 )
 from cfs.core.meta.results import Done
-from cfs.core.meta.seed_commands import AddDeleted, Seed, SetShardCount
+from cfs.core.meta.seed_commands import AddDeleted, Seed, SetShardCount, StaggerSerials
 
 PAGE_RANGES = 512
 """The ranges of deleted segments in one log entry: as much work as a garbage collection round."""
@@ -75,6 +76,14 @@ def set_shard_count(draft: Draft, command: SetShardCount) -> Done:
     growth = read_growth(draft)
     if command.count > growth.shard_count:
         draft.put(keys.GROWTH, GROWTH.encode(replace(growth, shard_count=command.count), 0))
+    return Done()
+
+
+def stagger_serials(draft: Draft, _command: StaggerSerials) -> Done:
+    """Move the shard's inode counter above its start, unless the primary site's counter rules."""
+    start = serial_start(ShardId(draft.shard))
+    if draft.state.serial < start and not mirror.is_secondary(draft.kv):
+        draft.state.serial += start  # a sum keeps the gap that a failover or restore has left
     return Done()
 
 

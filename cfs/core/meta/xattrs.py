@@ -120,7 +120,7 @@ def _set_acl(draft: Draft, inode: Inode, op: SetXattr) -> Attr:
         return _store_acl(draft, op.ino, inode, op.name, acls.encode_default(acl), inode.mode)
     mode = inode.mode & ~0o777 | acl.bits
     caller = op.caller
-    if caller is not None and caller.uid and not access.in_group(caller, inode.gid):
+    if caller is not None and not caller.is_root and not access.in_group(caller, inode.gid):
         mode &= ~stat.S_ISGID
     return _store_acl(draft, op.ino, inode, op.name, acls.encode_access(acl), mode)
 

@@ -182,7 +182,7 @@ class Contents:
                 attr = await self._names.lookup(parent, name, caller=caller)
                 if stat.S_ISDIR(attr.mode):
                     raise FsError(errno.EISDIR)  # noqa: TRY301
-                drop_ids = caller is not None and caller.uid != 0
+                drop_ids = caller is not None and not caller.is_root
                 handle = await self.open(attr.ino, flags, caller=caller, drop_ids=drop_ids)
             except FsError as error:
                 if error.errno != errno.ENOENT:
@@ -439,9 +439,7 @@ class Contents:
         if not handle.writes:
             raise FsError(errno.EBADF)
         if handle.errors_seen != file.error_count or file.fenced:
-            handle.report()
-            if placed:
-                self.handles.check_mapped(file)
+            self._report(handle, placed=placed)
         if not count:
             return 0
         if not self.may_write(file, at, count):
@@ -464,6 +462,11 @@ class Contents:
             data = landing.keep(count) or data
         client.writeback.wrote(file, file.write(offset, data, client.clock.time_ns()))
         return count
+
+    def _report(self, handle: Handle, *, placed: bool) -> None:
+        handle.report()
+        if placed:
+            self.handles.check_mapped(handle.file)
 
     def may_write(self, file: File, at: int | None, count: int) -> bool:
         """Return whether a write can be buffered without waiting; `at=None` appends."""

@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from typing import TypeVar
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.annex import ANNEX
+from cfs.core.api.entry_checks import CHECKED_MAX, CheckEntries
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.api.methods import META_READDIR
+from cfs.core.api.methods import META_CHECK_ENTRIES, META_READDIR
 from cfs.core.errors import CfsError, FsError
-from cfs.core.ids import Ino, shard_of
+from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.core.meta import access
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Directory, Handles
@@ -82,6 +84,27 @@ class Directories:
         await client.queue.wait_for_inode(ino, client.deadline())
         client.delegations.failed.pop(ino, None)
         client.ownership.losses.report(ino)
+
+    async def changed_entries(self, entries: Mapping[int, tuple[int, bytes]]) -> set[int]:
+        """Return the inodes that the given directory entries may no longer name."""
+        client = self.client
+        changed: set[int] = set()
+        uncached: dict[ShardId, list[tuple[int, bytes, int]]] = {}
+        for ino, (parent, name) in entries.items():
+            if (cached := client.cache.name(parent, name)) is None:
+                uncached.setdefault(shard_of(Ino(parent)), []).append((parent, name, ino))
+            elif cached.ino != ino:
+                changed.add(ino)
+        if client.router.level() < levels.ENTRY_CHECKS:
+            return changed
+        for shard, asked in uncached.items():
+            for at in range(0, len(asked), CHECKED_MAX):
+                request = CheckEntries(shard=shard, entries=tuple(asked[at : at + CHECKED_MAX]))
+                reply = await client.router.call(
+                    group_of(shard), META_CHECK_ENTRIES, request, deadline=client.deadline()
+                )
+                changed.update(reply.inos)
+        return changed
 
     async def readdir(
         self, handle: int, cookie: int, limit: int = READDIR_ENTRIES, *, plain: bool = False

@@ -119,7 +119,7 @@ class EntryCopier:
 
     def owns(self, attr: Attr) -> bool:
         """Return whether the caller is root or the owner of an inode."""
-        return self._caller is None or self._caller.uid in {0, attr.uid}
+        return self._caller is None or self._caller.is_root or self._caller.uid == attr.uid
 
     async def attributes(self, wanted: Attr, ino: int) -> None:
         """Copy the owner, extended attributes, ACLs, mode and times to another inode.

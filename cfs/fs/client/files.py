@@ -5,7 +5,7 @@ Each operation is declared and documented here, and forwards to the component th
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from typing import Any
 
 import trio
@@ -458,6 +458,14 @@ class Files:
         """
         return self._directories.pages(ino, plain=plain, caller=caller)
 
+    async def changed_entries(self, entries: Mapping[int, tuple[int, bytes]]) -> set[int]:
+        """Given a directory and name for each inode, return those that may have lost that name.
+
+        It recalls no lease, so it misses changes that other clients have queued. Below feature
+        level 6 it consults only the cache.
+        """
+        return await self._directories.changed_entries(entries)
+
     def try_names(self, ino: int) -> list[CachedEntry] | None:
         """Return a fully cached directory's entries in cookie order; do not modify the list."""
         return self._directories.try_names(ino)
@@ -744,6 +752,10 @@ class Files:
     def handle(self, fh: int) -> Handle:
         """Return the open file for a handle number. Raises EBADF."""
         return self._handles.handle(fh)
+
+    def open_inodes(self) -> set[int]:
+        """Return the files that are open on this client."""
+        return {handle.file.ino for handle in self._handles.files.values()}
 
     def is_written(self, ino: int) -> bool:
         """Return whether a file is open for writing on this client."""

@@ -346,7 +346,8 @@ class Ranges:
             data = await self._reader.read(fh_in, offset_in + done, min(COPY_PIECE, length - done))
             if not data:
                 break
-            done += await self._contents.write(fh_out, offset_out + done, data)
+            flags = self._handles.handle(fh_out).flags & SYNCED
+            done += await self._contents.write(fh_out, offset_out + done, data, flags=flags)
         return done
 
     # --- internals
@@ -416,7 +417,7 @@ def _moved(extent: Extent, start: int, stop: int, shift: int) -> Extent:
 def _check_copy(source: Handle, target: Handle) -> None:
     if source.flags & os.O_ACCMODE == os.O_WRONLY:
         raise FsError(errno.EBADF)
-    if not target.writes or target.flags & os.O_APPEND:
+    if not target.writes:  # the kernel checks O_APPEND, which may have been cleared since the open
         raise FsError(errno.EBADF)
 
 

@@ -20,6 +20,7 @@ from cfs.core.api import meta
 from cfs.core.api.access_times import Accessed
 from cfs.core.api.backup import LoadRecords, ReadRecords
 from cfs.core.api.cluster import Role
+from cfs.core.api.entry_checks import CheckEntries, OutdatedEntries
 from cfs.core.api.gateways import GetReceipt, Receipt
 from cfs.core.api.insight import GetHolders
 from cfs.core.api.layout import Layouts, LayoutsReply
@@ -29,6 +30,7 @@ from cfs.core.api.methods import (
     META_ACCESSED,
     META_CHANGED,
     META_COLLECT,
+    META_CHECK_ENTRIES,
     META_COMPARE_ENTRIES,
     META_FEED,
     META_FIND_TRASH,
@@ -75,7 +77,17 @@ from cfs.core.api.trash import FindTrash, ListTrash, PurgeTrash
 from cfs.core.errors import FsError, Malformed, Retryable, Unavailable
 from cfs.core.ids import ROOT_GROUP, GroupId, Ino, ShardId, group_of, shard_of, shard_of_group
 from cfs.core.kv import Reader
-from cfs.core.meta import changed_inodes, commands, keys, mirror, queries, read, receipts, results
+from cfs.core.meta import (
+    changed_inodes,
+    commands,
+    entries,
+    keys,
+    mirror,
+    queries,
+    read,
+    receipts,
+    results,
+)
 from cfs.core.meta.trash import is_enabled
 from cfs.fs.meta.leases import lock_graph
 from cfs.fs.meta.leases.client_losses import ClientLosses
@@ -183,6 +195,7 @@ class MetaService:
             **handles(META_SNAPSHOT, self._snapshot),
             **handles(META_CHANGED, self._changed),
             **handles(META_NAMES, self._names),
+            **handles(META_CHECK_ENTRIES, self._check_entries),
             **handles(META_COMPARE_ENTRIES, self._compare_entries),
             **handles(META_RECORDS, self._records),
             **handles(META_LOAD, self._load),
@@ -277,6 +290,7 @@ class MetaService:
             check_reader(request.ops)
         if self._admit is not None:
             await self._admit(self.shard_leader(request.shard).group)
+        await self.shard_leader(request.shard).stagger_serials()
         return await self._mutations.run(self.shard_leader(request.shard), context.peer, request)
 
     def _lookup(self, context: Context, request: meta.Lookup, _payload: Any) -> Any:
@@ -467,6 +481,15 @@ class MetaService:
 
         return leader.serve_read(now)
 
+    async def _check_entries(
+        self, _context: Context, request: CheckEntries, _payload: Any
+    ) -> OutdatedEntries:
+        state = await self._settled_state(request.shard)
+        found = ((entries.find(state, parent, name), ino) for parent, name, ino in request.entries)
+        return OutdatedEntries(
+            inos=tuple(ino for slot, ino in found if not slot or slot.ino != ino)
+        )
+
     async def _settled_state(self, shard: int) -> Reader:
         """Return a shard's current state, once no recovery point is partly applied."""
         leader = self.shard_leader(shard)
@@ -507,8 +530,14 @@ class MetaService:
 
     async def _sync_level(self, leader: ShardLeader) -> None:
         """Keep a metadata shard at the cluster's feature level."""
+
+        async def step() -> None:
+            await leader.group.raise_level(self._level())
+            if leader.shard < self._shard_count():  # one that is being added awaits its `Seed`
+                await leader.stagger_serials()
+
         await run_periodically(
-            lambda: leader.group.raise_level(self._level()),
+            step,
             LEVEL_POLL_S,
             tolerate=(Retryable,),
             worker=Worker("shard-level"),

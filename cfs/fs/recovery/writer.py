@@ -45,7 +45,7 @@ from cfs.core.errors import (
 from cfs.core.ids import ROOT_GROUP, Ino, group_of, shard_of
 from cfs.core.kv import MemoryStore
 from cfs.core.root.records import CLUSTER_KEY, ClusterRecord, decode
-from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.client.numbers import SNAPSHOT_BIT, inode_of
 from cfs.fs.meta.state.group_record import record_hash
 from cfs.fs.meta.state.snapshot import piece_of, read_header, records_of
 from cfs.fs.node.process import Process
@@ -285,7 +285,7 @@ def _probe_file(path: Path) -> Iterator[tuple[int, bytes]]:
             f"{existing} cannot be written ({error.strerror}); choose another destination"
         ) from error
     with mark:
-        yield existing.stat().st_ino, os.fsencode(Path(mark.name).name)
+        yield inode_of(existing.stat().st_ino), os.fsencode(Path(mark.name).name)
 
 
 async def _has_entry(process: Process, parent: int, name: bytes) -> bool:

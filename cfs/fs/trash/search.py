@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from cfs.core.meta.keys import name_hash
+from cfs.fs.client.numbers import inode_of
 from cfs.fs.trash.calls import TRASH, Place
 from cfs.fs.trash.entries import Entry, parse_entry, scan
 
@@ -88,7 +89,7 @@ class Search:
             self.ancestors += deleted
             parents = {entry.ino for entry in deleted}
             if self._live is not None:
-                parents.add(self._live.st_ino)
+                parents.add(inode_of(self._live.st_ino))
                 self._live = _directory_at(Place(self._calls, f"{path}/{name}"))
             self.versions = [e for ino in parents for e in self._children((ino, path), name)]
             path += "/" + name
@@ -111,7 +112,7 @@ class Search:
                 found += [(child, f"{path}/{name}") for name, child in children.items()]
             except OSError:  # the tree is changing, or too deep for a path
                 return None
-        return [(status.st_ino, path) for status, path in found]
+        return [(inode_of(status.st_ino), path) for status, path in found]
 
     def _descendants(self, directories: list[_Directory]) -> Iterator[Entry]:
         seen: set[int] = set()  # a live directory may be deleted meanwhile

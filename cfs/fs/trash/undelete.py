@@ -23,6 +23,7 @@ from typing import Any
 
 from cfs.core.api.annex import TRASHED_PREFIX
 from cfs.core.errors import NotFound, Refused
+from cfs.fs.client.numbers import inode_of
 from cfs.fs.trash import journals
 from cfs.fs.trash.calls import FileCalls, Node, Place
 from cfs.fs.trash.directories import admits_more, copy_attributes, create_directory
@@ -114,7 +115,7 @@ def _related(
 def _single_file(place: Place) -> list[Entry]:
     """Return one deleted file's trash entry without the index, if its directory still exists."""
     try:
-        entries = removed_in(place.calls, place.calls.stat(place.path.parent).st_ino)
+        entries = removed_in(place.calls, inode_of(place.calls.stat(place.path.parent).st_ino))
     except OSError:
         return []
     return _newest_if_file([entry for entry in entries if entry.path == place.inside])
@@ -325,14 +326,14 @@ class _Undelete:
 
     def _move_out(self, entry: Entry, name: str) -> None:
         directory = self._stack[-1]
-        if entry.is_note and self._calls.stat(entry.trash_path).st_ino != entry.file:
+        if entry.is_note and inode_of(self._calls.stat(entry.trash_path).st_ino) != entry.file:
             self._done.add(entry.ino)
             self._to_purge.append(entry)
             raise Refused("the file of this hard link was replaced or purged; try a snapshot")
         last = self._by_ino.get(entry.file)
         if entry.is_note and last is not None and last.ino not in self._done:
             # The file is about to leave the trash, which would forget its last name.
-            inode = self._calls.stat(directory.descriptor).st_ino
+            inode = inode_of(self._calls.stat(directory.descriptor).st_ino)
             order = b"%d %s" % (inode, os.fsencode(last.trash_path.name))
             self._calls.setxattr(last.trash_path.parent, "user.cfs.note", order)
             del self._by_ino[last.ino]
@@ -378,7 +379,7 @@ def _names(path: str) -> _Names:
 
 def _inode(calls: FileCalls, name: str, directory: _Directory) -> int | None:
     try:
-        return calls.stat(Path(name), directory.descriptor).st_ino
+        return inode_of(calls.stat(Path(name), directory.descriptor).st_ino)
     except FileNotFoundError:
         return None
 

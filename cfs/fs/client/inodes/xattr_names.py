@@ -122,6 +122,6 @@ def visible_xattrs(attr: Attr, names: frozenset[bytes], caller: Caller | None) -
         names |= {lists.ACCESS}
     if attr.default_acl:
         names |= {lists.DEFAULT}
-    if caller is None or not caller.uid:
+    if caller is None or caller.is_root:
         return names
     return frozenset(name for name in names if not name.startswith(b"trusted."))

@@ -8,10 +8,12 @@ comparisons    serves the changed names of a tree to `cfs snapshot diff`
 invalidate     invalidates the kernel's attribute and page caches
 known_inodes   tracks the inodes and pages that the kernel has cached
 mount_table    parses /proc/self/mountinfo and resolves mount point paths
-control_requests control requests that `cfs` commands send to a mount
+control_requests  the requests that `cfs` commands send to a mount
+control_service   executes those requests within their caller's view of the mount
 page_reads     reads data for the page cache under a lease
 permissions    decides which requests are checked again after the kernel's check
 seal           makes the directory below a mount immutable
 user_table     the mount's entry in /run/mount/utab, for umount(8) and systemd
 warmup         loads files into the disk cache for `cfs warmup`
+working_directories  finds the working directories on a mount
 """

@@ -50,6 +50,10 @@ class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Honour device files, which root on any client can create."""
     exclusive: bool = False
     """No other client uses the file system, so the kernel's write-back cache is enabled."""
+    renumber: bool = False
+    """Report other numbers for old inodes, which are distinct in their low 32 bits."""
+    control: bool = True
+    """Accept the control requests of `cfs` commands."""
     kernel_flags: frozenset[str] = frozenset()
     """Mount options that the kernel enforces: keys of `KERNEL_FLAGS`."""
     signals: bool = True

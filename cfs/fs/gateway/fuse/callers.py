@@ -40,6 +40,9 @@ _T = TypeVar("_T")
 class Capability(enum.IntEnum):
     """Bit numbers of linux/capability.h."""
 
+    CHOWN = 0
+    DAC_OVERRIDE = 1
+    FOWNER = 3
     FSETID = 4
     LINUX_IMMUTABLE = 9
     SYS_ADMIN = 21
@@ -62,17 +65,23 @@ class Thread(NamedTuple):
         if not self.capabilities >> capability & 1:
             return False
         if over is None:
-            return self._mapped("uid") == [range(NO_ID)]
+            return _mapped(self.pid, "uid") == [range(NO_ID)]
         owner = {"uid": over.uid, "gid": over.gid}
-        return all(any(owner[kind] in ids for ids in self._mapped(kind)) for kind in owner)
+        return all(any(owner[kind] in ids for ids in _mapped(self.pid, kind)) for kind in owner)
 
-    def _mapped(self, kind: str) -> list[range]:
-        try:
-            lines = Path(f"/proc/{self.pid}/{kind}_map").read_bytes().splitlines()
-        except OSError:
-            return []
-        rows = (map(int, line.split()) for line in lines)
-        return [range(first, first + count) for _, first, count in rows]
+    def has_here(self, capability: Capability) -> bool:
+        """Return whether the thread has a capability over all the users that this process knows."""
+        same_users = _mapped(self.pid, "uid") == _mapped(os.getpid(), "uid")
+        return same_users and bool(self.capabilities >> capability & 1)
+
+
+def _mapped(pid: int, kind: str) -> list[range]:
+    try:
+        lines = Path(f"/proc/{pid}/{kind}_map").read_bytes().splitlines()
+    except OSError:
+        return []
+    rows = (map(int, line.split()) for line in lines)
+    return [range(first, first + count) for _, first, count in rows]
 
 
 def read_thread(pid: int) -> Thread | None:

@@ -37,6 +37,7 @@ class Inodes:
         "on_cache",
         "on_forget",
         "reowned",
+        "sized",
         "sticky",
         "tainted",
         "writes_back",
@@ -58,6 +59,8 @@ class Inodes:
         """The last reported uid and gid in one integer, by inode; omitted for root."""
         self.reowned: set[int] = set()
         """Inodes whose owner another client changed while the kernel had them cached."""
+        self.sized: dict[int, int] = {}
+        """By file: the last lease under which the kernel certainly learned its size."""
         self.sticky: set[int] = set()
         self.writes_back = False
         """The write-back cache is enabled, so the kernel ignores sizes from the daemon."""
@@ -91,6 +94,7 @@ class Inodes:
                 self.tainted.discard(ino)
                 self.ends.pop(ino, None)
                 self._readers.pop(ino, None)
+                self.sized.pop(ino, None)
                 self.on_forget(ino)
                 self._owners.pop(ino, None)
                 self.reowned.discard(ino)

@@ -46,6 +46,24 @@ def mounts() -> list[Mount]:
     return list(_parsed(TABLE.read_bytes()))
 
 
+def covered_paths(thread: int, device: str) -> dict[str, bytes]:
+    """Return the paths in a file system on which a thread sees other mounts, by mount point.
+
+    The result is empty if the thread is not in /proc.
+    """
+    try:
+        table = {m.number: m for m in _parsed(Path(f"/proc/{thread}/mountinfo").read_bytes())}
+    except OSError:
+        return {}
+    return {
+        mount.point: os.fsencode(f"{under.root}/{mount.point.removeprefix(under.point)}")
+        for mount in table.values()
+        if (under := table.get(mount.parent))
+        and under.device == device
+        and under.point != mount.point
+    }
+
+
 def _parsed(table: bytes) -> Iterator[Mount]:
     for line in table.split(b"\n"):
         head, _, tail = line.partition(b" - ")

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.core.meta.entries import NAME_BYTES_MAX
-from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of
+from cfs.fs.client.numbers import SNAPSHOT_BIT, reported, slot_of
 from cfs.net.oncrpc.xdr import FALSE, TRUE, Decoder
 
 TRANSFER_BYTES = 1 << 20
@@ -128,7 +128,7 @@ def fattr(attr: Attr, fsid: int) -> bytes:
         os.major(attr.rdev),
         os.minor(attr.rdev),
         fsid,
-        attr.ino,
+        reported(attr.ino),
         *nfs_time(attr.atime_ns),
         *nfs_time(mtime_ns),
         *nfs_time(ctime_ns),

@@ -14,6 +14,7 @@ from cfs.core.meta.keys import OFFSET_MAX
 from cfs.fs.client.directories import READDIR_ENTRIES
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
+from cfs.fs.client.numbers import reported
 from cfs.fs.gateway.nfs.encoding import OK, TOO_SMALL, post_op
 from cfs.fs.gateway.nfs.exports import ExportTable, Target
 from cfs.net.oncrpc.message import Call
@@ -75,7 +76,7 @@ class Listing:
         entries: list[bytes] = []
         while True:
             for listed in page:
-                entry = TRUE + u64(listed.ino) + opaque(listed.name) + u64(listed.cookie)
+                entry = TRUE + u64(reported(listed.ino)) + opaque(listed.name) + u64(listed.cookie)
                 if plus:
                     entry += self._details(target, listed) if detailed else FALSE + FALSE
                 room -= len(entry)

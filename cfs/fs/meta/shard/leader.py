@@ -41,8 +41,10 @@ from cfs.core.errors import (
     SessionExpired,
     Unavailable,
 )
-from cfs.core.meta import commands, mirror, quota, read
+from cfs.core.ids import ShardId, serial_start
+from cfs.core.meta import commands, keys, mirror, quota, read
 from cfs.core.meta.intents import Phase
+from cfs.core.meta.records import STATE
 from cfs.core.meta.trash import is_enabled
 from cfs.fs.meta.journal.replayer import Replayer, ended_by
 from cfs.fs.meta.leases.latch import Latches
@@ -170,6 +172,7 @@ class ShardLeader:
         self._clock = clock
         self._expiry_clock = expiry_clock
         self._level = level
+        self._staggered = False
         self._resolve = resolve
         self._nursery: trio.Nursery | None = None
         group.stopped = self.recalls.extend_deadlines
@@ -270,6 +273,16 @@ class ShardLeader:
         if any(type(command) is commands.ExpireSession for command in batch):
             self.locks.changed()
         return result
+
+    async def stagger_serials(self) -> None:
+        """Move the inode counter to the shard's own start, once the cluster's level allows it."""
+        if self._staggered or self._level() < levels.STAGGERED_SERIALS:
+            return
+        state = self.group.state
+        if STATE.decode(state.get(keys.STATE) or b"").serial >= serial_start(ShardId(self.shard)):
+            self._staggered = not mirror.is_secondary(state)
+        elif not mirror.is_secondary(state):
+            await self.propose(commands.StaggerSerials())
 
     async def work(self, *batch: commands.Command) -> tuple[int, list[Any]]:
         """Replicate a background worker's metadata changes through the shard's Raft log.

@@ -294,7 +294,9 @@ class TreeJobs:
 
     def _describe(self, number: int) -> root.AdminReply:
         job = next(j for j in self._jobs.describe() if j.id == number)
-        return root.AdminReply(value=admin.plain(msgspec.structs.replace(job, spec=None)))
+        value = admin.plain(msgspec.structs.replace(job, spec=None))
+        # a mount shows the job only to callers that can see this directory
+        return root.AdminReply(value=value | {"parent": _spec(self._jobs.find(number).spec).parent})
 
 
 async def _free_client() -> None:

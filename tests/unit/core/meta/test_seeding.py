@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import random
 
+import msgspec
+
 from cfs.core.api.quota import USER, Domain
 from cfs.core.ids import make_segment_id
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands, keys, mirror, quota, read, seeding, spreading
 from cfs.core.meta.quota_commands import Cap
+from cfs.core.meta.records import STATE
 from cfs.core.meta.results import Done, Failed
 from cfs.core.meta.shard import Shard
 
@@ -77,3 +80,13 @@ def test_only_sustained_changes_or_many_inodes_load_a_shard():
         assert load.is_due(now)
         load.sample(now, inodes=inodes, changes=changes)
         assert load.loaded == loaded, now
+
+
+def test_serials_are_staggered_once_and_not_on_a_secondary():
+    assert msgspec.msgpack.encode(commands.StaggerSerials()) == b"\x91\xafstagger_serials"
+    for secondary, expected in ((False, (1 << 31) + 7), (True, 7)):
+        kv = MemoryStore()
+        apply(kv, commands.Seed(number=1, serial=7, secondary=secondary))
+        for _ in range(2):
+            assert apply(kv, commands.StaggerSerials()) == Done()
+            assert STATE.decode(kv.get(keys.STATE)).serial == expected

@@ -21,8 +21,8 @@ notify        sends cache notifications to the kernel
 signals       detects callers that are being killed
 entries       timeouts and expiry of the kernel's cached directory entries
 aliases       evicts the old entry of a directory that another client moved
-revalidation  forces lookups of directory entries that a shard is about to change
-retries       detects whether the kernel retries a call after ESTALE
+moved_directories  moves the entry of such a directory while it is in use
+revalidation  holds path walks while a shard changes cached directory entries
 reopening     makes the second attempt at an open succeed
 session       INIT, the read loop, blocked requests and interrupts
 relay         carries blocked lock requests across a handover

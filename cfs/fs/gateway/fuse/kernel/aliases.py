@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import stat
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -51,6 +52,10 @@ class Aliases:
     def __init__(self) -> None:
         self.invalidate: Callable[[int, bytes], None] = lambda _parent, _name: None
         """Drops a cached directory entry; may block on the parent's lock."""
+        self.in_use: set[int] = set()
+        """The working directories and their ancestors, which the kernel will not forget."""
+        self.relocating: Counter[int] = Counter()
+        """The directories that `moved_directories` is looking up, which are in use too."""
         self._names: dict[int, Name] = {}
         self._inodes: dict[Name, int] = {}
         self._evictions: dict[int, _Eviction] = {}
@@ -76,15 +81,19 @@ class Aliases:
         if eviction := self._evictions.pop(ino, None):
             eviction.forgotten.set()
 
+    def name_of(self, ino: int) -> Name | None:
+        """Return the name under which the kernel caches a directory, if it is known."""
+        return self._names.get(ino)
+
     def has_moved(self, ino: int, parent: int, name: bytes) -> bool:
         """Return whether the kernel may cache this inode as a directory under another parent."""
         known = self._names.get(ino)
-        if known is None or name in DOTS:
+        if known is None or name in DOTS or ino in self.in_use or ino in self.relocating:
             return False
         return known[0] != parent or ino in self._evictions
 
-    async def evict(self, ino: int, parent: int, thread: int) -> bool:
-        """Make the kernel forget a directory that is now in `parent`; return whether it did."""
+    async def evict(self, ino: int, parent: int, thread: int) -> None:
+        """Try to make the kernel forget a directory that is now in `parent`."""
         old = self._names[ino]
         eviction = self._evictions.setdefault(ino, _Eviction(trio.Event()))
         eviction.waits = 1 if old[0] != parent else eviction.waits + 1
@@ -101,7 +110,6 @@ class Aliases:
             self._retries[thread] = eviction
             if len(self._retries) > RETRIES_MAX:
                 del self._retries[next(iter(self._retries))]
-        return eviction.forgotten.is_set()
 
     def expects_retry(self, thread: int) -> bool:
         """Return whether a thread's last LOOKUP left an eviction unfinished."""

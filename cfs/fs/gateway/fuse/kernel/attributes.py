@@ -16,12 +16,11 @@ import stat
 from struct import Struct
 from typing import TypedDict
 
-import trio
-
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access
+from cfs.fs.gateway.fuse.control_requests import ATTRIBUTE, HANDLE_ATTRIBUTE
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.flags import GETATTR_FH, SETXATTR_ACL_KILL_SGID, Fattr
 from cfs.fs.gateway.fuse.kernel.message import Request
@@ -47,6 +46,7 @@ _SIZE, _MODE, _UID, _GID = int(Fattr.SIZE), int(Fattr.MODE), int(Fattr.UID), int
 _ATIME, _MTIME = int(Fattr.ATIME), int(Fattr.MTIME)
 _ATIME_NOW, _MTIME_NOW = int(Fattr.ATIME_NOW), int(Fattr.MTIME_NOW)
 _FH, _KILL = int(Fattr.FH), int(Fattr.KILL_SUIDGID)
+_CONTROL, _HANDLE = ATTRIBUTE.encode(), HANDLE_ATTRIBUTE.encode()
 _SETXATTR_EXT = Struct("=I4x")
 
 
@@ -70,46 +70,44 @@ class Attributes(Handlers):
     def getattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE GETATTR request."""
         ino, (flags, _, fh) = request.node, request.fields
-        if not self.invalidator.pending(ino):
+        for_read = flags & GETATTR_FH
+        if not self.invalidator.pending(ino) and ino not in self.entries.guarded:
             attr = self.files.try_getattr(ino)
-            if attr is not None and not self.invalidator.padding_hides(ino, attr.size):
-                if flags & GETATTR_FH and stat.S_ISREG(attr.mode):
+            if attr is not None and not (
+                self.invalidator.padding_hides(ino, attr.size)
+                or self.replies.moves.is_due(attr)
+                or (for_read and not self.replies.knows_size(ino))
+            ):
+                if for_read and stat.S_ISREG(attr.mode):
                     self.files.handle(fh).check_fence()  # or the page cache would serve a read
                 self.inodes.reported(attr)
-                return message.attributes(attr, self.files.trust_left_s(ino))
-        return self._getattr(ino, fh if flags & GETATTR_FH else None)
+                attr_s = self.files.trust_left_s(ino)
+                return message.attributes(attr, attr_s, renumber=self.replies.renumber)
+        return self._getattr(ino, fh if for_read else None)
 
     async def _getattr(self, ino: int, fh: int | None) -> bytes:
-        began, dropped = trio.current_time(), self.invalidator.pending(ino)
         trusted = self.files.client.session.trusted(shard_of(Ino(ino)))
         attr = await self._settled(ino)
         if not trusted and self.invalidator.pending(ino):  # the lease turned out to be lost
-            attr, dropped = await self._settled(ino), True
-        dropped = dropped or self.invalidator.padding_hides(ino, attr.size)
-        await self.invalidator.before_size(ino, attr.size)
-        discarded = dropped or self.replies.overtaken(ino, began)
+            attr = await self._settled(ino)
         if fh is not None and stat.S_ISREG(attr.mode):
             self.files.handle(fh).check_fence()
-        if fh is not None and stat.S_ISREG(attr.mode) and discarded:
-            await self._force_size(attr)
+            await self.replies.force_size(attr)
+        await self.invalidator.before_size(ino, attr.size)
+        attr = self.files.try_getattr(ino) or attr  # a lease from meanwhile covers only its own
+        await self.invalidator.before_size(ino, attr.size)
         return self.attributes(attr)
 
     async def _settled(self, ino: int) -> Attr:
-        """Return an inode's attributes once the kernel has dropped its stale pages."""
+        """Return an inode's attributes once the kernel's pages and entries for it are current."""
+        await self.entries.wait_for_changes(ino)
         if self.invalidator.pending(ino):
             await self.invalidator.settled(ino)
-        return await self.files.getattr(ino)
-
-    async def _force_size(self, attr: Attr) -> None:
-        """Force the kernel to learn a file's size when it would discard the GETATTR reply.
-
-        The kernel discards attributes that it requested before an invalidation or before it
-        accepted other attributes. The read(2) that requested them would then stop at the old end of
-        file.
-        """
-        if not self.inodes.writes_back:
-            latest = self.files.try_getattr(attr.ino) or attr  # it may have been truncated since
-            await self.invalidator.extend(attr.ino, min(attr.size, latest.size))
+        attr = await self.files.getattr(ino)
+        if self.replies.moves.is_due(attr):
+            await self.replies.moves.follow(ino)
+            attr = await self.files.getattr(ino)
+        return attr
 
     def statx(self, request: Request) -> HandlerResult:
         """Handle the FUSE STATX request: the GETATTR fields plus the birth time."""
@@ -119,7 +117,7 @@ class Attributes(Handlers):
         attr = await self._settled(ino)
         await self.invalidator.before_size(ino, attr.size)
         self.inodes.reported(attr)
-        return message.statx(attr, self.attr_s(ino))
+        return message.statx(attr, self.attr_s(ino), renumber=self.replies.renumber)
 
     def setattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE SETATTR request."""
@@ -208,6 +206,10 @@ class Attributes(Handlers):
     def getxattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE GETXATTR request; a size of 0 queries the value's length."""
         size, ino, name = request.fields[0], request.node, request.names[0]
+        if name == _CONTROL:
+            return _sized(self.replies.control.reply(request, ino), size)
+        if name == _HANDLE:
+            return _sized(self.replies.control.handle_of(ino), size)
         caller = self.caller(request)
         value = self.files.try_getxattr(ino, name, caller=caller)
         return self._getxattr(ino, name, size, caller) if value is None else _sized(value, size)
@@ -236,8 +238,10 @@ class Attributes(Handlers):
             name, _, data = body[_SETXATTR_EXT.size :].partition(b"\0")
         if size > len(data):
             raise FsError(errno.EINVAL)
-        access.check_namespace(name)
         ino, value = request.node, data[:size]
+        if name == _CONTROL:
+            return done(self.replies.control.submit(request, ino, value))
+        access.check_namespace(name)
 
         async def change(caller: Caller | None) -> None:
             await self.files.setxattr(ino, name, value, flags, caller=caller)

@@ -14,13 +14,14 @@ through the page cache, where it may land at the wrong offset and be split at a 
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 
 import trio
 
 from cfs.core.api.meta import Caller
-from cfs.core.errors import FsError
+from cfs.core.errors import CfsError, FsError
 from cfs.fs.client.names import is_gone
 from cfs.fs.client.receive_buffer import SlabSlice
 from cfs.fs.gateway.fuse.callers import Creator
@@ -33,6 +34,7 @@ from cfs.fs.gateway.fuse.kernel.flags import (
     READ_LOCKOWNER,
     WRITE_CACHE,
     WRITE_KILL_SUIDGID,
+    WRITE_LOCKOWNER,
     Fopen,
 )
 from cfs.fs.gateway.fuse.kernel.message import Request
@@ -48,6 +50,8 @@ from cfs.fs.gateway.fuse.page_reads import read_pages
 from cfs.fs.gateway.fuse.permissions import Origin
 from cfs.fs.gateway.privileges import may_have_privileges
 
+SIZE_S = 5.0
+"""How long a failed direct write waits for the file's current size."""
 _KEEP_CACHE = int(Fopen.KEEP_CACHE)
 _CHANGING = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 _DIRECT = int(Fopen.DIRECT_IO | Fopen.PARALLEL_DIRECT_WRITES)
@@ -119,6 +123,7 @@ class Contents(Handlers):
         """Handle the FUSE CREATE request."""
         flags, mode, umask, _ = request.fields
         flags &= self.open_flags
+        self.reopening.arrived(request.pid)
         creator = self.creator(request, mode)
         created = self.files.try_create_file(
             request.node, request.names[0], mode, flags, umask=umask, **creator
@@ -174,6 +179,31 @@ class Contents(Handlers):
 
     def write(self, request: Request) -> HandlerResult:
         """Handle the FUSE WRITE request."""
+        if not request.fields[3] & WRITE_LOCKOWNER:
+            return self._try_write(request)
+        try:
+            reply = self._try_write(request)
+        except CfsError as error:
+            return self._fail_direct(request.node, error)
+        return reply if isinstance(reply, bytes) else self._write_direct(request.node, reply)
+
+    async def _write_direct(self, ino: int, writing: PendingReply) -> bytes:
+        try:
+            return await writing
+        except CfsError as error:
+            return await self._fail_direct(ino, error)
+
+    async def _fail_direct(self, ino: int, error: CfsError) -> bytes:
+        """Fail a direct write once the kernel knows the file's size.
+
+        If the write was to extend the file, the kernel truncates that to the size it knows
+        (`fuse_direct_IO`), which would cut off other clients' appends.
+        """
+        with trio.move_on_after(SIZE_S), contextlib.suppress(CfsError):
+            await self.replies.force_size(await self.files.getattr(ino))
+        raise error
+
+    def _try_write(self, request: Request) -> bytes | PendingReply:
         fh, offset, size, flags, _, how, _ = request.fields
         data = request.data
         if len(data) != size:

@@ -16,11 +16,9 @@ from struct import Struct
 
 import structlog
 
-from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError, Malformed, Refused
-from cfs.core.ids import ROOT_INO
 from cfs.fs.gateway.fuse.callers import Capability
-from cfs.fs.gateway.fuse.control_requests import ORDER_BYTES_MAX, execute
+from cfs.fs.gateway.fuse.control_requests import ORDER_BYTES_MAX
 from cfs.fs.gateway.fuse.kernel import file_flags
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.replies import HandlerResult, Handlers
@@ -60,8 +58,7 @@ class Controls(Handlers):
         if command == SYNC:
             return self._sync()
         if command == ORDER and len(request.data) == BUFFER_BYTES:
-            caller = self.permissions.credentials(request)  # the kernel checks no ioctl
-            return self._order(request.node, caller, bytes(request.data))
+            return self._order(request, unpack(bytes(request.data)))
         if command in file_flags.GETTERS:
             return self._get_flags(request.node, file_flags.GETTERS[command])
         if command in file_flags.SETTERS:
@@ -96,7 +93,6 @@ class Controls(Handlers):
         await self.files.sync()
         return _OUT.pack(0, 0, 0, 0)
 
-    async def _order(self, directory: int, caller: Caller | None, buffer: bytes) -> bytes:
-        root = self.replies.root or int(ROOT_INO)
-        reply = await execute(self.files, root, directory, caller, unpack(buffer))
+    async def _order(self, request: Request, body: bytes) -> bytes:
+        reply = await self.replies.control.execute(request, request.node, body, may_change=False)
         return _OUT.pack(0, 0, 0, 0) + pack(reply)

@@ -20,6 +20,7 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.listing import Listed
+from cfs.fs.client.numbers import reported
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.flags import Fopen
 from cfs.fs.gateway.fuse.kernel.message import DIRENT_SIZE, ENTRY_SIZE, NO_ENTRY, Request
@@ -74,9 +75,10 @@ class _Listing:
 class _Page:
     """A READDIR or READDIRPLUS reply under construction."""
 
-    __slots__ = ("free_bytes", "parts", "plus")
+    __slots__ = ("free_bytes", "parts", "plus", "renumber")
 
-    def __init__(self, size: int, *, plus: bool) -> None:
+    def __init__(self, size: int, *, plus: bool, renumber: bool) -> None:
+        self.renumber = renumber
         self.parts: list[bytes] = []
         self.free_bytes = size
         self.plus = plus
@@ -95,7 +97,7 @@ class _Page:
         """Append a directory entry to a readdir reply in which its space is reserved."""
         if self.plus:
             self.parts.append(entry)
-        self.parts.append(message.dirent(ino, cookie, kind, name))
+        self.parts.append(message.dirent(reported(ino, renumber=self.renumber), cookie, kind, name))
 
     def encode(self) -> bytes:
         """Return the encoded body of a FUSE READDIR or READDIRPLUS reply."""
@@ -155,9 +157,9 @@ class Directories(Handlers):
         handle, cookie, size, *_ = request.fields
         listing = self._listing_of(handle)
         names = self.files.try_names(listing.ino)
+        page = _Page(size, plus=False, renumber=self.replies.renumber)
         if names is None:
-            return self._list(handle, cookie, _Page(size, plus=False))
-        page = _Page(size, plus=False)
+            return self._list(handle, cookie, page)
         if cookie < COOKIE_PARENT:
             directory = self.files.try_getattr(listing.ino)
             if directory is None:
@@ -171,7 +173,7 @@ class Directories(Handlers):
         """Handle FUSE READDIRPLUS: entries with attributes, each counted as a LOOKUP."""
         handle, cookie, size, *_ = request.fields
         listing = self._listing_of(handle)
-        page = _Page(size, plus=True)
+        page = _Page(size, plus=True, renumber=self.replies.renumber)
         directory = self.files.try_getattr(listing.ino)
         if directory is None:
             return self._list(handle, cookie, page)
@@ -252,7 +254,7 @@ class Directories(Handlers):
             if self._may_instantiate(attr, parent, name):
                 self.replies.record_entry(attr, parent, name)
                 name_s = self.entries.grant_timeout(parent, name, left_s, raced=None)
-                entry = message.entry(attr, name_s, self.attr_s(ino))
+                entry = message.entry(attr, name_s, self.attr_s(ino), renumber=page.renumber)
             page.add(ino, listed.cookie, listed.kind, name, entry)
 
     def _add_buffered(self, page: _Page, listing: _Listing) -> bool:

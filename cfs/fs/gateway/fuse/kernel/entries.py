@@ -14,19 +14,20 @@ The reply to a revalidating LOOKUP is the only one that the kernel applies witho
 may be applied after the entry was expired. Entries returned that way within `RACE_S` are expired
 again after that interval. A renamed entry keeps its timeout (`moved`).
 
-An entry that a shard is changing is not cached until the change completes (`begin_change`).
+An entry that a shard is changing is not cached until the change completes. If it is cached already,
+path walks through its directory wait instead (`revalidation`).
 """
 
 from __future__ import annotations
 
-import errno
-from collections.abc import Callable, Collection
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
 
 import structlog
 import trio
 
-from cfs.core.errors import FsError
-from cfs.fs.gateway.fuse.kernel.reopening import RETRY_S
+from cfs.net.tasks import open_tasks
 
 _LOG = structlog.get_logger()
 
@@ -47,20 +48,22 @@ PAUSE_S, PAUSE_MAX_S = 2.0, 64.0
 NAMES_MAX = 65_536
 """Maximum number of tracked directory entries; further entries are not cached."""
 PAUSES_MAX = 16_384
-REFUSED_S = 60.0
-"""How long a directory entry stays uncacheable after ESTALE, until the kernel retries the call.
-
-The caller may wait this long for the directory lock. If the entry were cached by then, the retry
-would wait with the lock held and delay other callers even more.
-"""
-REFUSED_MAX = 4096
-"""Maximum number of directory entries awaiting an ESTALE retry; exceeds the concurrent callers."""
 THREADS = 8
 
 Name = tuple[int, bytes]
 """A directory's inode and a name in it."""
 Expire = Callable[[int, Collection[bytes]], None]
 """Callback that expires cached entries of a directory; may block on the directory lock."""
+
+
+@dataclass(slots=True, eq=False)
+class Change:
+    """A namespace change that waits for a metadata shard."""
+
+    names: Sequence[Name]
+    until: float
+    """When the kernel's cached entries for these names time out; 0 if it has none."""
+    done: trio.Event = field(default_factory=trio.Event)
 
 
 class Entries:
@@ -75,12 +78,10 @@ class Entries:
         self._count = 0
         self._raced: dict[int, dict[bytes, tuple[float, int]]] = {}
         """The time and thread of each directory entry's last revalidating LOOKUP, by directory."""
-        self._changing: set[Name] = set()
+        self._changing: Counter[Name] = Counter()
         """Directory entries that a metadata shard is currently changing."""
-        self._refused: dict[Name, float] = {}
-        """Until when each directory entry stays uncacheable after its change failed with ESTALE."""
-        self._refused_last: dict[int, tuple[frozenset[Name], float]] = {}
-        """By thread: the names whose change last failed with ESTALE, and the retry deadline."""
+        self.guarded: dict[int, list[Change]] = {}
+        """The changes of cached entries, by directory; its attributes must not be cached."""
         self._pauses: dict[int, tuple[float, float]] = {}
 
     def grant_timeout(self, parent: int, name: bytes, left_s: float, *, raced: int | None) -> float:
@@ -90,11 +91,8 @@ class Entries:
         thread that applies the reply, if it may do so without the directory lock.
         """
         now = trio.current_time()
-        if self._changing or self._refused:
-            key = parent, name
-            if key in self._changing or self._refused.get(key, 0.0) > now:
-                self._drop(parent, {name: self._until(parent, name)})
-                return 0.0
+        if self._changing and (parent, name) in self._changing:
+            return 0.0
         if left_s <= 0 or not self.enabled or now < self._pauses.get(parent, (0.0, 0.0))[0]:
             return 0.0
         if self._count >= NAMES_MAX:
@@ -109,67 +107,75 @@ class Entries:
             self._raced.setdefault(parent, {})[name] = now, raced
         return timeout_s
 
-    async def begin_change(
-        self, names: Collection[Name], pid: int, *, retried: Callable[[int], bool] = lambda _: True
-    ) -> None:
-        """Wait until these directory entries are uncached in the kernel.
+    def begin_change(self, names: Sequence[Name]) -> Change:
+        """Stop caching these entries, and guard their directories if any is cached.
 
-        They stay so until `changed`.
-
-        Raises ESTALE to force a lookup, after which thread `pid` repeats its request. If the thread
-        would not retry (`retried`), or has retried with a different entry, this waits for the
-        entries to time out instead.
+        End a change that has an `until` with `finish_change`, and others with `forget_change`.
         """
-        now = trio.current_time()
-        again = [name for name in names if self._refused.pop(name, None) is not None]
-        other, expected = self._refused_last.pop(pid, (frozenset(), 0.0))
-        self._changing.update(names)
         until = max(self._until(*name) for name in names)
-        if until <= now:
-            return
-        # another thread's change of the same entry may have removed it from `_refused`
-        repeated = expected > now or (expected + REFUSED_S > now and not other.isdisjoint(names))
-        # never refuse twice: the kernel hides only the first ESTALE from the caller
-        if again or repeated or not retried(pid):
+        change = Change(names, until if until > trio.current_time() else 0.0)
+        self._changing.update(names)
+        for parent, name in names if change.until else ():
+            self.guarded.setdefault(parent, []).append(change)
+            self._record(parent, name, until)  # a rename moves the entry with its timeout
+        return change
+
+    async def wait_for_lookups(self, names: Sequence[Name], thread: int) -> None:
+        """Wait until the kernel has applied other threads' revalidations of these entries."""
+        races = [self._raced.get(parent, {}).get(name, (0.0, thread)) for parent, name in names]
+        until = max(at + RACE_S if by != thread else 0.0 for at, by in races)
+        if until > trio.current_time():
             await trio.sleep_until(until)
-            return
-        races = [self._raced.get(parent, {}).get(name, (0.0, pid)) for parent, name in names]
-        await trio.sleep_until(max(at + RACE_S if by != pid else 0.0 for at, by in races))
-        self._refused.update(dict.fromkeys(names, trio.current_time() + REFUSED_S))
-        self._expect_retry(pid, names, ENTRY_S)
-        while len(self._refused) > REFUSED_MAX:
-            del self._refused[next(iter(self._refused))]
-        raise FsError(errno.ESTALE)
 
-    def retry_spent(self, pid: int) -> None:
-        """Avoid ESTALE for a thread's next change, because it may have used its only retry."""
-        self._expect_retry(pid, (), RETRY_S)
+    async def finish_change(self, change: Change) -> None:
+        """Expire the entries of an answered change, and let the waiting path walks continue.
 
-    def _expect_retry(self, pid: int, names: Collection[Name], within_s: float) -> None:
-        self._refused_last[pid] = frozenset(names), trio.current_time() + within_s
-        while len(self._refused_last) > REFUSED_MAX:
-            del self._refused_last[next(iter(self._refused_last))]
-
-    @property
-    def awaiting(self) -> bool:
-        """Whether any change that was refused with ESTALE still awaits its retry."""
-        return bool(self._refused)
-
-    def record_retry(self, names: Collection[Name], pid: int) -> None:
-        """Stop awaiting the kernel's retry after ESTALE for names that have now been changed.
-
-        This is called for namespace changes that needed no waiting.
-
-        A retry completes immediately if its directory was delegated in the meantime.
+        The expiry gets the directory lock once the kernel has applied the reply. If a waiting walk
+        takes that lock first, the walks continue after `RACE_S`, and since that may happen again,
+        the directory's entries are not cached for a while.
         """
-        for name in names:
-            self._refused.pop(name, None)
-        if not self._refused_last.get(pid, (frozenset(), 0.0))[0].isdisjoint(names):
-            del self._refused_last[pid]
 
-    def changed(self, names: Collection[Name]) -> None:
-        """Allow directory entries to be cached again after their change has completed."""
-        self._changing.difference_update(names)
+        async def expire(parent: int, name: bytes) -> None:
+            await self._send_expiry(parent, (name,))
+            self._drop(parent, {name: change.until})
+
+        async def give_up() -> None:
+            await trio.sleep(RACE_S)
+            for parent in {parent for parent, _ in change.names}:
+                self._pause(parent, trio.current_time())
+            self.forget_change(change)
+
+        try:
+            with trio.move_on_at(change.until):
+                async with open_tasks() as watching:
+                    watching.start_soon(give_up)
+                    for parent, name in change.names:
+                        await expire(parent, name)
+                    watching.cancel_scope.cancel()
+        finally:
+            self.forget_change(change)
+
+    def forget_change(self, change: Change) -> None:
+        """Allow the entries of a completed change to be used and cached again."""
+        if change.done.is_set():
+            return
+        change.done.set()
+        self._changing -= Counter(change.names)
+        for parent, _ in change.names if change.until else ():
+            self.guarded[parent].remove(change)
+            if not self.guarded[parent]:
+                del self.guarded[parent]
+
+    async def wait_for_changes(self, parent: int) -> None:
+        """Wait until the kernel cannot use the entries that are being changed in a directory."""
+        for change in list(self.guarded.get(parent, ())):
+            with trio.move_on_at(change.until):
+                await change.done.wait()
+
+    def _record(self, parent: int, name: bytes, until: float) -> None:
+        names = self._given.setdefault(parent, {})
+        self._count += name not in names
+        names[name] = max(until, names.get(name, 0.0))
 
     def _until(self, parent: int, name: bytes) -> float:
         return self._given.get(parent, {}).get(name, 0.0)
@@ -180,17 +186,20 @@ class Entries:
         left = until - trio.current_time()
         if left <= 0:
             return 0.0
-        names = self._given.setdefault(new_parent, {})
-        self._count += new_name not in names
-        names[new_name] = max(until, names.get(new_name, 0.0))
+        self._record(new_parent, new_name, until)
         return left
 
     async def end(self, parent: int) -> None:
         """Expire a directory's cached entries; return when none from before the call is valid."""
         now = trio.current_time()
-        cached = {n: u for n, u in self._given.get(parent, {}).items() if u > now}
+        given = {
+            name: until
+            for name, until in self._given.get(parent, {}).items()
+            if (parent, name) not in self._changing  # these are guarded, and their lock is held
+        }
+        cached = {name: until for name, until in given.items() if until > now}
         if not cached:
-            self._drop(parent, dict(self._given.get(parent, {})))
+            self._drop(parent, given)
             return
         self._pause(parent, now)
         with trio.move_on_at(max(cached.values())):

@@ -66,6 +66,8 @@ OPEN_KILL_SUIDGID = 1 << 0
 READ_LOCKOWNER = 1 << 1
 """Set exactly on the reads that bypass the page cache."""
 WRITE_CACHE = 1 << 0
+WRITE_LOCKOWNER = 1 << 1
+"""Set exactly on the writes that bypass the page cache."""
 WRITE_KILL_SUIDGID = 1 << 2
 RELEASE_FLOCK_UNLOCK = 1 << 1
 FSYNC_DATA = 1 << 0

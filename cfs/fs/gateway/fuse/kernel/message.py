@@ -12,6 +12,8 @@
     dirent   u64 ino, offset, u32 name length, type; name, padded to eight bytes
     direntplus  entry, dirent
 
+A node id is the inode number; `ino` is its `cfs.fs.client.numbers.reported` form.
+
 For any input, `decode` returns a request or raises Malformed.
 """
 
@@ -22,6 +24,7 @@ from typing import Any
 
 from cfs.core.api.meta import Attr
 from cfs.core.errors import Malformed
+from cfs.fs.client.numbers import reported
 from cfs.fs.gateway.fuse.kernel.opcodes import LAYOUTS, SPAN, Opcode
 
 HEADER = Struct("=IIQQIIIHH")
@@ -126,14 +129,14 @@ def error_reply(unique: int, errno: int) -> bytes:
     return OUT.pack(16, -errno, unique)
 
 
-def _attr(attr: Attr) -> tuple[int, ...]:
+def _attr(attr: Attr, *, renumber: bool) -> tuple[int, ...]:
     atime, atime_ns = divmod(attr.atime_ns, _NS)
     mtime, mtime_ns = divmod(attr.mtime_ns, _NS)
     ctime, ctime_ns = divmod(attr.ctime_ns, _NS)
     mode = attr.mode
     size = len(attr.target) if mode & _TYPE == _SYMLINK else attr.size
     return (
-        attr.ino,
+        reported(attr.ino, renumber=renumber),
         size,
         (attr.allocated + 511) >> 9,
         atime,
@@ -152,7 +155,7 @@ def _attr(attr: Attr) -> tuple[int, ...]:
     )
 
 
-def entry(attr: Attr, entry_s: float, attr_s: float) -> bytes:
+def entry(attr: Attr, entry_s: float, attr_s: float, *, renumber: bool = False) -> bytes:
     """Encode a directory entry reply; the cache timeouts are in seconds."""
     name_whole, attr_whole = int(entry_s), int(attr_s)
     return _ENTRY.pack(
@@ -162,7 +165,7 @@ def entry(attr: Attr, entry_s: float, attr_s: float) -> bytes:
         attr_whole,
         int((entry_s - name_whole) * _NS),
         int((attr_s - attr_whole) * _NS),
-        *_attr(attr),
+        *_attr(attr, renumber=renumber),
     )
 
 
@@ -172,10 +175,10 @@ def negative_entry(entry_s: float) -> bytes:
     return _ENTRY.pack(0, 0, whole, 0, int((entry_s - whole) * _NS), 0, *_NO_ATTR)
 
 
-def attributes(attr: Attr, attr_s: float) -> bytes:
+def attributes(attr: Attr, attr_s: float, *, renumber: bool = False) -> bytes:
     """Encode an attribute reply; the cache timeout is in seconds."""
     whole = int(attr_s)
-    return _ATTRS.pack(whole, int((attr_s - whole) * _NS), 0, *_attr(attr))
+    return _ATTRS.pack(whole, int((attr_s - whole) * _NS), 0, *_attr(attr, renumber=renumber))
 
 
 def dirent(ino: int, cookie: int, kind: int, name: bytes) -> bytes:
@@ -188,7 +191,7 @@ NO_ENTRY = bytes(ENTRY_SIZE)
 """An empty entry for READDIRPLUS, which lists a name without instantiating its inode."""
 
 
-def statx(attr: Attr, attr_s: float) -> bytes:
+def statx(attr: Attr, attr_s: float, *, renumber: bool = False) -> bytes:
     """Encode a STATX reply with all basic fields and the birth time."""
     whole = int(attr_s)
     mode, rdev = attr.mode, attr.rdev
@@ -209,7 +212,7 @@ def statx(attr: Attr, attr_s: float) -> bytes:
         attr.gid,
         mode,
         0,
-        attr.ino,
+        reported(attr.ino, renumber=renumber),
         size,
         (attr.allocated + 511) >> 9,
         0,

@@ -94,7 +94,7 @@ async def serve_mount(
         async with trio.open_nursery() as nursery:
             invalidator.start(nursery)
             files.attach(invalidator)
-            nursery.start_soon(operations.replies.prefetcher.run)
+            nursery.start_soon(operations.run, mountpoint)
             if options.signals:
                 await nursery.start(_end_on_signal, nursery.cancel_scope, mounted.write_back)
             await nursery.start(transfer.insure, mounted.device)
@@ -104,8 +104,6 @@ async def serve_mount(
                 await nursery.start(handover.run, session.pause)
             if taken is not None:
                 transfer.resume(taken.state)
-                for ino in taken.state.tainted if revived else ():  # mappings ask for nothing
-                    nursery.start_soon(invalidator.settled, ino)
             async with trio.open_nursery() as waiting:
                 while await session.serve(waiting):
                     assert handover is not None
@@ -149,6 +147,8 @@ def build(
     )
     operations = Operations(files, inodes, invalidator, entries)
     operations.replies.aliases.invalidate = with_root_node(options.root, notifier.drop_entry)
+    operations.replies.renumber = options.renumber
+    operations.replies.control.enabled = options.control
     operations.replies.permissions.callers = Callers(squash=options.root_squash)
     wanted = WANTED | LOCKS if hasattr(files, "setlk") else WANTED
     if not options.root_squash:  # root squash needs the uid of every request
@@ -161,7 +161,7 @@ def build(
     if options.read_only:
         table = restrictions.read_only(table)
     if options.root != ROOT_INO:
-        operations.replies.root = options.root
+        operations.replies.root = operations.replies.control.root = options.root
         table = restrictions.confined(table, options.root, inodes)
         wanted &= ~Init.EXPORT_SUPPORT
     if meter is not None:

@@ -80,8 +80,7 @@ class Names(Handlers):
                 moved = attr.ino
                 if not self.aliases.has_moved(moved, parent, name):
                     break
-                if not await self.aliases.evict(moved, parent, thread):
-                    self.entries.retry_spent(thread)
+                await self.aliases.evict(moved, parent, thread)
                 attr = await find(parent, name, caller=caller)
                 if attr.ino == moved:
                     break

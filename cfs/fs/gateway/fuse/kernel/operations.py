@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import trio
 
+from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
+from cfs.fs.gateway.fuse.attachment import device_of
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel.attributes import Attributes
 from cfs.fs.gateway.fuse.kernel.contents import Contents
@@ -22,6 +24,7 @@ from cfs.fs.gateway.fuse.kernel.replies import Handler, Replies
 from cfs.fs.gateway.fuse.kernel.revalidation import with_revalidation
 from cfs.fs.gateway.fuse.kernel.spans import Spans
 from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.net.tasks import open_tasks, try_start
 
 
 class Operations:
@@ -48,6 +51,7 @@ class Operations:
         """Restore the kernel-facing state that the previous mount daemon handed over."""
         self.agreed(state.agreed)
         self.replies.inodes.restore(state.counts, state.tainted)
+        self.replies.moves.inherited = True
         for handle, ino in state.files.directories:
             self._directories.restore_handle(handle, ino)
 
@@ -121,4 +125,17 @@ class Operations:
             Opcode.STATX: attributes.statx,
             Opcode.COPY_FILE_RANGE_64: spans.copy_file_range,
         }
-        return with_revalidation(table, self.replies.entries, self.replies.reopening)
+        return with_revalidation(table, self.replies.entries, self._start)
+
+    def _start(self, function: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        try_start(self.replies.files.client.nursery, function, *arguments)
+
+    async def run(self, mountpoint: str) -> None:
+        """Do the mount's background work until cancelled."""
+        replies = self.replies
+        replies.control.device = device_of(mountpoint)
+        for ino in replies.inodes.tainted & replies.files.open_inodes():
+            replies.invalidator.taint(ino)  # inherited pages, which a mapping may be using
+        async with open_tasks() as nursery:
+            nursery.start_soon(replies.prefetcher.run)
+            nursery.start_soon(replies.moves.run, mountpoint, replies.root or ROOT_INO)

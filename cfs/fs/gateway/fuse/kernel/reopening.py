@@ -1,10 +1,9 @@
 """Makes the kernel's retry of an open(2) succeed after the first try raced with an unlink.
 
-An open is a LOOKUP followed by an OPEN or a CREATE, and the file can be removed in between. The
-answer is then ESTALE, at which the kernel resolves the path again, but only once: a second ESTALE
-reaches the program. So the threads whose open was refused are remembered here. The file that such
-a thread looks up is pinned until its OPEN has had time to arrive, and its CREATE is not refused
-(`revalidation`).
+An open is a LOOKUP followed by an OPEN, and another client can remove the file in between. The
+handle is then stale: ESTALE, at which the kernel resolves the path again, but only once: a second
+ESTALE reaches the program. So the threads whose open was refused are remembered here. The file that
+such a thread looks up is pinned until its OPEN has had time to arrive.
 """
 
 from __future__ import annotations
@@ -21,12 +20,9 @@ class Reopening:
 
     def __init__(self) -> None:
         self._refused: dict[int, tuple[int, float]] = {}
-        """By thread: the deleted inode whose open failed with ESTALE, and the retry deadline.
+        """By thread: the deleted inode whose open failed with ESTALE, and the retry deadline."""
 
-        The inode is 0 for a CREATE.
-        """
-
-    def refused(self, thread: int, ino: int = 0) -> None:
+    def refused(self, thread: int, ino: int) -> None:
         """Record that a thread's open is refused with ESTALE."""
         self._refused[thread] = ino, trio.current_time() + RETRY_S
         if len(self._refused) > THREADS_MAX:

@@ -11,21 +11,21 @@ directory is leased (`entries`).
 
 from __future__ import annotations
 
-import math
+import stat
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
-
-import trio
 
 from cfs.core.api.meta import Attr
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.callers import Callers
+from cfs.fs.gateway.fuse.control_service import ControlService
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.aliases import Aliases
 from cfs.fs.gateway.fuse.kernel.entries import Entries
 from cfs.fs.gateway.fuse.kernel.journals import SqliteJournals
 from cfs.fs.gateway.fuse.kernel.message import Request
+from cfs.fs.gateway.fuse.kernel.moved_directories import MovedDirectories
 from cfs.fs.gateway.fuse.kernel.prefetch import RegionPrefetcher
 from cfs.fs.gateway.fuse.kernel.reopening import Reopening
 from cfs.fs.gateway.fuse.known_inodes import Inodes
@@ -35,10 +35,6 @@ PendingReply = Coroutine[Any, Any, bytes]
 HandlerResult = bytes | PendingReply | None
 Handler = Callable[[Request], HandlerResult]
 
-REPLY_APPLIED_S = 0.5
-"""The time within which the kernel is assumed to apply a FUSE reply, even under load."""
-UNLEASED_MAX = 1024
-"""Maximum number of inodes whose last uncacheable attribute reply is tracked."""
 DONE = b""
 """The empty body of a successful FUSE reply."""
 
@@ -55,27 +51,45 @@ class Replies:
         self.entries = entries
         self.prefetcher = RegionPrefetcher(files, invalidator)
         self.permissions = Permissions(files, inodes, Callers())
+        self.control = ControlService(files, self.permissions)
         self.reopening = Reopening()
         self.journals = SqliteJournals(files)
         self.aliases = Aliases()
-        self._unleased: dict[int, float] = {}
-        """When each inode's attributes were last sent to the kernel as uncacheable."""
+        self.moves = MovedDirectories(files, self.aliases)
+        self.renumber = False
+        """The mount option that gives inodes from before feature level 6 distinct low bits."""
         self.root = 0
         """The root inode of a subdirectory mount; 0 if the whole file system is mounted."""
 
     def attr_s(self, ino: int) -> float:
         """Return the cache timeout, in seconds, for attributes about to be sent to the kernel."""
-        left_s = 0.0 if self.invalidator.pending(ino) else self.files.trust_left_s(ino)
-        if not left_s:
-            self._unleased.pop(ino, None)
-            self._unleased[ino] = trio.current_time()
-            if len(self._unleased) > UNLEASED_MAX:
-                del self._unleased[next(iter(self._unleased))]
-        return left_s
+        unsettled = self.invalidator.pending(ino) or ino in self.entries.guarded
+        return 0.0 if unsettled else self.files.trust_left_s(ino)
 
-    def overtaken(self, ino: int, since: float) -> bool:
-        """Return whether another FUSE reply may have updated an inode's attributes since a time."""
-        return self._unleased.get(ino, -math.inf) > since - REPLY_APPLIED_S
+    def knows_size(self, ino: int) -> bool:
+        """Return whether the kernel has certainly seen the size of a file's current lease."""
+        lease = self.files.lease_epoch(ino)
+        return self.inodes.writes_back or (
+            lease is not None and self.inodes.sized.get(ino) == lease
+        )
+
+    async def force_size(self, attr: Attr) -> None:
+        """Make the kernel learn that a file has grown, whether or not it accepts a reply.
+
+        The kernel discards attributes that it requested before an invalidation or before it
+        accepted other attributes, and a read(2) would then stop at the old end of file. During a
+        lease the size changes only through the kernel, so once for each lease is enough.
+        """
+        ino = attr.ino
+        if self.knows_size(ino):
+            return
+        leased = self.files.try_getattr(ino)
+        attr, lease = (attr, None) if leased is None else (leased, self.files.lease_epoch(ino))
+        await self.invalidator.before_size(ino, attr.size)
+        latest = self.files.try_getattr(ino) or attr  # it may have been truncated meanwhile
+        await self.invalidator.extend(ino, min(attr.size, latest.size))
+        if lease is not None and self.inodes.is_cached(ino):
+            self.inodes.sized[ino] = lease
 
     def entry_s(self, parent: int, name: bytes, ino: int, *, raced: int | None = None) -> float:
         """Return a directory entry's cache timeout in seconds; `ino` is 0 for a negative entry.
@@ -93,12 +107,21 @@ class Replies:
         ino = attr.ino
         raced = thread if thread is not None and self.inodes.is_cached(ino) else None
         self.record_entry(attr, parent, name)
-        return message.entry(attr, self.entry_s(parent, name, ino, raced=raced), self.attr_s(ino))
+        return message.entry(
+            attr,
+            self.entry_s(parent, name, ino, raced=raced),
+            self.attr_s(ino),
+            renumber=self.renumber,
+        )
 
     def record_entry(self, attr: Attr, parent: int, name: bytes) -> None:
         """Record that a reply passes a directory entry and its inode to the kernel."""
         self.journals.named(attr.ino, parent, name)
-        self.inodes.looked_up(attr.ino)
+        ino = attr.ino
+        is_new_file = stat.S_ISREG(attr.mode) and not self.inodes.is_cached(ino)
+        if is_new_file and (lease := self.files.lease_epoch(ino)) is not None:
+            self.inodes.sized[ino] = lease
+        self.inodes.looked_up(ino)
         self.inodes.reported(attr)
         self.aliases.given(attr, parent, name)
 
@@ -121,7 +144,8 @@ class Replies:
         `set_here` marks a reply to SETATTR.
         """
         self.inodes.reported(attr, set_here=set_here)
-        return message.attributes(attr, self.attr_s(attr.ino))
+        attr_s = 0.0 if self.moves.is_due(attr) else self.attr_s(attr.ino)
+        return message.attributes(attr, attr_s, renumber=self.renumber)
 
 
 class Handlers:

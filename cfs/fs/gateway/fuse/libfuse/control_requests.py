@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import errno
 from typing import Any
 
-import pyfuse3
-
-from cfs.fs.gateway.fuse.control_requests import ATTRIBUTE, execute
+from cfs.fs.gateway.fuse.control_requests import ATTRIBUTE, HANDLE_ATTRIBUTE
+from cfs.fs.gateway.fuse.control_service import ControlService
 from cfs.fs.gateway.fuse.libfuse.handlers import FuseHandlers, translate_errors
-
-REPLIES_MAX = 64
-"""Maximum number of replies that a mount keeps for `cfs` commands to read."""
-_NAME = ATTRIBUTE.encode()
 
 
 class ControlHandlers(FuseHandlers):
@@ -20,33 +14,22 @@ class ControlHandlers(FuseHandlers):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._replies: dict[tuple[int, int], bytes] = {}
-        """The mount's last reply to each `cfs` command, by the command's uid and thread."""
+        self.control = ControlService(self.files, self.permissions)
+        self.control.root = self.root
 
     @translate_errors
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
         """Execute a control request, or set an ordinary extended attribute."""
-        if name != _NAME:
+        if name == ATTRIBUTE.encode():
+            await self.control.submit(ctx, self._inode_of(inode), value)
+        else:
             await super().setxattr(inode, name, value, ctx)
-            return
-        directory = self._inode_of(inode)
-        caller = self.permissions.credentials(ctx)  # the kernel does not check this namespace
-        reply = await execute(self.files, self.root, directory, caller, value)
-        sender = ctx.uid, ctx.pid
-        self._replies.pop(sender, None)
-        while len(self._replies) >= REPLIES_MAX:
-            del self._replies[next(iter(self._replies))]
-        self._replies[sender] = reply
 
     @translate_errors
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> bytes:
-        """Return an xattr; a special name returns the mount's last reply to a `cfs` command.
-
-        Replies are kept per thread.
-        """
-        if name != _NAME:
-            return await super().getxattr(inode, name, ctx)
-        reply = self._replies.get((ctx.uid, ctx.pid))
-        if reply is None:
-            raise pyfuse3.FUSEError(errno.ENODATA)
-        return reply
+        """Return the reply to a control request, a handle, or an ordinary extended attribute."""
+        if name == ATTRIBUTE.encode():
+            return self.control.reply(ctx, self._inode_of(inode))
+        if name == HANDLE_ATTRIBUTE.encode():
+            return self.control.handle_of(self._inode_of(inode))
+        return await super().getxattr(inode, name, ctx)

@@ -35,6 +35,7 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import CfsError, FsError
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
+from cfs.fs.client.numbers import inode_of, reported
 from cfs.fs.gateway.errnos import LOGGED_ERRNOS, errno_of
 from cfs.fs.gateway.fuse.callers import Callers, Capability, with_root_node
 from cfs.fs.gateway.fuse.invalidate import Invalidator
@@ -86,22 +87,30 @@ class FuseHandlers(pyfuse3.Operations):
 
     enable_acl = True
 
-    def __init__(self, files: Files, *, root: int = 1, squash: bool = False) -> None:
+    def __init__(
+        self, files: Files, *, root: int = 1, squash: bool = False, renumber: bool = False
+    ) -> None:
         super().__init__()
+        self._node_of = functools.partial(reported, renumber=renumber)
+        """pyfuse3 uses `st_ino` as the node id."""
         self.files = files
         self.root = root
         self.inodes = Inodes(root)
         self.inodes.report_to(files.client.unlinked)
         self.permissions = Permissions(files, self.inodes, Callers(squash=squash))
         self._caller, self._creator = self.permissions.caller, self.permissions.creator
-        self.invalidator = Invalidator(self.inodes, with_root_node(root, pyfuse3.invalidate_inode))
+        self.invalidator = Invalidator(self.inodes, with_root_node(root, self._invalidate))
         self.supports_dot_lookup = root == pyfuse3.ROOT_INODE
         self._listings: dict[int, Listing] = {}
 
     # --- node ids
 
+    def _invalidate(self, ino: int, attributes_only: bool) -> None:  # noqa: FBT001 the port's shape
+        pyfuse3.invalidate_inode(self._node_of(ino), attributes_only)
+
     def _inode_of(self, node: int) -> int:
         """Map a FUSE node id to an inode. Subdirectory mounts accept only looked-up nodes."""
+        node = inode_of(node)
         if self.root == pyfuse3.ROOT_INODE:
             return node
         try:
@@ -113,7 +122,7 @@ class FuseHandlers(pyfuse3.Operations):
 
     def _attributes(self, attr: Attr) -> pyfuse3.EntryAttributes:
         entry = pyfuse3.EntryAttributes()
-        entry.st_ino = attr.ino
+        entry.st_ino = self._node_of(attr.ino)
         entry.generation = attr.generation
         entry.entry_timeout = 0
         stale = self.invalidator.pending(attr.ino)
@@ -150,7 +159,7 @@ class FuseHandlers(pyfuse3.Operations):
         return await self._entry(await self.files.lookup(parent, name, caller=self._caller(ctx)))
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
-        self.inodes.forget(inode_list)
+        self.inodes.forget((inode_of(node), count) for node, count in inode_list)
 
     @translate_errors
     async def getattr(self, inode: int, ctx: Any) -> pyfuse3.EntryAttributes:

@@ -52,9 +52,13 @@ async def serve_mount(
     """
     await clear_dead_mount(mountpoint)
     handlers = ReadOnlyHandlers if options.read_only else ControlHandlers
-    operations = handlers(files, root=options.root, squash=options.root_squash)
+    operations = handlers(
+        files, root=options.root, squash=options.root_squash, renumber=options.renumber
+    )
     pyfuse3.init(operations, mountpoint, options.option_strings())
     device = device_of(mountpoint)
+    if isinstance(operations, ControlHandlers):
+        operations.control.enabled, operations.control.device = options.control, device
     signalled = trio.Event()
     try:
         async with trio.open_nursery() as nursery:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import threading
 from collections.abc import Awaitable, Callable, Collection
@@ -19,11 +18,9 @@ from cfs.fs.gateway.fuse.kernel.entries import (
     MARGIN_S,
     PAUSE_S,
     RACE_S,
-    REFUSED_S,
     Entries,
 )
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
-from cfs.fs.gateway.fuse.kernel.reopening import Reopening
 from cfs.fs.gateway.fuse.kernel.revalidation import with_revalidation
 
 
@@ -140,178 +137,117 @@ def test_a_renamed_entry_keeps_its_timeout() -> None:
     run(scenario)
 
 
-def test_a_cached_entry_is_looked_up_again_before_it_changes() -> None:
-    """Test that the kernel is made to look up a cached dentry again before it is changed.
-
-    A namespace change fails once with ESTALE; the kernel retries with the dentry uncached.
-    """
-
-    async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
-        del kernel
-        names = [(7, b"a"), (8, b"b")]
-        await entries.begin_change(names, 5)
-        assert give(entries, b"a") == 0.0
-        entries.changed(names)
-        assert give(entries, b"a") == ENTRY_S
-        with pytest.raises(FsError) as refused:
-            await entries.begin_change(names, 5)
-        assert refused.value.errno == errno.ESTALE
-        entries.changed(names)
-        assert give(entries, b"a") == 0.0  # looked up again
-        began = trio.current_time()
-        await entries.begin_change(names, 5)
-        assert trio.current_time() == began
-        assert give(entries, b"a") == 0.0
-        entries.changed(names)
-        assert give(entries, b"a") == ENTRY_S
-        clock.jump(ENTRY_S)
-
-    run(scenario)
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        await trio.lowlevel.checkpoint()
+    await trio.testing.wait_all_tasks_blocked()
 
 
-@pytest.mark.parametrize("refused", [b"", FsError(errno.EEXIST)])
-def test_a_change_that_completes_immediately_counts_as_the_retry(refused: bytes | FsError) -> None:
-    """Test that a FUSE request completed without waiting still counts as the retry after ESTALE.
+class Rename:
+    """A rename from directory 7 to 8 that waits for the shard, and a path walk that meets it."""
 
-    The thread's next change gets its own ESTALE instead of waiting for the timeout.
-    """
+    def __init__(self, entries: Entries, nursery: trio.Nursery, error: FsError | None) -> None:
+        self.sent, self.answered, self.walked = trio.Event(), trio.Event(), trio.Event()
+        self._entries, self._error = entries, error
+        table = dict.fromkeys(Opcode, lambda _: self._send())
+        handler = with_revalidation(table, entries, nursery.start_soon)[Opcode.RENAME]
+        request: Any = SimpleNamespace(node=7, fields=(8,), names=(b"a", b"b"), pid=5)
+        nursery.start_soon(self._serve, handler(request))
+        nursery.start_soon(self._walk)
 
-    async def later() -> bytes:
+    async def _send(self) -> bytes:
+        self.sent.set()
+        await self.answered.wait()
+        if self._error is not None:
+            raise self._error
         return b""
 
-    answers: list[Any] = [later, refused, later]
+    async def _serve(self, reply: Any) -> None:
+        if self._error is None:
+            assert await reply == b""
+        else:
+            with pytest.raises(FsError) as raised:
+                await reply
+            assert raised.value is self._error
 
-    def handler(_: Any) -> Any:
-        answer = answers.pop(0)
-        if isinstance(answer, FsError):
-            raise answer
-        return answer() if callable(answer) else answer
-
-    async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
-        del kernel
-        clock.autojump_threshold = 0
-        handlers = with_revalidation(dict.fromkeys(Opcode, handler), entries, Reopening())
-        began = trio.current_time()
-        for name in (b"a", b"a", b"b"):
-            request: Any = SimpleNamespace(node=7, names=(name,), pid=0, opcode=Opcode.MKDIR)
-            give(entries, name)
-            with contextlib.suppress(FsError):
-                answer: Any = handlers[Opcode.MKDIR](request)
-                if not isinstance(answer, bytes):
-                    await answer
-        assert trio.current_time() == began
-
-    run(scenario)
+    async def _walk(self) -> None:
+        await self.sent.wait()
+        await self._entries.wait_for_changes(8)
+        self.walked.set()
 
 
-@pytest.mark.filterwarnings("error")
-def test_a_refused_change_never_starts_and_emits_no_warning() -> None:
-    async def send() -> bytes:
-        raise AssertionError("nothing is sent")
-
-    async def change(sending: Awaitable[bytes]) -> bytes:
-        return await sending
-
-    def handler(_: Any) -> Any:
-        return change(send())
-
-    async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
-        del kernel, clock
-        request: Any = SimpleNamespace(node=7, names=(b"a",), pid=0, opcode=Opcode.MKDIR)
-        handlers = with_revalidation(dict.fromkeys(Opcode, handler), entries, Reopening())
+@pytest.mark.parametrize("error", [None, FsError(errno.EEXIST)])
+def test_path_walks_wait_until_a_changed_entry_is_expired(error: FsError | None) -> None:
+    async def scenario(kernel: Kernel, entries: Entries, _: trio.testing.MockClock) -> None:
         give(entries, b"a")
-        with pytest.raises(FsError) as refused:
-            await handlers[Opcode.MKDIR](request)
-        assert refused.value.errno == errno.ESTALE
-
-    run(scenario)
-
-
-def test_a_retry_without_a_lookup_waits_for_the_entry_timeout() -> None:
-    async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
-        del kernel
-        clock.autojump_threshold = 0
-        names = [(7, b"a")]
-        give(entries, b"a")
-        with pytest.raises(FsError):
-            await entries.begin_change(names, 5)
-        entries.changed(names)
-        began = trio.current_time()
-        await entries.begin_change(names, 5)
-        assert trio.current_time() == began + ENTRY_S + MARGIN_S
-
-    run(scenario)
-
-
-@pytest.mark.parametrize("inside", [True, False])
-def test_callers_inside_the_kernel_are_not_refused(inside: bool) -> None:  # noqa: FBT001
-    """Test that file operations issued from inside the kernel are not failed with ESTALE.
-
-    In-kernel callers never retry after ESTALE or, under overlayfs, retry with another name.
-    """
-
-    async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
-        del kernel
-        clock.autojump_threshold = 0
-        if not inside:
-            give(entries, b"#1")
-            with pytest.raises(FsError):
-                await entries.begin_change([(7, b"#1")], 5)
-        give(entries, b"#2")
-        began = trio.current_time()
-        await entries.begin_change([(7, b"#2")], 5, retried=lambda _: not inside)
-        assert trio.current_time() == began + ENTRY_S + MARGIN_S
-
-    run(scenario)
-
-
-def test_a_late_retry_is_not_refused_again() -> None:
-    async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
-        del kernel
-        clock.autojump_threshold = 0
-        names = [(7, b"a")]
-        give(entries, b"a")
-        with pytest.raises(FsError):
-            await entries.begin_change(names, 5)
-        entries.changed(names)
-        clock.jump(2 * REFUSED_S)
+        kernel.unlocked.clear()
+        async with trio.open_nursery() as nursery:
+            rename = Rename(entries, nursery, error)
+            await until(rename.sent.is_set)
+            assert give(entries, b"a") == 0.0
+            await entries.end(7)  # a recall need not wait for the lock
+            rename.answered.set()
+            await until(kernel.asked.is_set)
+            assert not rename.walked.is_set()
+            kernel.unlocked.set()
+        assert kernel.expired == [(7, [b"a"]), (8, [b"b"])]
+        assert not entries.guarded
         assert give(entries, b"a") == ENTRY_S
-        await entries.begin_change(names, 5)
 
     run(scenario)
 
 
-def test_a_long_wait_for_the_directory_lock_does_not_delay_other_callers() -> None:
-    """A long wait for the kernel's directory lock does not delay other callers.
+def test_a_change_of_uncached_entries_delays_nothing() -> None:
+    async def scenario(kernel: Kernel, entries: Entries, _: trio.testing.MockClock) -> None:
+        async with trio.open_nursery() as nursery:
+            rename = Rename(entries, nursery, None)
+            await rename.walked.wait()
+            assert give(entries, b"a") == 0.0
+            rename.answered.set()
+        assert not kernel.expired
+        assert give(entries, b"a") == ENTRY_S
 
-    The retried entry stays uncached, or the caller would hold the lock until it expired.
-    """
+    run(scenario)
 
+
+def test_a_walk_that_holds_the_directory_lock_is_delayed_briefly_and_once() -> None:
     async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
-        del kernel
-        names = [(7, b"a")]
         give(entries, b"a")
-        with pytest.raises(FsError):
-            await entries.begin_change(names, 5)
-        entries.changed(names)
-        clock.jump(10 * ENTRY_S)
-        assert give(entries, b"a") == 0
-        began = trio.current_time()
-        await entries.begin_change(names, 5)
-        assert trio.current_time() == began
+        kernel.unlocked.clear()
+        async with trio.open_nursery() as nursery:
+            rename = Rename(entries, nursery, None)
+            rename.answered.set()
+            await until(kernel.asked.is_set)
+            clock.jump(RACE_S)
+            await rename.walked.wait()
+            assert give(entries, b"other") == 0.0
+            kernel.unlocked.set()
+        assert kernel.expired == [(7, [b"a"]), (8, [b"b"])]
 
     run(scenario)
 
 
-def test_estale_waits_for_another_threads_racing_lookup() -> None:
-    async def scenario(kernel: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
-        del kernel
+def test_a_slow_change_delays_walks_by_at_most_the_entry_timeout() -> None:
+    async def scenario(_: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
+        give(entries, b"a")
+        async with trio.open_nursery() as nursery:
+            rename = Rename(entries, nursery, None)
+            await until(rename.sent.is_set)
+            clock.jump(ENTRY_S + MARGIN_S)
+            await rename.walked.wait()
+            rename.answered.set()
+        assert not entries.guarded
+
+    run(scenario)
+
+
+def test_a_change_waits_for_another_threads_racing_lookup() -> None:
+    async def scenario(_: Kernel, entries: Entries, clock: trio.testing.MockClock) -> None:
         clock.autojump_threshold = 0
         for name, pid, thread, waited in ((b"a", 5, 5, 0.0), (b"b", 7, 6, RACE_S)):
             give(entries, name, raced=thread)
             began = trio.current_time()
-            with pytest.raises(FsError):
-                await entries.begin_change([(7, name)], pid)
+            await entries.wait_for_lookups([(7, name)], pid)
             assert trio.current_time() == began + waited
 
     run(scenario)
