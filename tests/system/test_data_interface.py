@@ -1,0 +1,144 @@
+"""Descriptors, mappings and locks behave as on ext4: on one mount, on two, and in an overlay."""
+
+import fcntl
+import mmap
+import multiprocessing
+import os
+import struct
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from tests.system.cluster import full, run, until
+from tests.system.overlay import overlay
+
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.acceptance) for seed in range(1, 6))]
+STEPS = full(3000, 150)
+RACE_S = full(60, 1.5)
+
+
+@pytest.fixture(scope="module")
+def other(cluster):
+    with cluster.mounted(cluster.mount.with_name("data2")) as mount:
+        yield mount
+
+
+@pytest.fixture
+def views(cluster, other, request):
+    (cluster.mount / request.node.name).mkdir()
+    return cluster.mount / request.node.name, other / request.node.name
+
+
+def exercise(local, directories, seed, *options, steps=STEPS):
+    program = (sys.executable, "-m", "tests.system.data_interface", local, *directories)
+    done = run(*program, "--seed", seed, "--steps", steps, *options, check=False, timeout=3600)
+    last = "\n".join((local / "steps").read_text().splitlines()[-30:])
+    assert done.stdout == "equal\n", f"exit {done.returncode}\n{last}\n{done.stderr}"
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_on_one_mount(views, tmp_path, seed):
+    exercise(tmp_path, views[:1], seed)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_on_two_mounts(views, tmp_path, seed):
+    exercise(tmp_path, views, 100 + seed)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_through_an_overlay(views, tmp_path, seed):
+    (tmp_path / "lower").mkdir()
+    with overlay(tmp_path / "lower", views[0], tmp_path / "merged") as merged:
+        exercise(tmp_path, [merged], 200 + seed)
+
+
+@contextmanager
+def repeating(*calls):
+    """Call each function again and again in a process of its own."""
+
+    def repeat(call):
+        while True:
+            call()
+
+    fork = multiprocessing.get_context("fork")
+    processes = [fork.Process(target=repeat, args=(call,)) for call in calls]
+    for process in processes:
+        process.start()
+    try:
+        yield
+        assert all(process.is_alive() for process in processes)
+    finally:
+        for process in processes:
+            process.kill()
+            process.join()
+
+
+def counting():
+    deadline, count = time.monotonic() + RACE_S, 0
+    while time.monotonic() < deadline:
+        count += 1
+        yield count
+
+
+def test_a_store_through_a_mapping_survives_readers_on_both_mounts(views):
+    here, there = (view / "file" for view in views)
+    here.write_bytes(bytes(5000))
+    with (
+        here.open("r+b", buffering=0) as file,
+        mmap.mmap(file.fileno(), 0) as view,
+        repeating(lambda: os.pread(file.fileno(), 1, 0), there.stat),
+    ):
+        for count in counting():
+            assert struct.unpack_from("Q", view, 4992) == (count - 1,)
+            struct.pack_into("Q", view, 4992, count)
+            if not count % 50:
+                view.flush()
+
+
+def test_a_polled_mapping_and_a_reader_follow_another_mounts_writes(views):
+    here, there = (view / "file" for view in views)
+    here.write_bytes(bytes(8))
+    with (
+        here.open("r+b", buffering=0) as file,
+        there.open("r+b", buffering=0) as writer,
+        mmap.mmap(file.fileno(), 0) as view,
+        repeating(lambda: view[0], lambda: os.pread(file.fileno(), 1, 0)),
+    ):
+        for count in counting():
+            for at in (0, 1000 * count):
+                os.pwrite(writer.fileno(), struct.pack("Q", count), at)
+            until(lambda n=count: struct.unpack("Q", view) == (n,), seconds=10, what="a new page")
+            assert os.pread(file.fileno(), 9, 1000 * count) == struct.pack("Q", count)
+
+
+def test_appends_with_a_flag_that_was_set_later_stay_whole(views):
+    def append(mount):
+        fd = os.open(views[mount] / "log", os.O_WRONLY | os.O_CREAT, 0o644)
+        fcntl.fcntl(fd, fcntl.F_SETFL, os.O_APPEND)
+        lines = [b"%d %d " % (mount, count) * 300 + b"\n" for count in range(full(2000, 60))]
+        for line in lines:
+            os.write(fd, line)
+            time.sleep(0.002)
+        os.close(fd)
+        return lines
+
+    with ThreadPoolExecutor() as pool:
+        written = sorted(line for lines in pool.map(append, (0, 1)) for line in lines)
+    for view in views:
+        assert sorted((view / "log").read_bytes().splitlines(keepends=True)) == written
+
+
+def test_a_failed_direct_write_does_not_cut_off_another_mounts_data(views):
+    here, there = (view / "file" for view in views)
+    fd = os.open(here, os.O_WRONLY | os.O_CREAT | os.O_DIRECT, 0o644)
+    try:
+        there.write_bytes(b"theirs")
+        with pytest.raises(OSError, match="too large"):
+            os.pwrite(fd, b"x", 1 << 50)
+    finally:
+        os.close(fd)
+    assert there.read_bytes() == b"theirs"
