@@ -60,6 +60,33 @@ HANDOVER_S = 200.0
 """How long the old daemon may take to hand over its mount and metrics address."""
 BINDINGS = ("kernel", "pyfuse3")
 
+Subdir = Annotated[
+    str,
+    typer.Option(
+        "--subdir",
+        help="Mount only this path from the CFS root. Not a security boundary.",
+    ),
+]
+Exclusive = Annotated[
+    bool,
+    typer.Option(
+        "--exclusive", help="Be the only client, which enables the kernel's write-back cache."
+    ),
+]
+NoControl = Annotated[
+    bool,
+    typer.Option(
+        "--no-control", help="Refuse the requests of cfs clone, warmup and similar commands."
+    ),
+]
+Renumber = Annotated[
+    bool,
+    typer.Option(
+        "--renumber-inodes",
+        help="Give files from before feature level 6 inode numbers that differ in 32 bits.",
+    ),
+]
+
 
 def mount(
     mountpoint: Annotated[Path, typer.Argument(help="An empty directory.", parser=Path)],
@@ -81,19 +108,8 @@ def mount(
         bool,
         typer.Option("--dev", help="Honour device files, which root on any client can create."),
     ] = False,
-    subdir: Annotated[
-        str,
-        typer.Option(
-            "--subdir",
-            help="Mount only this path from the CFS root. Not a security boundary.",
-        ),
-    ] = "",
-    exclusive: Annotated[  # noqa: FBT002
-        bool,
-        typer.Option(
-            "--exclusive", help="Be the only client, which enables the kernel's write-back cache."
-        ),
-    ] = False,
+    subdir: Subdir = "",
+    exclusive: Exclusive = False,  # noqa: FBT002
     binding: Annotated[
         str,
         typer.Option("--binding", help="FUSE binding: kernel or pyfuse3. Default: from cfs.toml."),
@@ -112,19 +128,8 @@ def mount(
     ] = "",
     cache_dir: CacheDir = "",
     cache_size: CacheSize = "",
-    no_control: Annotated[  # noqa: FBT002
-        bool,
-        typer.Option(
-            "--no-control", help="Refuse the requests of cfs clone, warmup and similar commands."
-        ),
-    ] = False,
-    renumber: Annotated[  # noqa: FBT002
-        bool,
-        typer.Option(
-            "--renumber-inodes",
-            help="Give files from before feature level 6 inode numbers that differ in 32 bits.",
-        ),
-    ] = False,
+    no_control: NoControl = False,  # noqa: FBT002
+    renumber: Renumber = False,  # noqa: FBT002
 ) -> None:
     """Mount the file system.
 

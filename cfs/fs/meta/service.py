@@ -29,8 +29,8 @@ from cfs.core.api.meta import Lease
 from cfs.core.api.methods import (
     META_ACCESSED,
     META_CHANGED,
-    META_COLLECT,
     META_CHECK_ENTRIES,
+    META_COLLECT,
     META_COMPARE_ENTRIES,
     META_FEED,
     META_FIND_TRASH,
