@@ -26,7 +26,6 @@ from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.quotas import Quotas
 from cfs.fs.client.buffers.space import Space
-from cfs.fs.client.buffers.split_append import SplitAppends
 from cfs.fs.client.buffers.unlinked import Unlinked
 from cfs.fs.client.buffers.writeback import RETRY_S, Writeback
 from cfs.fs.client.inodes.access_times import AccessTimes
@@ -95,7 +94,6 @@ class Client:
         self.kernel: Kernel = NoKernel()
         self.inodes = Inodes(self.limits.inodes)
         self.fences = Fences()
-        self.split_appends = SplitAppends()
         self.router = Router(pool, view, self.limits)
         self.queue = Queue(self.inodes, self.limits, self.recovery_log)
         self.session = Session(self.router, self.fences, self, self.queue, self.limits)

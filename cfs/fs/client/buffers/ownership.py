@@ -21,6 +21,7 @@ from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.losses import Losses
+from cfs.fs.client.buffers.split_append import SplitAppends
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.leases.fences import Fences
@@ -62,6 +63,7 @@ class Ownership:
         self.losses = Losses(recovery_log)
         self.unclean: dict[File, None] = {}
         """Files that may have uncommitted data."""
+        self.split_appends = SplitAppends()
         self._leases = leases
         self._session = session
         self._cache = cache

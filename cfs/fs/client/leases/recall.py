@@ -46,7 +46,7 @@ class Recalls:
         return meta.Empty()
 
     async def _release(self, ino: int) -> None:
-        await self._client.split_appends.finished(ino)
+        await self._client.ownership.split_appends.finished(ino)
         async with self._client.leases.recalled(ino) as inode:
             try:
                 await self._finish(inode)

@@ -240,7 +240,7 @@ class Contents(Handlers):
             return self.invalidator.padding_hides(ino, file.size)
         self.inodes.filled(ino, end)
         if how & os.O_APPEND:
-            self.files.client.split_appends.wrote(ino, may_continue=not end % PAGE)
+            self.files.client.ownership.split_appends.wrote(ino, may_continue=not end % PAGE)
             if end != file.size:
                 self.invalidator.taint(ino)
         return False
