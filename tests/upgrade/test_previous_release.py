@@ -20,6 +20,11 @@ from tests.upgrade.test_upgrade import assert_whole
 LEVEL = levels.newest() - 1
 FIRST, REST = ("meta1", "storage1", "mnt"), ("meta2", "meta3", "storage2", "storage3", "mnt2")
 NEW_COMMANDS = (
+    ("admin", "set", "lock_grace_s", "30"),
+    ("backup", "schedule", "{scratch}/scheduled", "--every", "1d", "--verify-every", "7d"),
+)
+"""Commands that the previous level refuses."""
+GROWTH = (
     ("admin", "groups", "set", 64),
     ("admin", "shards", "set", 4),
     ("admin", "set", "repair_rate", "auto"),
@@ -97,12 +102,13 @@ def test_a_rolling_upgrade_and_growth_keep_everything(clusters, previous, new, t
     cluster.cfs = new.cfs
     link = sign_in_link(cluster, "ann", "viewer")  # the console is still the older one
     assert Api(link["url"], link["link"].partition("#token=")[2]).post("/session")["secret"]
-    for command in NEW_COMMANDS:
+    new_commands = [[word.format(scratch=tmp_path) for word in words] for words in NEW_COMMANDS]
+    for command in new_commands:
         assert f"level {LEVEL + 1}" in new.cfs(*command, *admin(cluster), check=False).stderr
     assert_an_older_gateway_blocks_the_finish(cluster, previous)
 
     finish(cluster)
-    for command in NEW_COMMANDS:
+    for command in (*new_commands, *GROWTH):
         until(
             lambda words=command: not new.cfs(*words, *admin(cluster), check=False).returncode,
             seconds=120,
