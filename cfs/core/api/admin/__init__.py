@@ -1,28 +1,28 @@
 """Administrative commands for the cluster leader (`root.admin`), one module for each feature.
 
-    request     the base class, the rules of a command, and the encoding
-    api_tokens  the tokens of the admin API and the console
-    audit       the audit log
-    backups     full backups
-    collection  garbage collection
-    diagnostics findings, events, request statistics and `cfs explain`
-    gateways    gateways, their service addresses and their domains
-    jobs        background jobs
-    keys        the rotation of the CA and the volume key
-    members     join tokens and certificates
-    nfs         NFS exports
-    nodes       metadata and storage nodes
-    placement   rebalancing, placement groups and the erasure profile
-    quotas      quotas
-    reports     the file index, cost, the forecast and the webhook
-    s3          S3 access keys and buckets
-    settings    cluster settings
-    shards      metadata shards
-    sites       site replication, failover and failback
-    smb         SMB shares and users
-    snapshots   snapshots and the trash
-    tier        the S3 tier
-    upgrades    upgrades
+    request      the base class, the rules of a command, and the encoding
+    api_tokens   the tokens of the admin API and the console
+    audit        the audit log
+    backups      full backups
+    collection   garbage collection
+    diagnostics  findings, events, request statistics and `cfs explain`
+    gateways     gateways, their service addresses and their domains
+    jobs         background jobs
+    keys         the rotation of the CA and the volume key
+    members      join tokens and certificates
+    nfs          NFS exports
+    nodes        metadata and storage nodes
+    placement    rebalancing, placement groups and the erasure profile
+    quotas       quotas
+    reports      the file index, cost, the forecast and the webhook
+    s3           S3 access keys and buckets
+    settings     cluster settings
+    shards       metadata shards
+    sites        site replication, failover and failback
+    smb          SMB shares and users
+    snapshots    snapshots and the trash
+    tier         the S3 tier
+    upgrades     upgrades
 
 To add a command:
 

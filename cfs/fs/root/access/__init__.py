@@ -1,1 +1,10 @@
-"""Settings of the S3, NFS and SMB gateways, and tokens of the admin API."""
+"""The features that give access: the settings of gateways, and tokens of the admin API.
+
+features    declares this package to the runtime
+api_tokens  the tokens of the admin API and the console
+s3          access keys and bucket settings
+nfs         exports
+smb         shares and users, and the poll of SMB gateways
+gateways    gateway heartbeats and service addresses
+problems    the gateways' lines in `cfs status`
+"""

@@ -1,10 +1,11 @@
 """The root leader's part in backups and restores; `cfs.fs.backup` does the copying.
 
-catalog    the stored destinations, schedules and keys, and the problems that they imply
-checks     the stored damage and verifications of backups
-service    hands out keys, leases and snapshots, and records outcomes
-scheduler  runs scheduled backups as jobs
-verifying  runs scheduled verifications as jobs
-hold       reports and releases the hold after a metadata restore
-restores   prepares an empty cluster for a restore, and applies the backup's settings
+features      declares this package to the runtime
+catalog       the stored destinations, schedules and keys, and the problems that they imply
+checks        the stored damage and verifications of backups
+service       hands out keys, leases and snapshots, and records outcomes
+scheduler     runs scheduled backups as jobs
+destinations  opens the destination of a schedule, and finds the jobs that use it
+verifying     runs scheduled verifications as jobs
+restores      prepares an empty cluster for a restore, and applies the backup's settings
 """

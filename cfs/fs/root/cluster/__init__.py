@@ -1,1 +1,14 @@
-"""Members, health, keys, the audit log and upgrades."""
+"""The features that keep the cluster itself: members, health, keys and upgrades.
+
+features  declares this package to the runtime
+genesis   creates the cluster at its first election
+nodes     lists nodes, and changes their records
+members   reconciles this node's Raft groups with the cluster map
+settings  lists and changes the cluster settings
+audit     records administrative commands in the audit log
+hold      reports and releases the hold after a metadata restore
+upgrade   raises the cluster's feature level
+health/   failure detection and `cfs status`
+keys/     join tokens, certificates, and the rotation of keys
+rollout/  canary upgrades
+"""

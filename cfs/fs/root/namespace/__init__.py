@@ -1,1 +1,12 @@
-"""Snapshots, quotas, clones and shards."""
+"""The features of the namespace: snapshots, quotas, clones and shards.
+
+features           declares this package to the runtime
+snapshots          takes, schedules and deletes snapshots
+snapshot_commands  the commands for snapshots and the trash
+quotas             divides quota limits among shards and monitors soft limits
+quota_job          the job that enables or removes a quota
+quota_commands     the commands for quotas
+tree_jobs          the jobs that clone and restore directory trees
+shard_growth       the job that adds metadata shards
+shard_commands     the commands that list and add shards
+"""

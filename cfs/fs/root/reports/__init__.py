@@ -1,6 +1,9 @@
 """Answers about the stored data, its cost and its growth, and alerts without Prometheus.
 
-service   assembles this package for one metadata node
+service   declares this package to the runtime
+insight   the commands for findings, events, request statistics and paths
+explain   finds where a file's data is, and what its readers wait for
+usage     gathers the request statistics of all nodes
 stored    the replicated settings, capacity history and alert state
 files     the administrative commands of the file index
 space     the totals of all storage nodes

@@ -1,6 +1,6 @@
 """Asynchronous replication between a primary and a secondary site, each its own cluster.
 
-replication   assembles this package for the root leader
+replication   declares this package to the runtime
 follower      the secondary's side: fetches recovery points; read this first
 source        the primary's side: serves recovery points and hands over its role
 state         owns the site record and its role transitions

@@ -1,1 +1,9 @@
-"""Placement, maintenance, checks and tiering of stored data."""
+"""The features that keep the data: placement, maintenance, checks and tiering.
+
+features       declares this package to the runtime
+node_commands  the commands that drain and remove nodes, plan moves and set the profile
+placement/     placement, repair and movement of fragments
+segments/      garbage collection, compaction and rewriting of segments
+checks/        consistency checks: scrub and fsck
+tier/          tiering of cold segments to an S3 bucket
+"""

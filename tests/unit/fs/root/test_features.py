@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from functools import partial
 from pathlib import Path
@@ -10,6 +11,7 @@ from unittest.mock import Mock
 import trio
 from trio.testing import MockClock
 
+import cfs.core.api.admin
 import cfs.fs.root
 from cfs.core.root import sites
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
@@ -84,3 +86,15 @@ def test_every_stored_table_belongs_to_a_feature(tmp_path):
     declared = re.findall(r'= StoredTable\(\s*"([\w-]+)"', source)
     assert sorted(table.name for table in restores._tables()) == sorted(declared)
     assert {"s3", "nfs", "smb", "cuts"} <= set(restores._secrets())
+
+
+def test_each_package_lists_its_modules():
+    tops = [Path(package.__file__).parent for package in (cfs.fs.root, cfs.core.api.admin)]
+    for init in (path for top in tops for path in top.rglob("__init__.py")):
+        docstring = ast.get_docstring(ast.parse(init.read_text()))
+        listed = re.findall(r"^ *([a-z0-9_]+)/? {2,}\S", docstring, re.MULTILINE)
+        parts = (
+            *init.parent.glob("*.py"),
+            *(path.parent for path in init.parent.glob("*/__init__.py")),
+        )
+        assert sorted(listed) == sorted(path.stem for path in parts if path != init), init

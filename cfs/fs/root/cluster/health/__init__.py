@@ -1,6 +1,7 @@
 """Failure detection and cluster health.
 
 detector         decides which nodes are down, back or out
+watcher          changes the states of nodes accordingly
 status           builds the cluster status from the modules below
 conditions       detects problems and describes each in one sentence
 kinds            the kinds of problems, from which alerts are generated

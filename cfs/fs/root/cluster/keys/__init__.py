@@ -1,7 +1,8 @@
-"""Stores the cluster's keys encrypted under the master key, and decides who gets certificates.
+"""Decides who gets certificates, and rotates the cluster's keys.
 
-vault      wraps and unwraps the CA key and the volume keys
-master     rotates the master key
+enrolment  the commands for join tokens and certificates
 admission  decides which certificates may be renewed and which names are taken
 web_names  decides which names a gateway's HTTPS certificate may have
+rotation   the commands that rotate the CA and the volume key
+master     rotates the master key
 """

@@ -1,10 +1,8 @@
 """Long-running operations, called jobs.
 
-jobs              the interface for writing a job; read this first
-runner            runs jobs on the root leader and saves their progress
-progress          formats a job's progress
-pace              the rate limiter
-repair_scheduler  starts repair and maintenance jobs automatically
-quota             the job that enables or removes a quota
-trees             the jobs that clone and restore directory trees
+jobs      the interface for writing a job; read this first
+runner    runs jobs on the root leader and saves their progress
+commands  the administrative commands that start, list and control jobs
+progress  formats a job's progress
+pace      the rate limiter
 """

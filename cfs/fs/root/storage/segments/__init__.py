@@ -1,7 +1,7 @@
 """Maintenance of data segments: garbage collection, compaction and rewriting.
 
 collector      frees unreferenced segments in rounds
-sweep          finds candidates for garbage collection
+commands       the commands that list rounds and start a pass
 orphan_search  has the storage nodes find unreferenced fragments
 survey         finds the live chunks of segments
 compactor      rewrites the live chunks of mostly dead segments

@@ -1,6 +1,6 @@
 """The root leader's part in tiering: it decides, and no file data passes through it.
 
-service   assembles this package, and runs its workers while a tier exists
+service   declares this package, and runs its workers while a tier exists
 commands  `cfs tier add`, `set`, `pin`, `unpin` and `status`
 problems  the tier's lines in `cfs status`
 jobs      `cfs tier evict`, `recall` and `remove`
