@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -54,6 +55,8 @@ class FaultyBucket(Service):
         self.bytes_sent = 0
         self.page_size = 1000
         self.delay_s = 2.0
+        self.rate = 0
+        """The bytes per second of each request's body; 0 is unlimited."""
         self.locked = False
         """Whether uploads need a checksum, and objects can be neither replaced nor deleted."""
         self.healed = threading.Event()
@@ -116,7 +119,7 @@ class _Handler(BaseHTTPRequestHandler):
         name, _, key = unquote(url.path)[1:].partition("/")
         query = dict(parse_qsl(url.query))
         length = int(self.headers.get("Content-Length", 0))
-        body = self.rfile.read(length)
+        body = b"".join(self.rfile.read(end - at) for at, end in self._paced(length))
         fault = bucket.fault_for(self.command if key else "LIST", key or query.get("prefix", ""))
         self.close_connection = fault in ("unreachable", "lost_reply", "cut") or len(body) < length
         if fault == "unreachable" or len(body) < length:
@@ -192,7 +195,16 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         if self.command != "HEAD":
             self.server.bucket.bytes_sent += len(body)
-            self.wfile.write(body[: len(body) // 2] if cut else body)
+            for at, end in self._paced(len(body) // 2 if cut else len(body)):
+                self.wfile.write(body[at:end])
+
+    def _paced(self, length: int) -> Iterator[tuple[int, int]]:
+        rate = self.server.bucket.rate
+        step = rate // 50 if rate else max(1, length)
+        for at in range(0, length, step):
+            if rate:
+                time.sleep(step / rate)
+            yield at, min(length, at + step)
 
 
 def _error(status: int, code: str):

@@ -59,6 +59,8 @@ class GetFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     index: int
     offset: int = 0
     length: int = 0
+    background: bool = False
+    """Whether no user waits for the data, so that the read does not make it hot."""
 
 
 class FragmentInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

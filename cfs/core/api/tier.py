@@ -120,6 +120,8 @@ class ReadTiered(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     segment: bytes
     at: int
     length: int
+    background: bool = False
+    """Whether no user waits for the data, so that the read does not make it hot."""
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -33,7 +33,7 @@ class Cluster:
         self.call = call
         """Sends a request to a method of a Raft group's leader, and waits through elections."""
         self.fragments = Fragments(
-            client=FragmentClient(calls),
+            client=FragmentClient(calls, background=True),
             nodes=Nodes(self.map),
             refresh=view.refresh,
             counters=ReadCounters(),

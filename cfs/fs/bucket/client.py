@@ -7,6 +7,10 @@ The library would read every `AWS_` environment variable, and some override expl
 different endpoint, another user's token, or unsigned requests. They are therefore hidden from it.
 Without a key it would ask the instance metadata service, so an account must have a key or name that
 service itself. Proxy variables describe the machine's network, so they do apply.
+
+A request times out when the service sends nothing for `Retries.request_s`, however long a download
+takes. The library does not report the progress of an upload, so a large one may also take as long
+as it would at `UPLOAD_RATE_MIN`, unless the last one showed that the link is fast.
 """
 
 from __future__ import annotations
@@ -37,6 +41,10 @@ OBJECT_BYTES_MAX = 1 << 30
 """The size above which an object is refused instead of being read into memory."""
 CORRUPT_READS_MAX = 3
 """The number of wrong downloads after which the object itself counts as damaged."""
+UPLOAD_RATE_MIN = 16 << 10
+"""The bytes per second below which an upload counts as stalled."""
+SMALL_BYTES = 64 << 10
+REQUEST_S_MAX = 86_400.0
 
 _T = TypeVar("_T")
 _ENVIRONMENT = threading.Lock()
@@ -52,6 +60,7 @@ class Retries:
     total_s: float = 180.0
     """The time after which no further attempt starts."""
     request_s: float = 120.0
+    """How long a request may make no progress."""
     backoff_s: float = 0.1
     backoff_max_s: float = 5.0
 
@@ -78,13 +87,25 @@ class S3Bucket:
         self._retries = retries or Retries()
         self._renew = renew
         self._checksums = checksums
-        self._session = account, self._connect(account)
+        self._session = account, {0: self._connect(account, 0)}
+        """The account, and its clients by the size of the largest upload that they wait for."""
+        self._is_fast = False
         self.proxy = _proxy_of(account.endpoint)
         """The HTTP proxy that the environment selects, or ""."""
 
     def put(self, name: str, data: bytes) -> None:
         """Write an object in one request, so that a crash leaves no multipart upload behind."""
-        self._call(name, lambda store: obstore.put(store, name, data, use_multipart=False))
+
+        def upload(store: S3Store) -> None:
+            began, is_fast = time.monotonic(), False
+            try:
+                obstore.put(store, name, data, use_multipart=False)
+                is_fast = time.monotonic() - began < self._retries.request_s / 8
+            finally:
+                if len(data) > SMALL_BYTES and (len(data) >= 1 << 20 or not is_fast):
+                    self._is_fast = is_fast
+
+        self._call(name, upload, len(data))
 
     def create(self, name: str, data: bytes) -> bytes:
         """Write a small object unless it exists; return the contents that it has now.
@@ -191,15 +212,22 @@ class S3Bucket:
             raise Corrupt(f"{self.location}/{name} does not match its checksum")
         return data
 
-    def _call(self, name: str, request: Callable[[S3Store], _T]) -> _T:
+    def _call(self, name: str, request: Callable[[S3Store], _T], upload_bytes: int = 0) -> _T:
         retries = self._retries
         deadline = time.monotonic() + retries.total_s
         attempts = corrupt_reads = 0
         failure: CfsError
         while True:
-            account, store = self._session
+            account, stores = self._session
+            size = (
+                0
+                if self._is_fast or upload_bytes <= SMALL_BYTES
+                else 1 << (upload_bytes - 1).bit_length()
+            )
+            if size not in stores:
+                stores[size] = self._connect(account, size)
             try:
-                return request(store)
+                return request(stores[size])
             except Corrupt as error:
                 failure = error
                 corrupt_reads += 1
@@ -223,10 +251,10 @@ class S3Bucket:
     def _renewed(self, rejected: Account) -> bool:
         """Switch to the current credentials; return whether they differ from the rejected ones."""
         if self._renew is not None and (account := self._renew()) != self._session[0]:
-            self._session = account, self._connect(account)
+            self._session = account, {0: self._connect(account, 0)}
         return self._session[0] != rejected
 
-    def _connect(self, account: Account) -> S3Store:
+    def _connect(self, account: Account, upload_bytes: int) -> S3Store:
         config: dict[str, Any] = {"region": account.region, "disable_bulk_delete": True}
         if account.key_id and account.secret:
             config |= {"access_key_id": account.key_id, "secret_access_key": account.secret}
@@ -245,7 +273,11 @@ class S3Bucket:
         config |= {name: value for name, value in optional.items() if value}
         options: Any = {
             "allow_http": account.endpoint.startswith("http://"),
-            "timeout": timedelta(seconds=self._retries.request_s),
+            "timeout": timedelta(seconds=REQUEST_S_MAX),
+            # This also runs while the request is being sent.
+            "read_timeout": timedelta(
+                seconds=self._retries.request_s + upload_bytes / UPLOAD_RATE_MIN
+            ),
         }
         if account.ca_certificate:
             options["root_certificate"] = account.ca_certificate

@@ -24,7 +24,9 @@ Buffer = bytes | bytearray | memoryview
 class FragmentClient:
     """Calls the fragment and dedupe index methods of storage nodes."""
 
-    def __init__(self, pool: Calls) -> None:
+    def __init__(self, pool: Calls, *, background: bool = False) -> None:
+        """With `background`, reads do not count as use of the data for tiering."""
+        self._background = background
         self._pool = pool
 
     async def put(
@@ -37,7 +39,9 @@ class FragmentClient:
         self, node: int, segment: bytes, index: int, offset: int, length: int, *, timeout_s: float
     ) -> Buffer:
         """Read exactly `length` (more than 0) bytes of a fragment."""
-        request = GetFragment(segment=segment, index=index, offset=offset, length=length)
+        request = GetFragment(
+            segment=segment, index=index, offset=offset, length=length, background=self._background
+        )
         payload: Buffer
         _, payload = await self._pool.call(node, STORE_GET, request, timeout_s=timeout_s)
         if len(payload) != length:
@@ -51,7 +55,7 @@ class FragmentClient:
         self, node: int, segment: bytes, at: int, length: int, *, timeout_s: float
     ) -> Buffer:
         """Read a range of a tiered segment through a node that has one of its stubs."""
-        request = ReadTiered(segment=segment, at=at, length=length)
+        request = ReadTiered(segment=segment, at=at, length=length, background=self._background)
         payload: Buffer
         _, payload = await self._pool.call(node, STORE_TIER_READ, request, timeout_s=timeout_s)
         if len(payload) != length:
@@ -62,7 +66,9 @@ class FragmentClient:
         self, node: int, segment: bytes, index: int, length: int, *, timeout_s: float
     ) -> tuple[FragmentInfo, Buffer]:
         """Return a fragment's header information and its first `length` bytes."""
-        request = GetFragment(segment=segment, index=index, length=length)
+        request = GetFragment(
+            segment=segment, index=index, length=length, background=self._background
+        )
         info, payload = await self._pool.call(node, STORE_GET, request, timeout_s=timeout_s)
         assert isinstance(info, FragmentInfo)
         return info, payload

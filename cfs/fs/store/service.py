@@ -223,7 +223,7 @@ class StorageService:
         _check_segment(request.segment)
         disk, index, entry = self._locate(request)
         entry.require_local()
-        if is_client(context):
+        if is_client(context) and not request.background:
             self.note_read(request.segment)
         offset, length = request.offset, request.length
         if offset < 0 or length < 0 or offset + length > entry.payload_length:

@@ -22,6 +22,7 @@ from cfs.core.errors import BucketUnavailable, Corrupt, NotFound, Refused, Unava
 from cfs.core.formats import Format, has_check, with_check
 from cfs.core.segment.stub import Stub
 from cfs.fs.bucket.port import PAGE_MAX, Bucket
+from cfs.fs.store.tier.downloads import Downloads
 from cfs.fs.store.tier.link import Link
 from cfs.net.tasks import run_all
 
@@ -41,21 +42,30 @@ class Objects:
         self.uploaded_bytes = 0
         self.downloaded_bytes = 0
         self._link = link
+        self._downloads = Downloads()
         self._cluster_id = cluster_id
 
-    async def read(self, segment: bytes, stub: Stub, at: int, length: int) -> bytes:
-        """Download and verify a range of a segment. Raises NotFound, Corrupt."""
+    async def read(
+        self, segment: bytes, stub: Stub, at: int, length: int, *, resume: bool = False
+    ) -> bytes:
+        """Download and verify a range of a segment. Raises NotFound, Corrupt.
+
+        With `resume`, it continues a download of the same range whose reader has timed out.
+        """
         if await self._link.state_of(stub.tier_id) == TierState.NONE:
             raise BucketUnavailable(
                 f"segment {segment.hex()} is in a tier that is not configured: see cfs status"
             )
         name = _name(stub.tier_id, segment)
         start, size = stub.covering(at, length)
-        data = await self._link.run(
-            "download",
-            self._link.config.target,
-            lambda bucket: bucket.get_range(name, start, size, partial(stub.matches, start)),
-        )
+        key = name, start, size
+
+        def download(bucket: Bucket) -> bytes:
+            get = partial(bucket.get_range, name, start, size, partial(stub.matches, start))
+            return self._downloads.get(key, get) if resume else get()
+
+        data = await self._link.run("download", self._link.config.target, download)
+        self._downloads.claim(key)
         self.downloaded_bytes += size
         return data[at - start : at - start + length]
 

@@ -144,13 +144,13 @@ class TierService:
         try:
             with trio.fail_after(READ_S):
                 async with self._reading:
-                    data = await self.objects.read(segment, stub, at, length)
+                    data = await self.objects.read(segment, stub, at, length, resume=True)
         except trio.TooSlowError:
             raise BucketUnavailable("the tier's bucket is too slow: see cfs status") from None
         except (NotFound, Corrupt):
             self._unreadable.add(segment)
             raise
-        if is_client(context):
+        if is_client(context) and not request.background:
             reads = self._counts.add(segment, stub, at, length, trio.current_time())
             if 0 < self._link.config.policy.recall_reads <= reads:
                 self._hot.add(segment)

@@ -9,6 +9,7 @@ from cfs.fs.bucket import client
 from cfs.fs.bucket.client import Retries, S3Bucket
 from cfs.fs.bucket.failures import translate
 from cfs.fs.bucket.port import parse_url
+from cfs.fs.store.tier.downloads import Downloads
 from tests.buckets.faulty import faulty_bucket
 from tests.buckets.seaweed import seaweedfs
 
@@ -82,6 +83,33 @@ def test_a_stalled_request_times_out(server):
     server.fail("slow")
     with pytest.raises(Unavailable, match="timed out"):
         server.client(retries=Retries(attempts=1, request_s=0.05)).get("a")
+
+
+def test_a_slow_transfer_outlasts_the_timeout(server):
+    bucket, data = server.client(retries=Retries(attempts=1, request_s=0.4)), DATA * 20
+    server.rate = len(data)
+    bucket.put("slow", data)
+    assert bucket.get("slow") == data
+
+
+def test_an_upload_stalls_quickly_on_a_fast_link_and_is_retried_patiently(server):
+    bucket, data = server.client(retries=Retries(attempts=2, request_s=0.5)), bytes(1 << 20)
+    bucket._is_fast, server.delay_s = True, 1.0
+    server.fail("slow", method="PUT")
+    bucket.put("large", data)
+    assert [method for method, _ in server.requests] == ["PUT", "PUT"]
+
+
+def test_a_repeated_read_takes_the_result_of_its_abandoned_download(server):
+    bucket, downloads = server.client(), Downloads()
+    for _ in range(2):
+        assert downloads.get("a", lambda: bucket.get("a")) == DATA
+    downloads.claim("a")
+    del server.objects["a"]
+    for _ in range(2):  # a failure is not kept
+        with pytest.raises(NotFound):
+            downloads.get("a", lambda: bucket.get("a"))
+    assert len(server.requests) == 3
 
 
 def test_a_conditional_write_survives_a_lost_reply(server):

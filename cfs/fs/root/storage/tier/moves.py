@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
+
+import trio
 
 from cfs.core.api.methods import STORE_TIER_RECALL, STORE_TIER_RELEASE, STORE_TIER_UPLOAD
 from cfs.core.api.scrub import Finding
@@ -19,6 +22,10 @@ WHERE = "the tier"
 """The location in the findings about lost objects."""
 SEGMENTS_PER_NODE = 3
 """The size of a batch for each storage node. A segment in transit takes about 16 MiB there."""
+TRANSFER_S = 900.0
+"""The timeout for moving one segment. The storage node gives up sooner if the bucket stalls."""
+BATCH_S = 10.0
+"""How long a batch should take. More transfers would only share a slow link and delay readers."""
 
 
 @dataclass(slots=True)
@@ -44,11 +51,18 @@ class Moves:
         self._nodes = nodes
         self._sweep = sweep
         self._on_upload = on_upload
+        self._batch_bytes = 0.0
+        """How much the last batch would have moved in `BATCH_S`."""
 
     def batches(self, segments: Sequence[Located]) -> Iterator[Sequence[Located]]:
         """Split segments into batches that may be in transit at the same time."""
-        size = SEGMENTS_PER_NODE * max(1, len(self._nodes.serving()))
-        return (segments[at : at + size] for at in range(0, len(segments), size))
+        at = 0
+        while at < len(segments):
+            most = SEGMENTS_PER_NODE * max(1, len(self._nodes.serving()))
+            totals = accumulate(located.length for located in segments[at : at + most])
+            count = max(1, sum(total <= self._batch_bytes for total in totals))
+            yield segments[at : at + count]
+            at += count
 
     async def evict(self, config: TierConfig, batch: Sequence[Located], moved: Moved) -> None:
         """Upload segments, and then replace their fragments with stubs.
@@ -59,7 +73,7 @@ class Moves:
         async def evict(located: Located) -> None:
             holders = [node for node, _ in located.stubs or located.local]
             request = _transfer(config, located)
-            uploaded = await self._nodes.call_any(STORE_TIER_UPLOAD, request, holders)
+            uploaded = await self._nodes.call_any(STORE_TIER_UPLOAD, request, holders, TRANSFER_S)
             if uploaded.created:
                 self._on_upload(located.segment, located.length)
             release = Release(revision=config.revision, segment=located.segment, stub=uploaded.stub)
@@ -87,7 +101,9 @@ class Moves:
 
         async def recall(located: Located) -> None:
             request = _transfer(config, located, only_if_damaged=only_if_damaged)
-            await self._nodes.call_any(STORE_TIER_RECALL, request, [n for n, _ in located.stubs])
+            await self._nodes.call_any(
+                STORE_TIER_RECALL, request, [n for n, _ in located.stubs], TRANSFER_S
+            )
 
         for batch in self.batches([located for located in segments if located.stubs]):
             await self._each(recall, batch, moved)
@@ -109,7 +125,10 @@ class Moves:
                 moved.segments += 1
                 moved.length += located.length
 
+        began, self._batch_bytes = trio.current_time(), 0.0  # after a failure, begin slowly
         await run_all(attempt, batch)
+        took_s = max(trio.current_time() - began, 0.001)
+        self._batch_bytes = sum(located.length for located in batch) * BATCH_S / took_s
 
     async def _report_loss(self, segment: bytes, error: CfsError) -> None:
         finding = Finding(

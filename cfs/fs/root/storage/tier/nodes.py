@@ -93,6 +93,7 @@ class StorageNodes:
         method: Method[RequestT, ReplyT],
         request: RequestT,
         among: Collection[int] | None = None,
+        timeout_s: float = BUCKET_TIMEOUT_S,
     ) -> ReplyT:
         """Call the next node in turn, and another if that one cannot use the bucket."""
         nodes = list(self.serving() if among is None else among)
@@ -100,11 +101,11 @@ class StorageNodes:
             raise Unavailable("no storage node is running: start one")
         turn = self._turn = self._turn + 1
         try:
-            return await self.call(nodes[turn % len(nodes)], method, request, BUCKET_TIMEOUT_S)
+            return await self.call(nodes[turn % len(nodes)], method, request, timeout_s)
         except (Unavailable, DeadlineExceeded):
             if len(nodes) == 1:
                 raise
-        return await self.call(nodes[(turn + 1) % len(nodes)], method, request, BUCKET_TIMEOUT_S)
+        return await self.call(nodes[(turn + 1) % len(nodes)], method, request, timeout_s)
 
     async def call_all(
         self, method: Method[RequestT, ReplyT], request: RequestT
