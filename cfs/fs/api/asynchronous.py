@@ -37,7 +37,7 @@ from cfs.fs.node.client_node import ClientNode
 
 OPEN_ATTEMPTS = 100
 """How often `open` resolves a path again while other clients create or replace the file."""
-COPY_BYTES = 1 << 30
+COPY_BYTES = 1 << 62
 """The largest range that one request copies by reference."""
 SNAPSHOT_TIMEOUT_S = 120.0
 """The timeout of snapshot commands, which wait for every client to flush its dirty data."""

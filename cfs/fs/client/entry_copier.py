@@ -25,7 +25,6 @@ from cfs.fs.client.numbers import SNAPSHOT_BIT, identity, live_ino
 from cfs.fs.client.ranges import KEEP_SIZE, PUNCH_HOLE
 
 PAGE = 256
-PIECE = 1 << 30
 _IGNORED_ERRNOS = frozenset({errno.EPERM, errno.EOPNOTSUPP, errno.EACCES})
 
 
@@ -82,7 +81,7 @@ class EntryCopier:
             if target.nlink and target.mode & 0o077 and _rights(target) != _rights(wanted):
                 await files.setattr(target.ino, mode=0o600, caller=self._caller)
             while offset < wanted.size:
-                length = min(PIECE, wanted.size - offset)
+                length = wanted.size - offset
                 count = await files.copy_file_range(from_, offset, to, offset, length)
                 if not count:
                     break

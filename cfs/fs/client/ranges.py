@@ -5,7 +5,8 @@ changes go to the shard immediately, under the WRITE lease and ordered with the 
 earlier writes are committed first, and concurrent writes apply on top.
 
 The shard performs copies within a shard. For a copy from a snapshot or another shard, the client
-commits extents that refer to the same segments; only small inline extents are duplicated.
+commits extents that refer to the same segments; only small inline extents are duplicated. A long
+hole takes one commit, whatever its length.
 """
 
 from __future__ import annotations
@@ -209,7 +210,15 @@ class Ranges:
             return 0
         same_shard = shard_of(Ino(source.file.ino)) == shard_of(Ino(target.file.ino))
         share = self._share if same_shard and source.file.ino < SNAPSHOT_BIT else self._share_remote
-        done = await share(source.file, offset_in, target, offset_out, length)
+        done = 0
+        while done < length:
+            start, to = offset_in + done, offset_out + done
+            count = await self._copy_hole(source.file, start, target, to, length - done)
+            piece = count or min(COPY_BYTES_MAX, length - done)
+            count = count or await share(source.file, start, target, to, piece)
+            done += count
+            if count < piece:
+                break
         return done or await self._copy_bytes(fh_in, offset_in, fh_out, offset_out, length)
 
     async def _copyable(
@@ -235,6 +244,39 @@ class Ranges:
         if not stat.S_ISREG(attr.mode):
             raise FsError(errno.EISDIR if stat.S_ISDIR(attr.mode) else errno.EINVAL)
         return attr.size
+
+    async def _copy_hole(
+        self, source: File, start: int, handle: Handle, to: int, length: int
+    ) -> int:
+        """Copy the hole at the start of a long range; return its length, or 0 if it is short."""
+        if length <= SHARE_BYTES_MAX:
+            return 0
+        found = (await self._layout(source, start, 1)).extents
+        if not found or found[0].kind is not ExtentKind.HOLE:
+            return 0
+        count = min(length, found[0].offset + found[0].length - start)
+        if count < SHARE_BYTES_MAX:
+            return 0
+        hole, clock = Extent(offset=to, length=count), self.client.clock
+        await self._change(
+            handle,
+            lambda: meta.Commit(ino=handle.file.ino, extents=(hole,), mtime_ns=clock.time_ns()),
+        )
+        return count
+
+    async def _layout(self, source: File, start: int, length: int) -> meta.LayoutReply:
+        """Fetch the whole extents that overlap a range, after committing dirty data."""
+        client = self.client
+        request = meta.Layout(shard=0, session=0, ino=0, offset=start, length=length)
+        if source.ino >= SNAPSHOT_BIT:
+            return await self._snapshot_view.layout(source.ino, request)
+        if source.unclean:
+            await client.writeback.flush(source, client.deadline())
+        shard = source.inode.shard
+        request = msgspec.structs.replace(
+            request, shard=shard, session=client.session.id, ino=source.ino
+        )
+        return await client.session.read(shard, META_LAYOUT, request, deadline=client.deadline())
 
     async def _share(self, source: File, start: int, handle: Handle, to: int, length: int) -> int:
         """Clone a byte range between files of one metadata shard; return the bytes cloned.
@@ -305,23 +347,7 @@ class Ranges:
         """Copy one batch of a file's extents by reference; return the byte count, or 0."""
         client = self.client
         stop = start + min(length, SHARE_BYTES_MAX)
-        if source.ino >= SNAPSHOT_BIT:
-            request = meta.Layout(shard=0, session=0, ino=0, offset=start, length=stop - start)
-            reply = await self._snapshot_view.layout(source.ino, request)
-        else:
-            if source.unclean:
-                await client.writeback.flush(source, client.deadline())
-            shard = source.inode.shard
-            request = meta.Layout(
-                shard=shard,
-                session=client.session.id,
-                ino=source.ino,
-                offset=start,
-                length=stop - start,
-            )
-            reply = await client.session.read(
-                shard, META_LAYOUT, request, deadline=client.deadline()
-            )
+        reply = await self._layout(source, start, stop - start)
         stop = min(stop, reply.end, reply.attr.size)
         moved = [_moved(e, start, stop, to - start) for e in reply.extents if e.offset < stop]
         if not moved:

@@ -524,7 +524,7 @@ class TreeCopy:
             done.locked += 1
             return
         size = wanted.size if stat.S_ISREG(wanted.mode) else 0
-        await self._pace(RECORD_BYTES + size // DATA_PER_METADATA_BYTE)
+        await self._pace(RECORD_BYTES + min(size, wanted.allocated) // DATA_PER_METADATA_BYTE)
         if wanted.nlink < 2 or not await self._link_again(wanted, parent, name, existing):
             await self._replace(wanted, parent, name, existing)
             done.size += size

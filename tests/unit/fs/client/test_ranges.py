@@ -291,3 +291,25 @@ def test_copy_of_many_extents_is_split(monkeypatch: pytest.MonkeyPatch) -> None:
         assert len(world.data.chunks) == chunks
 
     run(scenario, 1)
+
+
+def test_copying_a_sparse_file_takes_as_many_steps_as_it_has_extents() -> None:
+    size, places = 1 << 44, (0, (1 << 40) + 5, (1 << 44) - UNIT)
+
+    async def scenario(world: World) -> None:
+        a = await world.client("a")
+        source, _ = await a.create_file(1, b"thin", 0o644, os.O_RDWR)
+        target, attr = await a.create_file(1, b"copy", 0o644, os.O_RDWR)
+        await a.write(target, 1 << 42, b"old" * UNIT)
+        for at in places:
+            await a.write(source, at, b"x" * UNIT)
+        done = 0
+        for _ in range(2 * len(places)):  # a walk by length would need 65,536
+            done += await a.copy_file_range(source, done, target, done, size)
+        assert done == (await a.getattr(attr.ino)).size == size
+        for at in places:
+            assert await a.read(target, at, UNIT) == b"x" * UNIT
+        assert await a.read(target, 1 << 42, UNIT) == bytes(UNIT)
+        assert await a.lseek(target, 1 << 41, os.SEEK_DATA) == places[-1]
+
+    run(scenario, seeds=1)
