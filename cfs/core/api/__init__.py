@@ -30,6 +30,7 @@
     lease_operations  acquiring and releasing WRITE leases; reserving inode numbers
     insight       diagnostics: lease holders, request statistics, state export
     drills        crashing a node on purpose (administrator -> node)
+    chunks        finding chunks by id, and replacing lost ones
     scrub         scrub requests and findings
     repack        re-encoding and compaction (root leader -> storage node)
     garbage       the search for orphaned fragments (root leader -> storage node)

@@ -21,6 +21,7 @@ from cfs.core.api import (
     access_times,
     audit,
     backup,
+    chunks,
     drills,
     entry_checks,
     garbage,
@@ -337,6 +338,12 @@ SITE_TAKE = _row(96, "site.take", site.ResumePrimary, _E, _SITE)
 SITE_GIVE = _row(97, "site.give", site.RequestFailback, site.FailbackProgress, _SITE)
 SITE_SETTINGS = _row(99, "site.settings", site.GetSettings, site.SiteSettings, _SITE)
 SITE_EXPORT = _row(94, "site.export", insight.ExportState, insight.ExportStateReply, _SITE)
+SITE_USERS = _row(230, "site.users", chunks.FindUsers, chunks.Users, _SITE)
+SITE_COPIES = _row(231, "site.copies", chunks.FindCopies, chunks.Copies, _SITE)
+
+# repair of lost data
+ROOT_FIND_LOST = _row(232, "root.find_lost", chunks.FindLost, chunks.LostPage, _admins)
+ROOT_REPLACE_LOST = _row(233, "root.replace_lost", chunks.ReplaceLost, chunks.Replaced, _admins)
 
 # server to client, on the client's own connection
 CLIENT_RECALL = _row(80, "client.recall", meta.Recall, _E, _metas)

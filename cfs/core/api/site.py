@@ -73,6 +73,10 @@ class Site(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The error that ended a secondary's last replication pass."""
     rolled_back: bool = False
     """Whether the site's metadata was restored, so that it may lack files that nobody deleted."""
+    finds_chunks: bool = False
+    """Whether the site's software serves `site.users` and `site.copies`."""
+    missing_bytes: int = 0
+    """How much data a secondary lacks because the primary could not read it."""
 
 
 class Demote(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -48,6 +48,7 @@ journal            validation and replay of fsync journals
 packing            moves inline chunks into segments
 live               finds the referenced chunks of segments
 referenced         lists the referenced segments as bitmaps
+chunk_search       finds chunks by the files that use them
 relocation         moves chunk references between segments
 reencryption       replaces chunks encrypted with old volume keys
 collection         condemned and deleted segments

@@ -40,7 +40,7 @@ SERIAL_LEAP = 1 << 24
 """How many inode numbers a site failover skips, since the old primary may have used them."""
 EVICT_PAGES = 512
 """The extent map pages that one command scans when a secondary site must free disk space."""
-_EVICTED = b"\xff" * 8
+EVICTED = b"\xff" * 8
 """The segment id prefix that marks extents whose data a secondary site deleted to free space.
 
 No such segment exists.
@@ -147,12 +147,12 @@ def evict(draft: Draft, command: Evict) -> Scanned:
     kv, after = draft.kv, command.after + b"\0"
     scans = (kv.scan(max(p, after), prefix_end(p)) for p in _PAGES if after < prefix_end(p))
     batch = list(itertools.islice(itertools.chain.from_iterable(scans), EVICT_PAGES))
-    nowhere, changed = _EVICTED + keys.u64(command.number), 0
+    nowhere, changed = EVICTED + keys.u64(command.number), 0
     for key, value in batch:
         if not _is_deleted(kv, key):
             continue
         page = PAGE.decode(value)
-        if not all(ref.segment.startswith(_EVICTED) for ref in page.segments):
+        if not all(ref.segment.startswith(EVICTED) for ref in page.segments):
             segments = tuple(replace(ref, segment=nowhere) for ref in page.segments)
             _replace(draft, key, PAGE.encode(replace(page, segments=segments), since_of(value)))
             changed += 1

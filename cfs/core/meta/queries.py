@@ -18,6 +18,7 @@ from cfs.core.ids import SEGMENT_ID_BYTES
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import (
     check,
+    chunk_search,
     collection,
     index_check,
     keys,
@@ -163,6 +164,8 @@ Query = (
     | reencryption.OldKeyQuery
     | seeding.GetTemplate
     | referenced.ListReferenced
+    | chunk_search.UsersOf
+    | chunk_search.ChunksIn
 )
 _QUERY: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Query)
 _SEGMENTS = msgspec.msgpack.Decoder(Segments)
@@ -329,6 +332,8 @@ _HANDLERS: dict[type, Callable[[Reader, Any], Any]] = {
     totals.UsagePage: totals.usage_page,
     totals.CountPage: totals.count_page,
     referenced.ListReferenced: referenced.page,
+    chunk_search.UsersOf: chunk_search.users_of,
+    chunk_search.ChunksIn: chunk_search.chunks_in,
     live.Live: live.live_page,
     reencryption.OldKeyQuery: reencryption.old_pages,
 }

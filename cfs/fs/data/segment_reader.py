@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from typing import Any, Protocol
 
+from cfs.core.api.cluster import Profile
 from cfs.core.api.repack import Source, Unreadable
+from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import BucketUnavailable, Corrupt, NotFound
 from cfs.core.levels import Newer
@@ -78,6 +81,34 @@ class SegmentReader:
                 for row in run
             ]
         return chunks
+
+    async def read_intact(self, segment: Segment, wanted: Collection[int]) -> list[EncryptedChunk]:
+        """Read the chunks at the offsets `wanted`, leaving out lost ones. Raises Unavailable."""
+        with suppress(Corrupt, NotFound):
+            return await self.read(segment, wanted)
+        chunks: list[EncryptedChunk] = []
+        with suppress(Corrupt, NotFound):  # without the table, or the segment, all are lost
+            for row in await self.table(segment):
+                if row.at in wanted:
+                    with suppress(Corrupt):
+                        blob = await self._reader.read(segment, row.at, row.stored)
+                        chunks.append(container.chunk_from_row(row, memoryview(blob)))
+        return chunks
+
+    async def read_copies(self, refs: Iterable[ChunkRef]) -> list[EncryptedChunk]:
+        """Read one intact copy of each chunk, if it has any. Raises Unavailable."""
+        by_segment: dict[bytes, list[ChunkRef]] = {}
+        for ref in refs:
+            by_segment.setdefault(ref.segment, []).append(ref)
+        chunks: dict[bytes, EncryptedChunk] = {}
+        for name, copies in by_segment.items():
+            segment = Segment(
+                name, Profile(copies[0].data, copies[0].parity), copies[0].segment_length
+            )
+            if wanted := {ref.chunk_id: ref.at for ref in copies if ref.chunk_id not in chunks}:
+                read = await self.read_intact(segment, set(wanted.values()))
+                chunks |= {bytes(c.chunk_id): c for c in read if c.chunk_id in wanted}
+        return list(chunks.values())
 
     async def table(self, segment: Segment) -> list[Row]:
         """Read a data segment's chunk table. Raises the same errors as `read`."""

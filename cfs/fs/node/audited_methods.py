@@ -43,6 +43,10 @@ _SELECTED: dict[str, tuple[str, _Select]] = {
         "restore_finish",
         lambda r: {"backup": r.backup} if r.finish else None,
     ),
+    "root.replace_lost": (
+        "data_repair",
+        lambda r: {"segment": r.segment.hex(), "from_site": r.from_site},
+    ),
     "site.yield": ("site_demote", lambda _: {}),
     "site.take": ("site_promote", lambda _: {}),
     "meta.purge": ("trash_purge", lambda r: {"entries": len(r.inos)}),

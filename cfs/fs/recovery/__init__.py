@@ -12,5 +12,6 @@ Full backups (`cfs.fs.backup`):
 
 connection     connects a `cfs backup` command to its cluster
 full_restore   restores the file system into an empty cluster
+chunk_repair   fetches lost chunks back from a backup or the other site
 path_restore   restores one file or tree into a running cluster
 """

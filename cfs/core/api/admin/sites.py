@@ -33,6 +33,8 @@ class SiteStatusReply(msgspec.Struct, frozen=True, kw_only=True):
     """The effective replication rate limit in bytes per second; 0 means unlimited."""
     full: bool = False
     """The secondary has no space for the next replication recovery point."""
+    missing_bytes: int = 0
+    """A lower bound on the data that the secondary lacks because the primary cannot read it."""
 
 
 class SiteStatus(Request[SiteStatusReply], frozen=True, kw_only=True):

@@ -7,6 +7,8 @@ state         owns the site record and its role transitions
 link          the interface of the connection to the other site
 checkpoints   how much each shard has staged
 chunks        copies chunks from the primary
+missing       tracks and retries the data that the primary could not supply
+refetch       replaces lost chunks with copies from the other site or a backup
 controls      pauses and throttles replication
 space         frees space at a full secondary
 failover      promotes the secondary site

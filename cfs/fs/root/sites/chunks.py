@@ -1,28 +1,39 @@
 """Copies chunks from the primary site, and points the replicated extents at the local copies.
 
-Ciphertext is copied unchanged, because both sites have the same volume keys. Chunks that the local
-dedupe index already has are not transferred. New segments use this site's erasure profile and
-placement.
+Ciphertext is copied unchanged, because both sites have the same volume keys. New segments use this
+site's erasure profile and placement.
+
+A chunk that this site has is not transferred. The dedupe index knows most of them. Tiered chunks
+are found in the same file here, or in the files that share their segment at the primary.
+
+A replica never gets worse. A chunk that the primary cannot supply is searched for in all files
+here. If this site lacks it too, its extents are marked as missing (`missing`), unless they would
+replace readable data: then the recovery point is not published.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec.structs import replace
 
-from cfs.core.api.cluster import Profile
+from cfs.core.api.chunks import FileRange
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
-from cfs.core.errors import Corrupt, NotFound
+from cfs.core.errors import Corrupt
 from cfs.core.meta import keys, pages
+from cfs.core.meta.chunk_search import MISSING, ref_of
+from cfs.core.meta.mirror import EVICTED
 from cfs.core.meta.records import since_of
 from cfs.fs.data.fragments import Segment
-from cfs.fs.data.segment_reader import Reader
-from cfs.fs.root.storage.segments.relocator import Packs, Relocator
+from cfs.fs.data.segment_reader import Reader, SegmentReader
+from cfs.fs.root.sites.refetch import encrypted
+from cfs.fs.root.storage.segments.locator import Locator
+from cfs.fs.root.storage.segments.relocator import Packs
 
 BATCH_BYTES = 16 << 20
 """Maximum bytes of ciphertext in flight."""
@@ -30,6 +41,7 @@ REFS_MAX = 1 << 18
 """Maximum cached chunk locations; the local dedupe index has the others."""
 STAGE_BYTES = 256 << 10
 """The maximum bytes of metadata from the primary site in one entry of a shard's Raft log."""
+_PAGES = (b"e", b"he")
 
 Records = list[tuple[bytes, bytes]]
 
@@ -50,6 +62,20 @@ class Metered:
         return await self._reader.read(segment, at, length)
 
 
+@dataclass(slots=True)
+class Losses:
+    """What the passes towards one recovery point have learned about data that is lost."""
+
+    pages: set[bytes] = field(default_factory=set)
+    """Keys of the pages that did not change although their data is gone: it is not garbage."""
+    segments: dict[bytes, int] = field(default_factory=dict)
+    """The pass that first failed to read each segment of the primary. No later one sees garbage."""
+    searched: dict[bytes, ChunkRef | None] = field(default_factory=dict)
+    """The results of searching all files here, by chunk id."""
+    marked: bool = False
+    """Whether staged extents were newly marked as missing."""
+
+
 class Chunks:
     """Copies file data chunks from the primary site during one replication pass.
 
@@ -59,16 +85,31 @@ class Chunks:
     are copied. In that case their page has changed, and it arrives with the next recovery point.
     """
 
-    def __init__(self, remote: Relocator, uploader: Packs) -> None:
+    def __init__(
+        self,
+        remote: SegmentReader,
+        uploader: Packs,
+        *,
+        locator: Locator,
+        users: Callable[[Sequence[bytes]], Awaitable[Sequence[FileRange]]],
+        losses: Losses,
+        number: int,
+    ) -> None:
+        """`users` returns the file ranges that refer to segments of the primary.
+
+        `number` identifies the pass.
+        """
         self._remote = remote
         self._uploader = uploader
+        self._locator = locator
+        self._users = users
+        self._losses = losses
+        self._number = number
         self._refs: dict[bytes, ChunkRef] = {}
         self._gone: set[bytes] = set()
-        self.unreadable: set[bytes] = set()
-        """Keys of the extent lists that were replicated although the primary has lost their data.
-
-        Those chunks stay unreadable here.
-        """
+        self._missing: set[bytes] = set()
+        """The chunks that are already marked as missing here."""
+        self._condemned: set[bytes] = set()
         self.lacking: set[bytes] = set()
         """Keys of the extent lists that replication skipped because their data no longer exists."""
         self.carried = self.records = 0
@@ -76,26 +117,22 @@ class Chunks:
     async def settle(self, records: Records) -> Records:
         """Copy the chunks of replicated extents to this site, and point the extents at the copies.
 
-        The chunks are durable on return. Returns the updated records.
-
-        Pages whose chunks no longer exist are omitted; see `lacking`.
+        The chunks are durable on return. Returns the updated records, without the pages in
+        `lacking`. Raises Corrupt if lost data would replace readable data.
         """
         if len(self._refs) > REFS_MAX:
             self._refs.clear()
         extents: dict[bytes, list[Extent]] = {}
         for key, value in records:
-            if value and (offset := _page_at(key)) is not None:
+            if value and key.startswith(_PAGES):
                 extents[key] = []
-                pages.decode_into(extents[key], offset, value)
-        await self._copy(t for of_page in extents.values() for t in of_page)
-        self.records += len(records)
-        gone = self._gone
-        lacking = {
-            key
-            for key, page in extents.items()
-            if key not in self.unreadable and any(t.chunk_id in gone for t in page)
-        }
+                pages.decode_into(extents[key], keys.page_position(key)[1], value)
+        await self._copy(extents)
+        lost = {key: gone for key, page in extents.items() if (gone := self._newly_lost(page))}
+        lacking = {key for key, gone in lost.items() if not self._is_confirmed(key, gone)}
+        await self._salvage({key: gone for key, gone in lost.items() if key not in lacking})
         self.lacking |= lacking
+        self.records += len(records)
         return [
             (key, pages.encode([self._moved(t) for t in extents[key]], since_of(value)))
             if key in extents
@@ -106,17 +143,18 @@ class Chunks:
 
     def forget(self, segments: Iterable[bytes]) -> None:
         """Drop references to local segments being collected, so their chunks are stored again."""
-        gone = set(segments)
-        self._uploader.forget(gone)
-        self._refs = {c: ref for c, ref in self._refs.items() if ref.segment not in gone}
+        self._condemned.update(segments)
+        self._uploader.forget(self._condemned)
+        self._refs = {c: r for c, r in self._refs.items() if r.segment not in self._condemned}
+        self._losses.searched.clear()
 
     def _moved(self, extent: Extent) -> Extent:
         if extent.kind is not ExtentKind.CHUNK:
             return extent
         ref = self._refs.get(extent.chunk_id)
-        if ref is None:  # refer to a segment id that never exists
-            lost = hashlib.blake2b(extent.chunk_id, digest_size=len(extent.segment)).digest()
-            return replace(extent, segment=lost)
+        if ref is None:  # each pass has its own ids, because shards refuse collected ones forever
+            suffix = hashlib.blake2b(extent.segment + keys.u64(self._number), digest_size=8)
+            return replace(extent, segment=MISSING + suffix.digest())
         return replace(
             extent,
             segment=ref.segment,
@@ -128,45 +166,93 @@ class Chunks:
             frames=ref.frames,
         )
 
-    async def _copy(self, extents: Iterable[Extent]) -> None:
-        wanted = {
-            t.chunk_id: t
-            for t in extents
-            if t.kind is ExtentKind.CHUNK
-            and t.chunk_id not in self._refs
-            and t.chunk_id not in self._gone
-        }
+    def _unresolved(self, extents: Iterable[Extent]) -> list[Extent]:
+        return [t for t in extents if t.kind is ExtentKind.CHUNK and t.chunk_id not in self._refs]
+
+    def _newly_lost(self, page: Iterable[Extent]) -> list[Extent]:
+        return [t for t in self._unresolved(page) if t.chunk_id not in self._missing]
+
+    def _is_confirmed(self, key: bytes, gone: Iterable[Extent]) -> bool:
+        """Return whether a page's unreadable data is lost, and was not just collected."""
+        seen = [self._losses.segments.setdefault(t.segment, self._number) for t in gone]
+        return key in self._losses.pages or self._number not in seen
+
+    async def _copy(self, extents: Mapping[bytes, Sequence[Extent]]) -> None:
+        wanted = {t.chunk_id: t for page in extents.values() for t in self._unresolved(page)}
         indexed = await self._uploader.find(list(wanted))
         self._refs |= {c: ref for c, ref in indexed.items() if ref.raw == wanted[c].raw}
-        by_segment: dict[bytes, list[Extent]] = {}
-        for chunk_id, extent in wanted.items():
-            if chunk_id not in self._refs:
-                by_segment.setdefault(extent.segment, []).append(extent)
+        own = [
+            _range(key, rest) for key, page in extents.items() if (rest := self._unresolved(page))
+        ]
+        doubtful = await self._reuse(own, wanted)
+        if segments := sorted({t.segment for t in self._unresolved(wanted.values())}):
+            searched = {span.ino for span in own}
+            sharing = [span for span in await self._users(segments) if span.ino not in searched]
+            doubtful += await self._reuse(sharing, wanted)
+        await self._transfer(self._unresolved(wanted.values()))
+        for ref in doubtful:  # the primary cannot supply a better copy
+            self._refs.setdefault(ref.chunk_id, ref)
+
+    async def _reuse(
+        self, ranges: Sequence[FileRange], wanted: Mapping[bytes, Extent]
+    ) -> list[ChunkRef]:
+        """Use the sound copies of chunks in some file ranges here; return the other copies."""
+        if not ranges:
+            return []
+        found = (await self._locator.near(ranges, wanted.keys() - self._refs.keys())).refs
+        self._missing.update(ref.chunk_id for ref in found if ref.segment.startswith(MISSING))
+        refs = [ref for ref in found if self._fits(ref, wanted[ref.chunk_id])]
+        sound = await self._locator.sound(ref.segment for ref in refs) if refs else set()
+        self._refs |= {ref.chunk_id: ref for ref in refs if ref.segment in sound}
+        return [ref for ref in refs if ref.segment not in sound]
+
+    def _fits(self, ref: ChunkRef, extent: Extent) -> bool:
+        exists = (
+            not ref.segment.startswith((MISSING, EVICTED)) and ref.segment not in self._condemned
+        )
+        return exists and (ref.raw, ref.key_version) == (extent.raw, extent.key_version)
+
+    async def _transfer(self, extents: Iterable[Extent]) -> None:
+        by_segment: dict[bytes, list[ChunkRef]] = {}
+        for extent in extents:
+            if extent.chunk_id not in self._gone and not extent.segment.startswith(MISSING):
+                by_segment.setdefault(extent.segment, []).append(ref_of(extent))
         batch: list[EncryptedChunk] = []
         size = 0
-        for of_segment in by_segment.values():
-            try:
-                batch += await self._fetch(of_segment)
-            except (Corrupt, NotFound):
-                self._gone.update(extent.chunk_id for extent in of_segment)
-                continue
-            size += sum(extent.stored for extent in of_segment)
+        for refs in by_segment.values():
+            chunks = await self._remote.read_copies(refs)
+            self._gone |= {ref.chunk_id for ref in refs} - {chunk.chunk_id for chunk in chunks}
+            batch += chunks
+            size += sum(len(chunk.blob) for chunk in chunks)
             if size >= BATCH_BYTES:
                 await self._store(batch)
                 batch, size = [], 0
         if batch:
             await self._store(batch)
 
-    async def _fetch(self, extents: Sequence[Extent]) -> list[EncryptedChunk]:
-        """Read chunks of one data segment at the other site."""
-        first = extents[0]
-        segment = Segment(first.segment, Profile(first.data, first.parity), first.segment_length)
-        chunks = await self._remote.read(segment, {extent.at for extent in extents})
-        if {bytes(chunk.chunk_id) for chunk in chunks} != {extent.chunk_id for extent in extents}:
+    async def _salvage(self, lost: Mapping[bytes, Sequence[Extent]]) -> None:
+        """Search here for chunks that the primary has lost, and check what the rest replace."""
+        if not lost:
+            return
+        wanted = {t.chunk_id: t for page in lost.values() for t in page}
+        ranges = [_range(key, page) for key, page in lost.items()]
+        if inline := (await self._locator.near(ranges, wanted, inline=True)).inline:
+            await self._store([encrypted(chunk) for chunk in inline])
+        searched = self._losses.searched
+        unknown = wanted.keys() - self._refs.keys() - searched.keys()
+        found = await self._locator.everywhere(unknown)
+        searched |= dict.fromkeys(unknown)
+        searched |= {ref.chunk_id: ref for ref in found if self._fits(ref, wanted[ref.chunk_id])}
+        self._refs |= {c: ref for c in wanted if (ref := searched.get(c)) is not None}
+        left = {key: rest for key, page in lost.items() if (rest := self._unresolved(page))}
+        live = [_range(key, [t]) for key, page in left.items() if key[:1] == b"e" for t in page]
+        if filled := (await self._locator.near(live, ())).filled:
             raise Corrupt(
-                f"segment {first.segment.hex()} of the other site does not hold the expected chunks"
+                f"the primary cannot read the new data of inode {filled[0].ino}, so the secondary "
+                "keeps its recovery point: run cfs admin repair at the primary, or overwrite the "
+                "files that it names, or delete them and empty the trash"
             )
-        return chunks
+        self._losses.marked |= bool(left)
 
     async def _store(self, batch: Sequence[EncryptedChunk]) -> None:
         refs = await self._uploader.pack(batch)
@@ -190,11 +276,7 @@ def batches(records: Records) -> list[Records]:
     return result
 
 
-def _page_at(key: bytes) -> int | None:
-    """Return the file offset in the key of an extent map page; None for other keys.
-
-    The page may be live or belong to a snapshot.
-    """
-    if key[:1] == b"e":
-        return keys.number_at(key, 9)
-    return keys.number_at(key, 10) if key[:2] == b"he" else None
+def _range(key: bytes, extents: Sequence[Extent]) -> FileRange:
+    """Return the file range that some extents of a live or snapshot page span."""
+    ino, _ = keys.page_position(key)
+    return FileRange(ino, extents[0].offset, extents[-1].offset + extents[-1].length)

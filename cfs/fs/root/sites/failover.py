@@ -30,6 +30,7 @@ from cfs.core.errors import CfsError, NotFound, Refused
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
 from cfs.fs.root.cluster.health import replication_lag
 from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.conflicts import Conflict, Conflicts
 from cfs.fs.root.sites.follower import Follower
@@ -117,6 +118,7 @@ class Failover:
             paused=bool(state.paused_at),
             rate=state.rate,
             full=state.full,
+            missing_bytes=state.missing_bytes,
             summary=summary,
         )
 
@@ -209,7 +211,7 @@ class Failover:
         lost_ms = 0
         try:
             async with self._connect() as link:
-                await self._planned_failover(link, current)
+                await self._planned_failover(link, current, accept_loss=accept_loss)
         except UnsafeFailover:
             raise
         except CfsError as error:
@@ -241,7 +243,9 @@ class Failover:
             behind_ms=self._replica.now_ms() - current.moment_ms,
         )
 
-    async def _planned_failover(self, link: Link, current: SiteRecord) -> None:
+    async def _planned_failover(
+        self, link: Link, current: SiteRecord, *, accept_loss: bool
+    ) -> None:
         """Run a planned failover: stop the primary, replicate the rest, promote this site."""
         remote: Site = await link.call(SITE_STATE, GetSite(), timeout_s=PEER_TIMEOUT_S)
         if SiteRole.ASIDE in (current.role, remote.role):
@@ -255,9 +259,14 @@ class Failover:
                     f"cannot fail over: the initial sync from {remote.name} is "
                     "incomplete; check cfs site status"
                 )
-            await self._follower.fetch_point(
-                link, None
-            )  # catch up first, to keep the write pause short
+            await self._follower.fetch_point(link, None)  # first, to keep the write pause short
+            if (missing := await self._follower.fetch_missing(link)) and not accept_loss:
+                name = self._replica.cluster().name
+                raise UnsafeFailover(
+                    f"cannot fail over: {name} lacks {amount(missing)} of data that {remote.name} "
+                    f"cannot read; run cfs admin repair at {remote.name}, or cfs failover {name} "
+                    f"--accept-loss at {name}"
+                )
             term = max(current.term, remote.term) + 1
             last: RecoveryPoint = await link.call(SITE_YIELD, Demote(term=term), timeout_s=YIELD_S)
         elif remote.term > current.term:  # the other site stopped for an interrupted failover

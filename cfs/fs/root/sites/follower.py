@@ -18,7 +18,7 @@ at growing intervals; see also `space`. A pause cancels the pass and keeps the s
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TypeVar
@@ -29,7 +29,8 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api import root
-from cfs.core.api.methods import ROOT_KEYS, SITE_INTRODUCE, SITE_MOMENT, SITE_STATE
+from cfs.core.api.chunks import FileRange, FindUsers
+from cfs.core.api.methods import ROOT_KEYS, SITE_INTRODUCE, SITE_MOMENT, SITE_STATE, SITE_USERS
 from cfs.core.api.site import CreateRecoveryPoint, GetSite, Introduce, RecoveryPoint, Site
 from cfs.core.api.snapshots import Stage
 from cfs.core.errors import (
@@ -52,6 +53,7 @@ from cfs.core.root.records import Phase, get_counters
 from cfs.core.root.replication import read_replication
 from cfs.core.root.settings import read_settings
 from cfs.core.root.sites import SECRET_FOLLOWS, SiteRecord, SiteRole, is_new, read_site
+from cfs.fs.data.segment_reader import SegmentReader
 from cfs.fs.meta.state.recovery_point import DELETED
 from cfs.fs.meta.state.snapshot import records_of
 from cfs.fs.root.access import nfs, s3, smb
@@ -65,10 +67,11 @@ from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.sites import space
 from cfs.fs.root.sites.checkpoints import Checkpoints
-from cfs.fs.root.sites.chunks import Chunks, Metered, Records, batches
+from cfs.fs.root.sites.chunks import Chunks, Losses, Metered, Records, batches
 from cfs.fs.root.sites.link import Connect, Incoming, Link
+from cfs.fs.root.sites.missing import MissingData
 from cfs.fs.root.sites.state import SiteState
-from cfs.fs.root.storage.segments.relocator import Relocator
+from cfs.fs.root.storage.segments.locator import Locator
 from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
@@ -118,6 +121,8 @@ class Follower:
         invite: Callable[[], Awaitable[str]],
         site_state: SiteState,
         capacity: Callable[[], int | None],
+        locator: Locator,
+        missing: MissingData,
         raise_level: Callable[[int], Awaitable[object]] | None = None,
         match_shards: Callable[[int], Awaitable[None]] | None = None,
     ) -> None:
@@ -146,8 +151,9 @@ class Follower:
         self._checkpoints = Checkpoints(replica, shards)
         self._number = 0
         """The sequence number of the current pass of replication from the primary site."""
-        self._unreadable: dict[int, set[bytes]] = {}
-        """Keys of the extent lists whose data is unreadable even at the primary site, by shard."""
+        self._locator = locator
+        self._missing = missing
+        self._losses = Losses()
         self._retry_s = FULL_RETRY_S
         """The interval between replication attempts while this site is out of space."""
         self._woken = False
@@ -209,6 +215,7 @@ class Follower:
             await self._follow()
         finally:
             self.busy = self._site_state.observed.full = False
+            self._site_state.observed.missing_bytes, self._losses = 0, Losses()
             self._worker.state, self._worker.progress = "idle", ""
             self._report("")
 
@@ -266,6 +273,7 @@ class Follower:
         async with self._pass_lock:
             if self._is_secondary():
                 await self.finish()
+                await self._missing.count()
         async with self._connect() as link:
             remote = await self._fetch_peer_state(link)
             self._check_pause()
@@ -412,6 +420,16 @@ class Follower:
                 newer = msgspec.structs.replace(site, term=remote.term)
                 site = await self._site_state.change(site, newer)
             await self.fetch_point(link, None)
+            await self._missing.retry(link, self._remote(link))
+
+    async def fetch_missing(self, link: Link) -> int:
+        """Ask again for data that the primary could not supply; return the bytes still missing.
+
+        Needs the pass lock.
+        """
+        await self._fetch_peer_state(link)
+        await self._missing.retry(link, self._remote(link), now=True)
+        return self._site_state.observed.missing_bytes
 
     async def fetch_point(self, link: Link, given: RecoveryPoint | None) -> SiteRecord:
         """Fetch the primary site's changes up to a recovery point, and make them visible here.
@@ -440,6 +458,8 @@ class Follower:
                 "some data was garbage-collected during the transfer: the next recovery "
                 "point replaces it"
             )
+        if self._losses.marked:
+            await self._missing.keep_previous(site)
         async with self._deciding:
             if not self._urgent:
                 self._check_pause()
@@ -455,6 +475,7 @@ class Follower:
             )
         await self._mirror(point)
         published = await self.finish()
+        self._losses = Losses()
         self.busy = self._site_state.observed.full = False
         _LOG.info("moment_shown", number=point.number, records=copied.records, data=copied.carried)
         self._worker.progress = (
@@ -560,17 +581,31 @@ class Follower:
     async def _stage_all(self, link: Link, point: RecoveryPoint, site: SiteRecord) -> Chunks:
         self._worker.state = "bringing"
         count = self._replica.cluster().shard_count
-        uploader, ready = self._data.uploader, self._data.ready
-        await ready()
-        reader = Metered(link.fragments, self._spend)
-        remote_relocator = Relocator(shards=self._shards, data=DataPath(reader, uploader, ready))
-        chunks = Chunks(remote_relocator, uploader)
+        await self._data.ready()
+        chunks = Chunks(
+            self._remote(link),
+            self._data.uploader,
+            locator=self._locator,
+            users=partial(self._users, link),
+            losses=self._losses,
+            number=self._number,
+        )
         self._checkpoints.begin(site)
         since = site.moment if site.arrived_ms else 0  # see `sites.require_full_copy`
         for shard in range(count):
             self._worker.progress = f"shard {shard + 1} of {count}"
             await self._stage_shard(link, shard, point.number, since, chunks)
         return chunks
+
+    def _remote(self, link: Link) -> SegmentReader:
+        return SegmentReader(Metered(link.fragments, self._spend))
+
+    async def _users(self, link: Link, segments: Sequence[bytes]) -> Sequence[FileRange]:
+        """Ask the primary which files refer to its segments, if its release can tell."""
+        peer = self._site_state.observed.peer
+        if peer is None or not peer.finds_chunks:
+            return ()
+        return (await link.call(SITE_USERS, FindUsers(segments=tuple(segments)))).ranges
 
     def _rate(self) -> int:
         """Return the replication rate limit. Raises Paused to end a throttled wait."""
@@ -608,7 +643,7 @@ class Follower:
             since, after, lacking = number, b"", set()
             command = shard_commands.Unstage(number=self._number)
             await repeat(self._shards, group, command, timeout_s=COMMAND_S)
-        chunks.lacking, chunks.unreadable = set(), self._unreadable.setdefault(shard, set())
+        chunks.lacking = set()
         async with _kept_open(stream):
             while (piece := await self._with_retries(stream.next)) is not None:
                 await self._spend(len(piece))
@@ -625,10 +660,10 @@ class Follower:
                     await save(mark=since, after=after, lacking=lacking | chunks.lacking)
         if lacking:
             self._checkpoints.discard(shard)
-            self._unreadable[shard] |= lacking  # the next pass skips their data
+            self._losses.pages |= lacking  # the next pass does without their data
             raise Corrupt(
                 "the data of some files cannot be read at the other site: run cfs admin "
-                "scrub there to list them"
+                "repair there"
             )
         await save(mark=number, after=b"", lacking=chunks.lacking)
 

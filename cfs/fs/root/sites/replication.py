@@ -18,10 +18,13 @@ from cfs.fs.root.sites.failback import Failback
 from cfs.fs.root.sites.failover import Failover
 from cfs.fs.root.sites.follower import Follower
 from cfs.fs.root.sites.link import Link, Links
+from cfs.fs.root.sites.missing import MissingData
+from cfs.fs.root.sites.refetch import Refetcher
 from cfs.fs.root.sites.resolving import Resolving
 from cfs.fs.root.sites.settings import Settings
 from cfs.fs.root.sites.source import Source
 from cfs.fs.root.sites.state import SiteState
+from cfs.fs.root.storage.segments.locator import Locator
 from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.workers import Worker
 
@@ -59,11 +62,27 @@ class SiteReplication:
             announce=replica.note,
         )  # fmt: skip
         self.role_lock = site_state.role_lock
+        locator = Locator(replica=replica, view=runtime.view, shards=shards, calls=runtime.calls)
+        self._refetcher = Refetcher(
+            replica=replica,
+            shards=shards,
+            locator=locator,
+            data=data,
+            connect=connect,
+            paths_of=runtime.paths.names,
+        )
+        missing = MissingData(
+            replica=replica,
+            locator=locator,
+            refetcher=self._refetcher,
+            snapshots=snapshots,
+            observed=observed,
+        )
         self.follower = Follower(
             replica=replica, shards=shards, all_shards=all_shards, vault=vault, connect=connect,
             data=data, worker=worker, invite=invite, site_state=site_state, capacity=capacity,
             raise_level=lambda level: administer(UpgradeFinish(level=level)),
-            match_shards=growth.match,
+            match_shards=growth.match, locator=locator, missing=missing,
         )  # fmt: skip
         controls = Controls(
             replica=replica, follower=self.follower, announce=replica.note,
@@ -113,6 +132,7 @@ class SiteReplication:
                 **failover.handlers,
                 **failback.handlers,
                 **settings.handlers,
+                **self._refetcher.handlers,
             },
             jobs=[failback.kind, failback.plan_kind, resolving.kind],
             on_elected=[self.follower.begin],

@@ -19,6 +19,7 @@ from cfs.core.root import restore_hold, sites
 from cfs.core.root.records import get_counters
 from cfs.core.root.replication import is_paused, read_replication
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
+from cfs.core.times import past_ms
 from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
@@ -145,7 +146,14 @@ class Source:
         name = self._replica.cluster().name
         rate, observed = read_replication(state).rate, self._site_state.observed
         if current is None:
-            return site.Site(name=name, role=SiteRole.WRITES, term=1, can_call=can_call, rate=rate)
+            return site.Site(
+                name=name,
+                role=SiteRole.WRITES,
+                term=1,
+                can_call=can_call,
+                rate=rate,
+                finds_chunks=True,
+            )
         return site.Site(
             name=name,
             role=current.role,
@@ -159,6 +167,8 @@ class Source:
             full=observed.full,
             trouble=observed.trouble,
             rolled_back=restore_hold.is_rolled_back(state),
+            finds_chunks=True,
+            missing_bytes=observed.missing_bytes,
         )
 
     async def _yield(
@@ -288,6 +298,7 @@ class Source:
         return meta.Empty()
 
     def _next(self) -> int:
-        """Return a new recovery point number: the time in ms, kept strictly increasing."""
-        self._last = max(self._last + 1, self._replica.now_ms())
+        """Return a new recovery point number: the time in ms, made unique."""
+        now_ms = self._replica.now_ms()
+        self._last = max(past_ms(self._last, now_ms) + 1, now_ms)
         return self._last

@@ -151,9 +151,15 @@ CLOCK_WRONG = Kind(
     fact="a node's clock differs from those of most nodes",
     action="timedatectl set-ntp true",
 )
+TIME_LEAPED = Kind(
+    name="time_leaped",
+    severity=WARNING,
+    fact="most clocks have jumped, or the cluster was off for days, so expiry is delayed",
+    action="correct the clocks, or run cfs admin clock --accept",
+)
 TIME_IN_FUTURE = Kind(
     name="time_in_future",
-    severity=WARNING,
+    severity=INFO,
     after_s=5 * MINUTE_S,
     fact="a stored time lies in the future",
     action="check the clocks; cfs status names the record",
@@ -200,6 +206,13 @@ SITE_FULL = Kind(
     after_s=5 * MINUTE_S,
     fact="the secondary site is out of space, so replication has stopped",
     action="add storage there, delete its local snapshots, or delete data at the primary",
+)
+SITE_INCOMPLETE = Kind(
+    name="site_incomplete",
+    severity=CRITICAL,
+    after_s=5 * MINUTE_S,
+    fact="the secondary site lacks data that the primary could not read",
+    action="cfs admin repair at the primary",
 )
 FAILBACK_DUE = Kind(
     name="failback_due",

@@ -34,6 +34,8 @@ class Observed:
     full: bool = False
     """Whether this secondary site lacks the space for the next recovery point."""
     received_bytes: int = 0
+    missing_bytes: int = 0
+    """At a secondary: how much data it lacks because the primary could not read it."""
 
 
 class Replication(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,6 +51,7 @@ class Replication(msgspec.Struct, frozen=True, kw_only=True):
     """The lower of the two sites' replication rate limits in bytes per second; 0 is unlimited."""
     full: bool
     trouble: str
+    missing_bytes: int
     evicted: bool
     """Whether this secondary site made its replica incomplete by deleting data to free space.
 
@@ -85,6 +88,7 @@ def assess(kv: Reader, name: str, now_ms: int, observed: Observed) -> Replicatio
         rate=rate_limit(kv, observed),
         full=secondary is not None and secondary.full,
         trouble=secondary.trouble if secondary is not None else "",
+        missing_bytes=secondary.missing_bytes if secondary is not None else 0,
         evicted=site.role == SiteRole.FOLLOWS and 0 < site.moment == own.evicted_moment,
     )
 
@@ -124,6 +128,8 @@ def summarise(state: Replication | None) -> str:
         parts.append(_full(state))
     elif state.trouble:
         parts.append(state.trouble)
+    if state.missing_bytes:
+        parts.append(_missing(state))
     if state.rate:
         parts.append(f"replication is limited to {amount(state.rate)}/s")
     return "; ".join(parts)
@@ -145,6 +151,8 @@ def troubles(state: Replication | None) -> tuple[Problem, ...]:
     problems = []
     if state.full:
         problems.append(_full(state))
+    if state.missing_bytes:
+        problems.append(_missing(state))
     if state.evicted:
         message = (
             f"{state.name} ran out of space and released the data of files that "
@@ -178,6 +186,17 @@ def notes(state: Replication | None, period_s: float) -> tuple[Problem, ...]:
         f"{state.trouble or reason}"
     )
     return (Problem(kinds.SITE_LATE, message),)
+
+
+def _missing(state: Replication) -> Problem:
+    primary = state.site.peer if state.secondary == state.name else state.name
+    return Problem(
+        kinds.SITE_INCOMPLETE,
+        (
+            f"{state.secondary} lacks {amount(state.missing_bytes)} or more of data that {primary} "
+            f"could not read, and keeps asking for it: run cfs admin repair at {primary}"
+        ),
+    )
 
 
 def _full(state: Replication) -> Problem:

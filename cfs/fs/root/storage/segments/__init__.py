@@ -5,6 +5,7 @@ commands       the commands that list rounds and start a pass
 orphan_search  has the storage nodes find unreferenced fragments
 survey         finds the live chunks of segments
 compactor      rewrites the live chunks of mostly dead segments
+locator        finds the copies of chunks by id
 relocator      copies chunks to new segments and switches their references
 dispatcher     hands that copying to the storage nodes
 rechunker      rewrites file ranges that use only a small part of their chunks

@@ -33,6 +33,8 @@ def fits(*, shards: int = 8, level: int = 2, sealed: int = GIB, moment: int = 0)
     link = SimpleNamespace(map=primary, call=call)
     follower = Follower(
         replica=replica,
+        locator=None,
+        missing=None,
         capacity=lambda: 10 * GIB,
         shards=None,
         all_shards=None,

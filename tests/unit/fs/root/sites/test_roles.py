@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -213,12 +214,17 @@ class Copier(Follower):
             invite=None,
             site_state=site_state,
             capacity=lambda: None,
+            locator=None,
+            missing=AsyncMock(),
         )  # type: ignore[arg-type]
         self._site = site
         self._staged: dict[int, list[str]] = {}
 
     async def _nothing(self, *_: Any) -> None:
         await trio.lowlevel.checkpoint()
+
+    def _remote(self, _link: Any) -> Any:
+        return None
 
     _wait_for_collector = _fits = _keys = _mirror = _nothing  # type: ignore[assignment]
 

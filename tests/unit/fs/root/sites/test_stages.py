@@ -33,7 +33,7 @@ class Pages:
 
     gone: frozenset[bytes] = frozenset()
 
-    def __init__(self, _there: object, _uploader: object) -> None:
+    def __init__(self, _there: object, _uploader: object, **_more: object) -> None:
         self.lacking: set[bytes] = set()
         self.records = self.carried = 0
 
@@ -71,6 +71,8 @@ class Site:
             invite=None,
             site_state=SimpleNamespace(observed=Observed(), replication=lambda: self),
             capacity=lambda: None,
+            locator=None,
+            missing=None,
         )  # type: ignore[arg-type]
 
     async def ready(self) -> None:
@@ -159,7 +161,7 @@ def test_data_collected_during_a_pass_arrives_with_the_next_recovery_point(
         with pytest.raises(Corrupt, match="cannot be read at the other site"):  # page unchanged
             await site.bring(8, [{}, {}], moment=6)
         assert await site.follower._checkpoints.get(0, 0) is None
-        assert site.follower._unreadable[0] == {b"e1"}  # the next pass copies its readable part
+        assert site.follower._losses.pages == {b"e1"}  # the next pass copies its readable part
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
