@@ -197,6 +197,12 @@ cfs admin scrub
 cfs admin scrub --node b-disk --report
 # Check one directory tree thoroughly
 cfs admin scrub /cfs/home/ann --deep
+# Fetch lost data back from the other site
+cfs admin repair
+# Fetch it from a full backup
+cfs admin repair --from-backup s3://backups/cfs
+# Show the cluster's time
+cfs admin clock
 # Let repairs use up to 200 MiB/s
 cfs admin set repair_rate 200M
 # Wait an hour before rebuilding the data of an offline node

@@ -188,10 +188,17 @@ groups:
         annotations:
           summary: "A node's clock differs from those of most nodes"
           description: "timedatectl set-ntp true; cfs status shows the details"
+      - alert: CfsTimeLeaped
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="time_leaped"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="time_leaped"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Most clocks have jumped, or the cluster was off for days, so expiry is delayed"
+          description: "correct the clocks, or run cfs admin clock --accept; cfs status shows the details"
       - alert: CfsTimeInFuture
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="time_in_future"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="time_in_future"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: info}
         annotations:
           summary: "A stored time lies in the future"
           description: "check the clocks; cfs status names the record; cfs status shows the details"
@@ -237,6 +244,13 @@ groups:
         annotations:
           summary: "The secondary site is out of space, so replication has stopped"
           description: "add storage there, delete its local snapshots, or delete data at the primary; cfs status shows the details"
+      - alert: CfsSiteIncomplete
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="site_incomplete"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="site_incomplete"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The secondary site lacks data that the primary could not read"
+          description: "cfs admin repair at the primary; cfs status shows the details"
       - alert: CfsFailbackDue
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="failback_due"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="failback_due"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m

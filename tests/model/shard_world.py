@@ -39,6 +39,7 @@ class World:
         self.shards = [Shard(site, n) for n in range(count)]
         self.seqs: Counter[tuple[int, int]] = Counter()
         self.time_ns = 1_700_000_000_000_000_000
+        self.expiry_ns = 0
         self.index = 0
         for n in range(count):
             self.apply(n, InitShard(root=n == 0), OpenSession(session=SESSION, name="test"))
@@ -46,7 +47,7 @@ class World:
     def apply(self, shard: int, *commands: Command) -> list[Any]:
         self.time_ns += 1_000
         self.index += 1
-        batch = Batch(self.time_ns, commands)
+        batch = Batch(self.time_ns, commands, self.expiry_ns)
         entry = encode_batch(batch)
         assert decode_batch(entry) == batch
         results = self.shards[shard].apply(self.kvs[shard], self.index, entry)

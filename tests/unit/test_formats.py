@@ -71,6 +71,7 @@ LITERAL = re.compile(
 )
 """Matches a version constant that a module defines as a literal."""
 ELSEWHERE = {
+    "cfs.fs.node.time_note": "test_trusted_time",
     "cfs.fs.meta.state.tracker": "test_recovery_point",
     "cfs.fs.backup.manifest": "test_repository",
     "cfs.fs.gateway.fuse.kernel.handover": "test_relay",

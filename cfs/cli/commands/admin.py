@@ -13,6 +13,7 @@ from cfs.cli.calls import call_admin
 from cfs.cli.commands import (
     admin_backup,
     admin_node,
+    clock,
     cost,
     events,
     index,
@@ -20,6 +21,7 @@ from cfs.cli.commands import (
     links,
     placement_groups,
     release,
+    repair,
     restore,
     scrub,
     shards,
@@ -58,7 +60,9 @@ app.command("jobs")(jobs.list_jobs)
 app.add_typer(jobs.app, name="job")
 app.command("scrub")(scrub.scrub)
 app.command("findings")(scrub.findings)
+app.command("repair")(repair.repair)
 app.command("fsck")(scrub.fsck)
+app.command("clock")(clock.clock)
 app.command("audit")(audit)
 app.add_typer(token_app, name="token")
 app.command("events")(events.events)

@@ -7,6 +7,7 @@ setting, which needs an administrator.
 from __future__ import annotations
 
 import json
+import math
 import stat
 import time
 from datetime import UTC, datetime
@@ -80,7 +81,8 @@ def empty(
     _cluster: ImpliedByPath = None,
 ) -> None:
     """Permanently purge the deleted files below a directory."""
-    horizon_ns = time.time_ns() - parse_age(older) * 10**9
+    age_s = parse_age(older)  # without it, entries that are dated in the future go too
+    horizon_ns = time.time_ns() - age_s * 10**9 if age_s else math.inf
     place = place_of(directory)
     count = purge_while_reading(
         place.calls, (e for e in entries_below(place) if e.removed_ns <= horizon_ns)

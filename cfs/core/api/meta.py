@@ -527,3 +527,5 @@ class StatFsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The bytes of encrypted inline data stored in the metadata shard itself."""
     losses: dict[str, LossReport] = {}
     """The recent loss reports of clients, by client name."""
+    newest_ms: int = 0
+    """The later of the shard's clock and the time of its newest trash entry."""

@@ -21,6 +21,7 @@ from cfs.core.kv import Reader, Writer
 from cfs.core.root import records
 from cfs.core.root.command import Command
 from cfs.core.root.records import encode, get, get_counters
+from cfs.core.times import past_ms
 
 QUOTA_PREFIX = b"q"
 QUOTAS_MAX = 10_000
@@ -204,7 +205,7 @@ def noted(record: QuotaRecord, used: tuple[int, int], now_ms: int) -> QuotaRecor
 def _over(used: int, soft: int, since_ms: int, now_ms: int) -> int:
     if soft == UNLIMITED or used <= soft:
         return 0
-    return since_ms or now_ms
+    return past_ms(since_ms, now_ms) or now_ms
 
 
 def share(limit: int, taken: Sequence[int], wanting: int = -1, need: int = 0) -> list[int]:

@@ -13,7 +13,7 @@ epochs from `LOCAL` on. Functions with an argument `local` work on one kind or t
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import ClassVar
 
 import msgspec
@@ -202,13 +202,24 @@ def due(kv: Reader, now_ms: int, *, local: bool = False) -> list[tuple[ScheduleR
     return selected
 
 
-def expired(kv: Reader, *, local: bool = False) -> list[Snapshot]:
-    """List the snapshots that their schedules do not keep any more, oldest first."""
+def expired(kv: Reader, *, local: bool = False, deleted: Collection[int] = ()) -> list[Snapshot]:
+    """List the snapshots that their schedules do not keep any more, oldest first.
+
+    The scheduled snapshots of a `deleted` directory count for its successor at the same path.
+    """
     existing = read_snapshots(kv, local=local)
     selected: list[Snapshot] = []
     for plan in read_schedules(kv, local=local):
-        for period, count in plan.keep.items():
-            mine = [r.snapshot for r in _of(existing, plan, period)]
+        for period, count in plan.keep.items() if plan.scope not in deleted else ():
+            tags = {tag(period, scope) for scope in deleted}
+            inherited = [
+                r.snapshot
+                for r in existing
+                if r.phase == SnapshotPhase.READY
+                and r.snapshot.path == plan.path
+                and r.snapshot.schedule in tags
+            ]
+            mine = [*inherited, *(r.snapshot for r in _of(existing, plan, period))]
             selected += mine[: max(0, len(mine) - count)]
     return selected
 

@@ -124,7 +124,7 @@ class Annexes:
 
     def _check_removal(self, directory: Attr, file: Attr, caller: Caller | None) -> None:
         protection.check_entries(directory.ino, directory, removes=True)
-        if protection.is_locked(file.protection, self._client.clock.time_ns()):
+        if protection.is_locked(file.protection, self._client.expiry_clock.time_ns()):
             raise FsError(errno.EPERM, f"inode {file.ino} is locked")
         if file.size:
             access.may_remove(directory, file, caller)

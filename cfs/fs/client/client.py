@@ -84,12 +84,12 @@ class Client:
         clock: WallClock,
         name: str,
         limits: Limits | None = None,
+        expiry_clock: WallClock | None = None,
     ) -> None:
         self.limits = limits or Limits()
         self.name = name
-        self.clock = clock
-        self.fetches = fetcher
-        self.uploads = uploader
+        self.clock, self.expiry_clock = clock, expiry_clock or clock
+        self.fetches, self.uploads = fetcher, uploader
         self.read_waits = Waits()
         self.kernel: Kernel = NoKernel()
         self.inodes = Inodes(self.limits.inodes)

@@ -70,6 +70,7 @@ class Files:
         clock: WallClock,
         name: str,
         limits: Limits | None = None,
+        expiry_clock: WallClock | None = None,
     ) -> None:
         client = self.client = Client(
             pool=pool,
@@ -79,6 +80,7 @@ class Files:
             clock=clock,
             name=name,
             limits=limits,
+            expiry_clock=expiry_clock,
         )
         self._recalls = Recalls(client)
         self.beside_exclusive = False

@@ -61,7 +61,7 @@ class Protections:
 
     def is_locked(self, attr: Attr) -> bool:
         """Return whether a file has a legal hold or, by this client's clock, is retained."""
-        return protection.is_locked(attr.protection, self._client.clock.time_ns())
+        return protection.is_locked(attr.protection, self._client.expiry_clock.time_ns())
 
     async def set(
         self,

@@ -113,11 +113,12 @@ class Renewal:
         if reply.now_ms:
             self._ahead_ms = reply.now_ms - self._clock.time_ns() // 1_000_000
         time = self._view.time
-        if reply.time is not None:
-            time.adopt(reply.time, trio.current_time() - sent_at)
-        elif not self._view.is_node:  # a node's heartbeats bring the majority's time
-            time.observe(reply.now_ms or self._clock.time_ns() / 1e6)
-        is_settled = time.is_confirmed and not time.leap_ms
+        if not self._view.is_node:  # a node learns the time from its heartbeats
+            if reply.time is not None:
+                time.adopt(reply.time, trio.current_time() - sent_at)
+            else:
+                time.observe(reply.now_ms or self._clock.time_ns() / 1e6)
+        is_settled = self._view.is_node or (time.is_confirmed and not time.leap_ms)
         self._compare_at = trio.current_time() + (COMPARE_S if is_settled else RETRY_S)
 
     async def _renew(self, member: Membership) -> tuple[Membership, Identity]:

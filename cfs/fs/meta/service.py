@@ -378,6 +378,7 @@ class MetaService:
                 logical_bytes=totals.logical_bytes,
                 inline_bytes=totals.inline_bytes,
                 losses=self._losses.recent(),
+                newest_ms=max(totals.hlc, trash.newest_ns(leader.group.state)) // 1_000_000,
             )
 
         return leader.serve_read(now)

@@ -205,7 +205,8 @@ async def connect(
         view=process.view,
         uploader=uploader,
         fetcher=fetcher,
-        clock=process.clock,
+        clock=process.file_clock,
+        expiry_clock=process.time.earliest,
         name=process.member.name,
         limits=Limits(
             dirty=section.dirty_bytes, flush_age_s=section.flush_s / 2, delegate=delegate

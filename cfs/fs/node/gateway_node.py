@@ -91,6 +91,7 @@ async def serve(
     with trio.CancelScope(shield=True):
         async with trio.open_nursery() as own:
             node = ClientNode(directory, cache=cache)
+            node.process.file_clock = node.process.time.latest
             node.process.metrics = metrics or node.process.metrics
             await node.observe(own, lambda _page: None)
             files = await node.start(own)

@@ -92,7 +92,9 @@ class Process:
             load_moves=self.home.moves,
         )
         self.time = self.view.time
-        """The cluster's time. `clock` is this machine's own, for certificates and file times."""
+        """The cluster's time. `clock` is this machine's own, for certificates."""
+        self.file_clock = self.clock
+        """The clock for the times of files. A gateway, which has no local programs, replaces it."""
         self.pool = Pool(
             transport=self.transport,
             resolve=self.view.resolve,

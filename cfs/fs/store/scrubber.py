@@ -28,6 +28,7 @@ from cfs.core.api.scrub import Chunk, Finding, SegmentEntries
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import CfsError, Unavailable
 from cfs.core.formats import UNREADABLE
+from cfs.core.times import past_ms
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.peers import Peers
 from cfs.fs.store.repairer import FragmentRepairer
@@ -228,7 +229,7 @@ class Scrubber:
         while True:
             now_ms = self._now_ms()
             if not self._progress.began_ms:
-                due_ms = self._progress.done_ms + self._half_ms - now_ms
+                due_ms = past_ms(self._progress.done_ms, now_ms) + self._half_ms - now_ms
                 if due_ms > 0:
                     await trio.sleep(min(due_ms / 1000, IDLE_S))
                     continue

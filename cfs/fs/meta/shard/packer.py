@@ -16,6 +16,7 @@ from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.ids import ChunkId
 from cfs.core.meta import commands, read, results
+from cfs.core.times import is_future
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
@@ -77,7 +78,9 @@ class Packer:
 
     async def _round(self, leader: ShardLeader) -> bool:
         """Move one batch of inline data into a segment; return whether there may be more."""
-        horizon = self._clock.time_ns() - self._after_ns
+        now_ns, stamp_ns = self._clock.time_ns(), read.totals(leader.group.state).hlc
+        is_ahead = is_future(stamp_ns // 10**6, now_ns // 10**6)  # then no chunk would ever age
+        horizon = stamp_ns if is_ahead else now_ns - self._after_ns
         candidates = read.inline_candidates(leader.group.state, horizon, BATCH_CHUNKS)
         batch: list[read.InlineCandidate] = []
         size = 0

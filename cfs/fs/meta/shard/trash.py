@@ -122,6 +122,11 @@ async def maintain(
     )
 
 
+def newest_ns(state: Reader) -> int:
+    """Return the time of the newest trash entry, or 0."""
+    return max((row.stamp for row in listing(state, b"", 1, reverse=True)), default=0)
+
+
 def _needs_index(leader: ShardLeader) -> bool:
     state = leader.group.state
     wanted = leader.group.level >= levels.SHARD_INDEXES and is_enabled(state)

@@ -14,9 +14,11 @@ import re
 import msgspec
 
 from cfs.core.api import admin
-from cfs.core.errors import Malformed, NotFound, Refused
+from cfs.core.errors import CfsError, Malformed, NotFound, Refused
 from cfs.core.formats import Format
+from cfs.fs.root.cluster.health.skew import future_time
 from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
@@ -76,6 +78,16 @@ class ApiTokenCommands:
             admin.ApiTokenCheck: self._check,
             admin.SignIn: self._sign_in,
         }
+
+    def problems(self) -> tuple[Problem, ...]:
+        """Report a valid token from the future, which lasts longer than was intended."""
+        now_ms = self._replica.latest_ms()
+        try:
+            valid = [token for token in self._tokens.get() if token.state(now_ms) == "valid"]
+        except CfsError:  # every use of a token reports that
+            return ()
+        newest = max(valid, key=lambda token: token.created_ms, default=None)
+        return future_time(f"API token {newest.name}", newest.created_ms, now_ms) if newest else ()
 
     async def _create(self, request: admin.ApiTokenCreate, _by: str) -> admin.ApiSecret:
         if not _NAME.fullmatch(request.name):

@@ -21,8 +21,9 @@ class Access:
         nfs = NfsCommands(replica=replica, vault=vault, paths=runtime.paths, entropy=entropy)
         smb = SmbCommands(replica, vault)
         self.gateways = gateways = Gateways(replica, vault)
+        tokens = ApiTokenCommands(replica, vault, entropy)
         self.features = (
-            Feature(tables=[TOKENS], commands=ApiTokenCommands(replica, vault, entropy).table),
+            Feature(tables=[TOKENS], commands=tokens.table, notes=tokens.problems),
             Feature(tables=[ACCESS], commands=s3.table),
             Feature(tables=[EXPORTS], commands=nfs.table),
             Feature(tables=[SMB], commands=smb.table, handlers=smb.handlers),

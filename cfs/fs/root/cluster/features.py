@@ -6,6 +6,7 @@ from functools import partial
 
 from cfs.core.api.methods import RAFT_DISCARD
 from cfs.fs.root.cluster.audit import AuditLog
+from cfs.fs.root.cluster.clock import ClusterClock
 from cfs.fs.root.cluster.genesis import announce_leader, create_cluster
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import StatusBuilder
@@ -37,6 +38,7 @@ class Cluster:
         self.rollouts = Rollouts(replica, runtime.jobs, status.build)
         upgrade = Upgrade(replica, status.nodes, self.rollouts.in_progress)
         audit, hold = AuditLog(replica), RestoreHold(replica)
+        clock = ClusterClock(replica, runtime.time)
         self.features = (
             _health(runtime, detector, status),
             Feature(
@@ -47,6 +49,9 @@ class Cluster:
             Feature(commands=SettingCommands(replica).table),
             Feature(commands=audit.table, handlers=audit.handlers(runtime.admin.handle)),
             Feature(commands=hold.table, jobs=[hold.kind], notes=hold.problems),
+            Feature(
+                commands=clock.table, workers=[Duty(clock.worker, clock.run)], notes=clock.problems
+            ),
             _keys(runtime),
             Feature(
                 commands={**upgrade.table, **self.rollouts.table},

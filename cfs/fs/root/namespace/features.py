@@ -8,6 +8,7 @@ from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.namespace.quota_commands import QuotaCommands
 from cfs.fs.root.namespace.quota_job import QuotaJob
 from cfs.fs.root.namespace.quotas import Quotas
+from cfs.fs.root.namespace.schedule_binding import ScheduleBinding
 from cfs.fs.root.namespace.shard_commands import ShardCommands
 from cfs.fs.root.namespace.shard_growth import Lock, ShardGrowth
 from cfs.fs.root.namespace.snapshot_commands import SnapshotCommands
@@ -36,7 +37,11 @@ class Namespace:
         replica, view, shards, jobs = runtime.replica, runtime.view, runtime.shards, runtime.jobs
         taker, watcher = Worker("snapshots"), Worker("quotas", has_problem=True)
         self.snapshots = snapshots = Snapshots(
-            replica=replica, shards=runtime.all_shards, worker=taker, read_by=self._read_by
+            replica=replica,
+            shards=runtime.all_shards,
+            worker=taker,
+            binding=ScheduleBinding(replica, runtime.paths),
+            read_by=self._read_by,
         )
         self.quotas = quotas = Quotas(
             replica=replica,
@@ -62,6 +67,7 @@ class Namespace:
             Feature(
                 commands=SnapshotCommands(replica, snapshots).table,
                 workers=[Duty(taker, snapshots.run, Scope.EITHER_SITE)],
+                notes=snapshots.binding.problems,
             ),
             Feature(
                 commands=self.quota_commands.table,

@@ -53,7 +53,7 @@ class SnapshotCommands:
         if local:
             self._worker.require_local()
         command = commands.SetLocalSchedule if local else commands.SetSchedule
-        await self._replica.propose(
+        await self._worker.binding.change(
             command(scope=request.scope, path=request.path, keep=request.keep)
         )
         remains = not local and self._has_local_schedule(request.scope)

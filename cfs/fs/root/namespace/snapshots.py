@@ -26,6 +26,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import commands, restore_hold, sites, snapshots
 from cfs.core.root.records import ScheduleRecord, SnapshotPhase
+from cfs.fs.root.namespace.schedule_binding import ScheduleBinding
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.workers import Worker
@@ -57,9 +58,11 @@ class Snapshots:
         replica: RootReplica,
         shards: AllShards,
         worker: Worker,
+        binding: ScheduleBinding,
         read_by: Callable[[int], int] = lambda _epoch: 0,
     ) -> None:
         """`read_by` returns the job that reads a snapshot and so blocks its deletion, or 0."""
+        self.binding = binding
         self._replica = replica
         self._all = shards
         self._worker = worker
@@ -199,7 +202,9 @@ class Snapshots:
             epoch = record.snapshot.epoch
             if record.phase == SnapshotPhase.TAKING and epoch not in self._in_progress:
                 await self._replica.propose(commands.SettleSnapshot(epoch=epoch, ready=False))
-        for old in () if restore_hold.is_held(state) else snapshots.expired(state, local=local):
+        deleted = await self.binding.deleted(local=local)
+        expired = snapshots.expired(state, local=local, deleted=deleted)
+        for old in () if restore_hold.is_held(state) else expired:
             if self._read_by(old.epoch):
                 continue
             await self._replica.propose(commands.DeleteSnapshot(epoch=old.epoch))
@@ -212,6 +217,8 @@ class Snapshots:
         if site is not None and _awaits_full_copy(site):
             return
         for schedule, period in snapshots.due(state, self._replica.now_ms(), local=local):
+            if schedule.scope in deleted:
+                continue
             self._worker.state = "taking"
             await self._take_due(schedule, period, local=local)
 

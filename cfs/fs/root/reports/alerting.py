@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from cfs.core.api import admin
 from cfs.core.api.reports import WebhookState
 from cfs.core.errors import NotFound
+from cfs.core.times import past_ms
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.reports import webhook
 from cfs.fs.root.reports.stored import Notified, Settings
@@ -129,7 +130,7 @@ class Alerter:
         alerts = list(self._alerts(problems, sent, Severity(settings.webhook_severity)))
         firing = {alert.kind.name: alert for alert in alerts if alert.firing}
         counts = {name: max(len(a.details), sent.counts.get(name, 0)) for name, a in firing.items()}
-        if alerts and (counts != sent.counts or now_ms >= sent.at_ms + REPEAT_MS):
+        if alerts and (counts != sent.counts or now_ms >= past_ms(sent.at_ms, now_ms) + REPEAT_MS):
             await self._send(settings.webhook_url, alerts)
             started_ms = {name: alert.started_ms for name, alert in firing.items()}
             new = Notified(started_ms=started_ms, counts=counts, at_ms=now_ms)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from cfs.core.api import admin
 from cfs.core.api.reports import REPORTS_LEVEL, ForecastReport, Sample
 from cfs.core.errors import Refused
+from cfs.core.times import past_ms
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.reports.space import Space
 from cfs.fs.root.reports.stored import History
@@ -71,11 +72,15 @@ class Forecaster:
         space = self._space()
         if space.missing or not space.capacity:  # would look like a large deletion
             return
+        if self._replica.is_time_in_doubt():  # a sample could displace the whole history
+            return
         now = self._sample(space)
         # Samples from a leader whose clock was far ahead must not block recording.
         samples = [s for s in self._history.get().samples if s.at_ms < now.at_ms + HOUR_MS]
         self.latest = extrapolate(samples, now, WINDOW_DAYS * DAY_MS)
-        last_ms = samples[-1].at_ms if samples else self._replica.cluster().created_ms
+        last_ms = (
+            samples[-1].at_ms if samples else past_ms(self._replica.cluster().created_ms, now.at_ms)
+        )
         if now.at_ms >= last_ms + HOUR_MS and self._replica.require().level >= REPORTS_LEVEL:
             await self._history.update(lambda _: History(samples=(*samples, now)[-SAMPLES_MAX:]))
 

@@ -22,6 +22,7 @@ from cfs.core.root.event_texts import Event
 from cfs.core.root.map import read_map
 from cfs.core.root.nodes import degraded_since
 from cfs.core.root.records import ClusterRecord, NodeRecord
+from cfs.core.times import FUTURE_MS
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.ports import Group, Host
 from cfs.net.periodic import run_periodically
@@ -163,6 +164,10 @@ class RootReplica:
     def latest_ms(self) -> int:
         """Return the time for the validity of credentials. It ignores a leap backward."""
         return self._latest_ms()
+
+    def is_time_in_doubt(self) -> bool:
+        """Return whether the cluster's time is unknown, or has leaped."""
+        return self.latest_ms() - self.earliest_ms() > FUTURE_MS
 
     # --- the map
 

@@ -17,7 +17,7 @@ from cfs.fs.root.sites.controls import Controls
 from cfs.fs.root.sites.failback import Failback
 from cfs.fs.root.sites.failover import Failover
 from cfs.fs.root.sites.follower import Follower
-from cfs.fs.root.sites.link import Link, Links
+from cfs.fs.root.sites.link import Connect, Link, Links
 from cfs.fs.root.sites.missing import MissingData
 from cfs.fs.root.sites.refetch import Refetcher
 from cfs.fs.root.sites.resolving import Resolving
@@ -62,15 +62,7 @@ class SiteReplication:
             announce=replica.note,
         )  # fmt: skip
         self.role_lock = site_state.role_lock
-        locator = Locator(replica=replica, view=runtime.view, shards=shards, calls=runtime.calls)
-        self._refetcher = Refetcher(
-            replica=replica,
-            shards=shards,
-            locator=locator,
-            data=data,
-            connect=connect,
-            paths_of=runtime.paths.names,
-        )
+        locator, self._refetcher = _chunk_search(runtime, data, connect)
         missing = MissingData(
             replica=replica,
             locator=locator,
@@ -146,3 +138,16 @@ class SiteReplication:
     def arriving(self) -> bool:
         """Whether replication is storing data that is not referenced yet."""
         return self.follower.busy
+
+
+def _chunk_search(runtime: Runtime, data: DataPath, connect: Connect) -> tuple[Locator, Refetcher]:
+    replica, shards = runtime.replica, runtime.shards
+    locator = Locator(replica=replica, view=runtime.view, shards=shards, calls=runtime.calls)
+    return locator, Refetcher(
+        replica=replica,
+        shards=shards,
+        locator=locator,
+        data=data,
+        connect=connect,
+        paths_of=runtime.paths.names,
+    )

@@ -6,6 +6,7 @@ from collections.abc import Container, Iterable, Sequence
 
 from cfs.core.api.cluster import Profile
 from cfs.core.api.tier import Scan, TierRow, TierRows
+from cfs.core.times import past_ms
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import Entry
 
@@ -65,6 +66,9 @@ class Inventory:
     def _row(self, disk: Disk, segment: bytes, index: int, entry: Entry) -> TierRow:
         written_s = entry.written_ns // 1_000_000_000
         read_s = self._now_s if segment in self._just_read else disk.index.last_read_s(segment)
+        written_s, read_s = (
+            past_ms(1000 * s, 1000 * self._now_s) // 1000 for s in (written_s, read_s)
+        )
         return TierRow(
             segment=segment,
             index=index,

@@ -191,6 +191,23 @@ def test_retention_ends_early_only_in_governance_mode_with_a_bypass(
     assert (shown and shown.retention) == weaker.retention
 
 
+def test_retention_follows_neither_a_leap_nor_the_clock_that_it_leaves_behind() -> None:
+    world = World()
+    ino, true_ns = make(world, b"f"), world.time_ns
+    world.op(retain(world, ino, COMPLIANCE, 5))
+    world.expiry_ns, world.time_ns = true_ns, true_ns + 1000 * HOUR_NS
+    refused(world, Unlink(parent=1, name=b"f"))
+    make(world, b"written during the leap")
+    world.time_ns = true_ns
+    refused(world, Unlink(parent=1, name=b"f"))
+    assert (
+        world.op(Create(parent=1, name=b"g", mode=REG, uid=5, gid=5))[0].ctime_ns
+        < true_ns + HOUR_NS
+    )
+    world.expiry_ns = world.time_ns = true_ns + 7 * HOUR_NS
+    world.op(Unlink(parent=1, name=b"f"))
+
+
 def test_an_anchored_directory_is_not_renamed_and_goes_when_it_is_empty() -> None:
     world = World()
     ino = make(world, b"d", DIR | 0o755)

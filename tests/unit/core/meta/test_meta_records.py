@@ -122,6 +122,7 @@ RECORDS = {
         ),
         "92059197a36f70730102019196a6756e6c696e6b01c4016e0000c093000090c2",
     ),
+    "batch with an expiry time": (commands.encode_batch(commands.Batch(5, (), 4)), "93059004"),
     "lock batch": (
         batch(Lock(ino=4, owner=9, kind=1, start=2, end=3, pid=7)),
         "92059197a36f7073010201919ba46c6f636b040901020307c2c2c2c293000090c2",

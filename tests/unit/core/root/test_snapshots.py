@@ -141,3 +141,13 @@ def test_a_local_schedule_counts_and_expires_only_its_own_snapshots() -> None:
     (oldest,) = snapshots.expired(root.kv, local=True)
     assert (oldest.name, is_local(oldest.epoch)) == ("h0", True)
     assert snapshots.expired(root.kv) == []
+
+
+def test_a_snapshot_from_the_future_does_not_stop_its_schedule() -> None:
+    root = new_cluster()
+    root.do(c.SetSchedule(scope=1, path="/", keep={"hourly": 1}))
+    take(root, "ahead", 1000 * HOUR_MS, schedule=snapshots.tag("hourly", 1))
+    assert len(snapshots.due(root.kv, HOUR_MS)) == 1
+    take(root, "now", HOUR_MS, schedule=snapshots.tag("hourly", 1))
+    assert snapshots.due(root.kv, HOUR_MS + 1) == []
+    assert [snapshot.name for snapshot in snapshots.expired(root.kv)] == ["ahead"]

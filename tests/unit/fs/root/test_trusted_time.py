@@ -1,5 +1,6 @@
 """Tests that wrong clocks neither move the cluster's time nor expire anything early."""
 
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -7,6 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from cfs.core.api.cluster import NodeState
+from cfs.core.formats import check_of
 from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.membership.trusted_clock import TrustedClock
 from cfs.fs.node.time_note import TimeNote
@@ -142,5 +144,10 @@ def test_a_single_machine_notices_a_leap_across_a_restart(tmp_path, gap_ms, leap
             assert cluster.time.leap_ms == pytest.approx(gap_ms if leaps else 0, abs=10_000)
         cluster.time.accept()
         assert errors(cluster.time) == (gap_ms,) * 3
+        newer = {"format": 2, "steady_ms": 1}
+        for unusable in (b"{", json.dumps(newer | {"check": check_of(newer)}).encode()):
+            (tmp_path / "time.json").write_bytes(unusable)
+            await serve(cluster := Cluster(0))
+            assert errors(cluster.time) == (0, 0, 0)
 
     run(story)

@@ -30,7 +30,7 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster import upgrade
 from cfs.fs.root.cluster.health import conditions, replication_lag, survival
 from cfs.fs.root.cluster.health.detector import Detector
-from cfs.fs.root.cluster.health.skew import skews
+from cfs.fs.root.cluster.health.skew import future_time, skews
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
@@ -119,6 +119,10 @@ class StatusBuilder:
             conditions.notices(cluster_map, self._outgrown)
             + conditions.versions(nodes)
             + skews(nodes)
+        )
+        newest_ms = max((totals.newest_ms for totals in self._totals.values()), default=0)
+        notes += future_time(
+            "the newest change or trash entry", newest_ms, self._replica.latest_ms()
         )
         age_ms = now_ms - self._replica.cluster().created_ms
         notes += upgrade.unfinished_steps(

@@ -19,6 +19,7 @@ from cfs.core.root import commands, jobs
 from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState, NodeRecord, get_counters
 from cfs.core.root.settings import read_settings
+from cfs.core.times import past_ms
 from cfs.fs.root.cluster.health.detector import Detector, lacks_fragments
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
@@ -192,7 +193,8 @@ class RepairScheduler:
 
     def _delays_next(self, job: JobRecord) -> bool:
         """Return whether a background job ended too recently to restart it automatically."""
-        age_s = (self._clock.time_ns() // 1_000_000 - job.updated_ms) / 1000
+        now_ms = self._clock.time_ns() // 1_000_000
+        age_s = (now_ms - past_ms(job.updated_ms, now_ms)) / 1000
         if job.state == JobState.CANCELLED:
             return age_s < HELD_S
         if not job.result.get("groups_left") or age_s >= RETRY_S:

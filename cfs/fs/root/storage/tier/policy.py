@@ -21,6 +21,7 @@ from cfs.core.api.store import StoreStat
 from cfs.core.api.tier import TierConfig, TierPolicy, TierState
 from cfs.core.errors import BucketUnavailable, NoSpace
 from cfs.core.root.settings import read_settings
+from cfs.core.times import past_ms
 from cfs.fs.root.cluster.health.detector import Detector, used_of
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
@@ -104,7 +105,11 @@ class Policy:
 
     async def _run_pass(self, config: TierConfig) -> Moved:
         now_ms, after_s = self._replica.now_ms(), config.policy.after_s
-        tracked_s = (now_ms - config.added_ms) / 1000  # earlier reads were not recorded
+        tracked_s = (
+            now_ms - past_ms(config.added_ms, now_ms)
+        ) / 1000  # no earlier read is recorded
+        if self._replica.is_time_in_doubt():  # all data would look cold
+            tracked_s = 0
         state = _Pass(
             config,
             trio.current_time(),
