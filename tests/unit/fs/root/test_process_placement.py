@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from dataclasses import replace as changed
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -251,6 +252,27 @@ def test_a_storage_nodes_report_removes_no_process(tmp_path):
         assert cluster.view.node(2) is not None
         await cluster.report(1, settled)
         assert cluster.view.node(2) is None
+
+    run(main)
+
+
+def test_an_abandoned_replica_is_discarded_although_a_restart_has_raised_its_term(tmp_path):
+    async def main():
+        cluster = Root(tmp_path / "m1")
+        await cluster.start()
+        await cluster.set(2)
+        await cluster.set(1)
+        cluster.processes._calls = calls = AsyncMock()
+        abandoned = root.GroupLoad(
+            group=2, role="doubtful", term=50, leader=None, applied=0, committed=0, last=0
+        )
+        beat = root.Heartbeat(
+            node_id=2, epoch=cluster.view.epoch, started_ms=1, groups=(abandoned,)
+        )
+        await cluster.call("root.heartbeat", beat, peer("meta", "m1"))
+        await cluster.report(1, {2: (1,)})
+        ((node, _, request),) = [call.args for call in calls.call.await_args_list]
+        assert (node, request.group) == (2, 2)
 
     run(main)
 

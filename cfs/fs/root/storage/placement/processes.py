@@ -97,7 +97,7 @@ class ProcessPlacer:
             if self._view.map.is_pending(group.group):
                 continue  # a shard that is being added keeps its initial voters
             replicas = loads.get(group.group, {})
-            leader = max(replicas.values(), key=lambda r: (r.term, r.voters), default=None)
+            leader = _newest_voter(group, replicas)
             if leader is None or not leader.voters:
                 continue
             if any(beats[voter].epoch < since for voter in leader.voters if voter in beats):
@@ -139,3 +139,14 @@ class ProcessPlacer:
                 if load.group in members and node not in members[load.group]:
                     request = DiscardReplica(group=load.group, epoch=cluster_map.epoch)
                     await self._calls.call(node, RAFT_DISCARD, request, timeout_s=CALL_S)
+
+
+def _newest_voter(group: ShardPlacement, replicas: dict[int, GroupLoad]) -> GroupLoad | None:
+    """Return the report of the voter with the latest term, preferring that of the leader.
+
+    Other replicas do not count: one that restarts while it is recovering skips terms, and if the
+    group has dropped it, no leader ever catches up with that term.
+    """
+    voters = set(group.voters).union(*(load.voters for load in replicas.values()))
+    loads = (load for node, load in replicas.items() if node in voters or load.voters)
+    return max(loads, key=lambda load: (load.term, load.voters), default=None)
