@@ -128,7 +128,7 @@ class Site:
 
     def add_reader(self):
         """Read recently changed files from the second mount, which takes their leases away."""
-        script = 'while sleep 4; do find "$0" -maxdepth 3 -mmin -1 -exec head -c 1 {} +; done'
+        script = 'while sleep 4; do find "$0" -type f -mmin -1 -exec head -c 1 {} +; done'
         command = ("sh", "-c", f"exec >/dev/null; {script}", self.mounts[1])
         self.others.append(Service("reader", lambda _name: command, self.scratch))
 

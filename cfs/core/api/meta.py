@@ -44,7 +44,7 @@ from cfs.core.api.ranges import CopyRange as CopyRange
 from cfs.core.api.ranges import MakeOrphan as MakeOrphan
 from cfs.core.api.session import Empty as Empty
 from cfs.core.api.session import Held as Held
-from cfs.core.api.session import LossReport
+from cfs.core.api.session import LossReport as LossReport
 from cfs.core.api.session import OpenSession as OpenSession
 from cfs.core.api.session import OpenSessionReply as OpenSessionReply
 from cfs.core.api.session import Recall as Recall

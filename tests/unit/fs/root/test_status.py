@@ -76,6 +76,7 @@ class World:
         self.empty: set[int] = set()
         self.cut: set[int] = set()
         self.silent_shards: set[int] = set()
+        self.losses: dict[str, meta.LossReport] = {}
         self.workers: list[WorkerStatus] = []
         self.outgrown: dict[tuple[str, str], str] = {}
         names = {**METAS, **STORES}
@@ -205,7 +206,7 @@ class World:
         if group - 1 in self.silent_shards:
             raise Unavailable("no leader")
         if method == "meta.statfs":
-            return meta.StatFsReply(inodes=1, logical_bytes=1, inline_bytes=0)
+            return meta.StatFsReply(inodes=1, logical_bytes=1, inline_bytes=0, losses=self.losses)
         if method == "meta.holders":
             return SimpleNamespace(holders=(), waits=())
         profile = self.view.map.profile
@@ -453,6 +454,18 @@ STATES: dict[str, tuple[Callable[[World], None], str, tuple[str, ...]]] = {
         ("disk s1 of s1 is 95 % full",),
     ),
 }
+
+
+def test_losses_of_clients_are_noted_without_lowering_the_health() -> None:
+    world = World(Profile(2, 1))
+    world.losses = {
+        f"c{n}": meta.LossReport(changed=n, locked=1, age_s=60 * n, inos=(7,)) for n in range(7)
+    }
+    status, _ = observe(world)
+    assert (status.health, set(status.problem_kinds)) == ("ok", {"client_losses"})
+    assert status.problems[0].startswith("client c0 lost its locks on 1 file, most recently 0 min")
+    assert status.problems[2].startswith("client c2 lost unsynced changes to 2 files and its locks")
+    assert status.problems[5:] == ("c5, c6 also lost changes or locks: see their logs",)
 
 
 def test_a_healthy_cluster_reports_no_problems() -> None:

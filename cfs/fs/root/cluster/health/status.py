@@ -133,6 +133,7 @@ class StatusBuilder:
         notes += replication_lag.notes(replication, settings.site_period_s)
         notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
         notes += conditions.stopped_jobs(jobs) + conditions.failing_workers(workers)
+        notes += conditions.client_losses(totals.losses for totals in self._totals.values())
         notes += tuple(self._notes())
         if self._replica.degraded():
             notes += (conditions.reencoding_pending(cluster_map),)
