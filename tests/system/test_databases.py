@@ -31,6 +31,8 @@ PAUSE_S = 0.5
 LOCK_GRACE_S = 10
 STALLS_S = (1, 4, 7, 7, 14, 14, 30)
 """Some stalls are shorter than a lease, some outlast it, and some outlast the locks."""
+WATCHDOG_S = 60
+"""An LMDB writer that waits for the mutex when its locks are lost is never woken."""
 POSTGRES = {
     "listen_addresses": "",
     "shared_buffers": "1MB",
@@ -51,7 +53,7 @@ class Service:
     def keep_running(self):
         if self.process is None or self.process.poll() is not None:
             self.stop()
-            self.starts += 1
+            self.starts, self._started_at = self.starts + 1, time.time()
             with self.output.open("ab") as output, self.errors.open("ab") as errors:
                 self.process = subprocess.Popen(
                     list(map(str, self._command(f"{self.name}-{self.starts}"))),
@@ -73,6 +75,10 @@ class Service:
         if self.process is not None:
             self.send(signal.SIGKILL)
             self.process.wait(120)
+
+    def idle_s(self):
+        """Return the time since the program started or last printed."""
+        return time.time() - max(self._started_at, self.output.stat().st_mtime)
 
     def committed(self):
         return self.output.read_text().split()
@@ -140,6 +146,9 @@ class Site:
             with self._starting:
                 for service in self.services():
                     service.keep_running()
+                for writer in self.writers["lmdb"]:
+                    if writer.idle_s() > WATCHDOG_S:
+                        writer.stop()
 
     def daemon(self, mount):
         return self.cluster.pid(f"client-{mount.name}")

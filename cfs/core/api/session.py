@@ -88,6 +88,8 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     answered: dict[int, int] = {}
     """With `end`: the last sequence number of each shard from which no reply is outstanding."""
     losses: LossReport | None = None
+    restarts: bool = False
+    """Whether another process continues the session if this one is killed."""
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -167,7 +167,7 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
             0,
             3600,
             "seconds a stalled client keeps file locks that other clients want",
-            "A client whose process has died loses them after about 3 s; see "
+            "A client whose process has died loses them sooner; see "
             "[stalls](coherence.md#when-a-client-stalls).",
         ),
         Since(6),

@@ -343,12 +343,19 @@ class Contents:
     def _report_at_fsync(self, handle: Handle) -> None:
         self._locks.synced(handle.file.ino)
         handle.check_fence()  # first, so that lost data is still reported through another handle
+        handle.file.rolled_back = False
         try:
             self.client.ownership.losses.report(handle.file.ino)
         except FsError:
             handle.see_errors()
             raise
         handle.report()
+
+    async def store_pages(self, fh: int) -> None:
+        """Make a file's dirty data durable, but leave the report of a loss to the next fsync."""
+        file = self.handles.handle(fh).file
+        if file.unclean:
+            await self.client.writeback.sync(file, self.client.deadline())
 
     async def sync(self) -> None:
         """Make all of this client's changes durable. Raises EIO once after lost changes."""
@@ -464,9 +471,10 @@ class Contents:
         return count
 
     def _report(self, handle: Handle, *, placed: bool) -> None:
-        handle.report()
-        if placed:
-            self.handles.check_mapped(handle.file)
+        if placed:  # no program would get the error, and the kernel would drop the page
+            self.handles.check_mapped(handle)
+        else:
+            handle.report()
 
     def may_write(self, file: File, at: int | None, count: int) -> bool:
         """Return whether a write can be buffered without waiting; `at=None` appends."""

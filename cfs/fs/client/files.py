@@ -732,6 +732,10 @@ class Files:
         """Complete an fsync at once, returning True, if nothing is uncommitted. Raises EIO."""
         return self._contents.try_fsync(fh)
 
+    async def store_pages(self, fh: int) -> None:
+        """Make a file's dirty data durable, but leave the report of a loss to the next fsync."""
+        await self._contents.store_pages(fh)
+
     async def sync(self) -> None:
         """Make all of this client's data and metadata changes durable."""
         await self._contents.sync()

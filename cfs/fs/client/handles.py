@@ -3,6 +3,10 @@
 Lost data is reported once by each handle that is open at the time; `buffers.losses` covers the
 handles that are opened later.
 
+When a killed daemon's dirty data is lost, a file silently returns to an earlier state. A database
+that read a page back would build on that state, and log changes that its recovery cannot replay. So
+reads through writable handles fail until an fsync has reported the loss or the file is closed.
+
 A handle whose lock was lost is *fenced*: all further I/O through it fails with EIO, as on NFS,
 because its program still believes that it excludes other writers. Only unlocking and closing work.
 The kernel's caches do not know handles, so while a file has a fenced handle, the kernel may not
@@ -38,6 +42,8 @@ class Handle(msgspec.Struct):
     fence: str = ""
     """Why all I/O through this handle fails; empty unless a lock was lost."""
     fence_reported: bool = False
+    next_at_fence: int = 0
+    """The number of the first handle that was opened after this one was fenced."""
 
     @property
     def writes(self) -> bool:
@@ -49,6 +55,12 @@ class Handle(msgspec.Struct):
         if self.fence:
             self.fence_reported = True
             raise FsError(errno.EIO, self.fence)
+
+    def check_read(self) -> None:
+        """Raise EIO after a lost lock, or if a writer could mistake old data for its own."""
+        self.check_fence()
+        if self.file.rolled_back and self.writes:
+            raise FsError(errno.EIO, str(self.file.error))
 
     def see_errors(self) -> bool:
         """Count the file's losses as reported by this handle; return whether any was new."""
@@ -129,6 +141,7 @@ class Handles:
             handle.fence = (
                 f"inode {file.ino}: its locks were lost; close the file and open it again"
             )
+            handle.next_at_fence = self.next
             file.fenced += (fh,)
             self._log.put(Event.FENCED, fh)
         file.end_loan()
@@ -154,6 +167,7 @@ class Handles:
         handle = self.files[fh]
         if handle.writes:
             handle.database = database
+            self._log.put(Event.TIED, fh, database)
             if self.is_barred(handle.opener, database):
                 self.fence(fh)
 
@@ -170,14 +184,16 @@ class Handles:
     def _may_belong(self, thread: int, pids: Collection[int]) -> bool:
         return not all(self.is_elsewhere(thread, pid) for pid in pids)
 
-    def check_mapped(self, file: File) -> None:
-        """Raise EIO if a mapping's pages may have been changed under a lost lock.
+    def check_mapped(self, handle: Handle) -> None:
+        """Raise EIO if the pages of a mapping may have been changed under a lost lock.
 
-        The kernel writes them back through any writable handle of the file.
+        The kernel writes them back through the handle that was mapped last. A handle opened after
+        the loss is exempt: its open has dropped the old pages.
         """
-        for fh in file.fenced:
-            if self.files[fh].writes:
-                raise FsError(errno.EIO, self.files[fh].fence)
+        handle.check_fence()
+        for fenced in map(self.files.__getitem__, handle.file.fenced):
+            if fenced.writes and handle.fh < fenced.next_at_fence:
+                raise FsError(errno.EIO, fenced.fence)
 
     def open_directory(self, ino: int) -> int:
         """Allocate a handle for a directory."""

@@ -44,6 +44,7 @@ class OpenFileState(msgspec.Struct, frozen=True, array_like=True):
     flags: int
     error: int = 0
     fenced: bool = False
+    database: int | None = None
 
 
 class LockState(msgspec.Struct, frozen=True, array_like=True):
@@ -165,6 +166,7 @@ class Handover:
                 fh=opened.fh,
                 log=client.recovery_log,
             )
+            handles.files[opened.fh].database = opened.database
             if opened.fenced:
                 handles.fence(opened.fh)
         lost = {opened.fh for opened in handed.files if opened.error}
@@ -196,6 +198,8 @@ class Handover:
 def _opened_file(fh: int, handle: Handle) -> OpenFileState:
     file = handle.file
     if handle.errors_seen == file.error_count:
-        return OpenFileState(fh, file.ino, handle.flags, fenced=bool(handle.fence))
+        return OpenFileState(fh, file.ino, handle.flags, 0, bool(handle.fence), handle.database)
     number = file.error.errno if isinstance(file.error, FsError) else None
-    return OpenFileState(fh, file.ino, handle.flags, number or errno.EIO, bool(handle.fence))
+    return OpenFileState(
+        fh, file.ino, handle.flags, number or errno.EIO, bool(handle.fence), handle.database
+    )

@@ -266,6 +266,7 @@ class Locking:
         file.opens -= 1
         if file.opens == 0:
             file.end_loan()
+            file.rolled_back = False
             if file.pinned:
                 file.pinned = False
                 client.session.drop_pin(file.ino)

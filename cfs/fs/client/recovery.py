@@ -96,6 +96,8 @@ class _Replay:
             case Event.LOSS_SEEN if subject in self.files:
                 self.files[subject] = msgspec.structs.replace(self.files[subject], error=0)
                 self.seen_at[subject] = at
+            case Event.TIED:
+                self.files[subject] = msgspec.structs.replace(self.files[subject], database=value)
             case Event.FENCED:
                 self.files[subject] = msgspec.structs.replace(self.files[subject], fenced=True)
             case _:
@@ -140,6 +142,7 @@ def distrust(client: Client, unstored: Iterable[int]) -> None:
         client.queue.lost_count += 1
         if (file := client.inodes.file(ino)) is not None:
             file.fail(error)
+            file.rolled_back = True
     for ino in client.locks.locked():
         for record in client.locks.of(ino).values():
             record.reported = _UNKNOWN

@@ -72,6 +72,8 @@ class Event(IntEnum):
     """A handle that has lost a lock."""
     BLANKET = 16
     """An inode, and whether the shard may have a blanket lock of this client on it."""
+    TIED = 17
+    """A handle, and the inode whose locks protect it."""
 
 
 class Record(NamedTuple):
@@ -125,6 +127,11 @@ class RecoveryLog:
         self._memory = mmap.mmap(descriptor, _BYTES)
         self.checkpoint(checkpoint)
         self._memory[_VERSION_AT] = _FORMAT.version
+
+    @property
+    def is_started(self) -> bool:
+        """Whether events are recorded, so that another process can continue."""
+        return self._memory is not None
 
     def head(self, size: int) -> memoryview:
         """Return the place for the head of the gateway's current request."""

@@ -57,6 +57,7 @@ class SnapshotFile:
     error = None
     error_count = 0
     fenced = ()
+    rolled_back = False
     unclean = False
     opens = 1
     pinned = False

@@ -94,6 +94,7 @@ class File:
         "opens",
         "pinned",
         "protection",
+        "rolled_back",
         "size",
         "stream",
         "synced_epoch",
@@ -169,8 +170,8 @@ class File:
         self.error_count = 0
         self.fenced: tuple[int, ...] = ()
         """The open handles that have lost a lock; see `handles`."""
-        self.forfeited = False
-        """Whether the dirty data was written under a lost lock, and must not be committed."""
+        self.forfeited = self.rolled_back = False
+        """Whether the dirty data was written under a lost lock, and whether a crash lost some."""
         self.tiles: list[Extent] = []
         self.tiles_start = self.tiles_end = 0
         self.tiles_epoch = -1

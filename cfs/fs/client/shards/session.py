@@ -434,6 +434,7 @@ class Session:
             session=self.id,
             shards=tuple(s.shard for s in states),
             drop=tuple(drops),
+            restarts=self._queue.recovery_log.is_started,
             losses=self._holder.loss_report(),
         )
         sent = trio.current_time()

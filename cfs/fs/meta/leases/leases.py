@@ -59,6 +59,7 @@ class Session:
         "read",
         "reconnected",
         "renewed_at",
+        "restarts",
         "session",
     )
 
@@ -73,6 +74,7 @@ class Session:
         """The inodes in `opened` that the client has not pinned itself."""
         self.doomed = False
         self.lapsed = False
+        self.restarts = False
         self.reconnected = trio.Event()
 
     def bind(self, peer: Peer) -> None:

@@ -27,6 +27,9 @@ from cfs.net.tasks import run_all
 
 _LOG = structlog.get_logger()
 
+RESTART_S = 15.0
+"""How long a killed mount daemon's locks wait for its successor, which needs a few seconds."""
+
 
 class Revocations:
     """The revocations and session expiries of one metadata shard leader."""
@@ -67,7 +70,9 @@ class Revocations:
             return now >= term_over_at + grace_s
         if now < entry.trusted_until():
             return False
-        return now >= entry.renewed_at + grace_s or now >= entry.peer.hung_up_at + TERM_MS / 1000
+        if now >= entry.renewed_at + grace_s:
+            return True
+        return now >= entry.peer.hung_up_at + (RESTART_S if entry.restarts else TERM_MS / 1000)
 
     async def revoke(self, session: int, inos: Sequence[int]) -> None:
         """Take a session's READ leases, and its WRITE leases on `inos`. Raises Retryable."""

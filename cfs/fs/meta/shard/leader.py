@@ -596,13 +596,14 @@ class ShardLeader:
                 "member: stop some of its mounts and programs, or wait a minute"
             )
 
-    def renew(self, session: int, peer: Any, drop: Iterable[Held]) -> bool:
+    def renew(self, session: int, peer: Any, drop: Iterable[Held], *, restarts: bool) -> bool:
         """Renew a client session; return False if it must be opened first. Raises Refused."""
         entry = self.table.sessions.get(session)
         if entry is None or entry.doomed or entry.lapsed:
             return False
         entry.bind(peer)
         entry.renewed_at = trio.current_time()
+        entry.restarts = restarts
         for lease in drop:
             self.table.drop(entry, lease.ino, lease.modes & (Lease.READ | Lease.OPEN))
             if lease.modes & Lease.OPEN and lease.ino in self.orphans:

@@ -14,8 +14,9 @@ from cfs.core.api import meta
 from cfs.core.api.locking import OFFSET_MAX
 from cfs.core.api.session import LOSSES_SHOWN_S
 from cfs.core.errors import FsError
+from cfs.fs.client import recovery
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.fuse.kernel.journals import SqliteJournals
+from cfs.fs.gateway.fuse.kernel.journals import Journals
 from cfs.fs.root.cluster.health.conditions import client_losses
 from tests.unit.fs.client.world import World, run
 
@@ -97,6 +98,7 @@ def test_only_the_handles_that_relied_on_the_lock_are_fenced(*, flock: bool) -> 
         assert (bool(a.handle(fh).fence), bool(a.handle(sibling).fence)) == (True, not flock)
         await a.write(stranger, 0, b"F")
         await fails(a.write(stranger, 0, b"page", placed=True))
+        await a.write(await a.open(ino, os.O_RDWR), 0, b"page", placed=True)
         await fails(a.flush(fh))
         for closed in (fh, sibling):
             await a.release(closed)
@@ -176,7 +178,7 @@ def test_the_journal_of_a_database_is_fenced_with_it() -> None:
     async def scenario(world: World) -> None:
         a, b, ino, fh = await locked(world)
         a.handles.is_elsewhere = lambda thread, pid: thread != pid
-        journals = SqliteJournals(a)
+        journals = Journals(a)
         await a.list_directory("/")
 
         async def opened(name: bytes, thread: int) -> int:
@@ -198,9 +200,29 @@ def test_the_journal_of_a_database_is_fenced_with_it() -> None:
         await fails(a.write(await opened(b"f-wal", PID), 0, b"frame"))
         await a.write(await opened(b"f-wal", PID + 1), 0, b"frame")
         await a.write(other, 0, b"line")
+        await a.link(ino, 1, b"lock.mdb")
+        await fails(a.write(await opened(b"data.mdb", PID), 0, b"page"))
         await trio.sleep(10)
         assert await b.read_file("/f-journal") == b""
         await a.release(fh)
         await a.write(await opened(b"f-wal", PID), 0, b"frame")
+
+    run(scenario)
+
+
+def test_writers_cannot_read_a_file_that_a_crash_rolled_back_until_they_are_told() -> None:
+    async def scenario(world: World) -> None:
+        a = await world.client("a")
+        ino = (await a.write_file("/f", b"old", sync=True)).ino
+        early = await a.open(ino, os.O_RDWR)
+        recovery.distrust(a.client, [ino])
+        late = await a.open(ino, os.O_RDWR)
+        assert await a.read_file("/f") == b"old"
+        await a.write(early, 0, b"O", placed=True)  # the kernel repeats a write-back
+        await a.store_pages(early)
+        for fh in (early, late):
+            await fails(a.read(fh, 0, 3), "daemon died")
+        await fails(a.fsync(late))
+        assert await a.read(early, 0, 3) == b"Old"
 
     run(scenario)

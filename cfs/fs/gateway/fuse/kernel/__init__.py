@@ -10,7 +10,7 @@ whiteout      RENAME_WHITEOUT, for overlayfs
 directories   handlers for directory listings
 contents      handlers for open files
 spans         handlers for locks, fallocate, lseek and copy_file_range
-journals      fences an SQLite database's journal when its lock is lost
+journals      fences a database's other files when its lock is lost
 controls      the ioctl handler
 file_flags    the ioctls of lsattr and chattr
 operations    the dispatch table

@@ -180,12 +180,49 @@ class Contents(Handlers):
     def write(self, request: Request) -> HandlerResult:
         """Handle the FUSE WRITE request."""
         if not request.fields[3] & WRITE_LOCKOWNER:
-            return self._try_write(request)
+            cached = request.fields[3] & WRITE_CACHE
+            return self._write_back(request) if cached else self._write_through(request)
         try:
             reply = self._try_write(request)
         except CfsError as error:
             return self._fail_direct(request.node, error)
         return reply if isinstance(reply, bytes) else self._write_direct(request.node, reply)
+
+    def _write_through(self, request: Request) -> HandlerResult:
+        """Handle a buffered write, whose data stays in the kernel's pages even if it fails."""
+        try:
+            reply = self._try_write(request)
+        except CfsError:
+            self.invalidator.taint(request.node)
+            raise
+        return reply if isinstance(reply, bytes) else self._taint_on_error(request.node, reply)
+
+    async def _taint_on_error(self, ino: int, writing: PendingReply) -> bytes:
+        try:
+            return await writing
+        except CfsError:
+            self.invalidator.taint(ino)
+            raise
+
+    def _write_back(self, request: Request) -> HandlerResult:
+        """Handle the write-back of dirty pages.
+
+        A mapped file with locks is the shared memory of a database, such as LMDB's lock table, and
+        must not return to an earlier state if the daemon is killed. So its pages are stored first.
+        """
+        reply = self._try_write(request)
+        if self.inodes.writes_back or not self.files.holds_locks(request.node):
+            return reply
+        return self._store_pages(request.node, request.fields[0], reply)
+
+    async def _store_pages(self, ino: int, fh: int, writing: bytes | PendingReply) -> bytes:
+        reply = writing if isinstance(writing, bytes) else await writing
+        self.invalidator.write_begins(ino)
+        try:
+            await self.files.store_pages(fh)
+        finally:
+            self.invalidator.write_ends(ino)
+        return reply
 
     async def _write_direct(self, ino: int, writing: PendingReply) -> bytes:
         try:

@@ -1,9 +1,10 @@
-"""Extends the fence of a lost lock on an SQLite database to its journal and write-ahead log.
+"""Extends the fence of a lost lock to the other files of an SQLite or LMDB database.
 
 SQLite locks only the database. A process that has lost that lock cannot write the database, but it
 could still complete a rollback journal with old pages, which the next reader would play back over
-other clients' commits. It could also overwrite their log, or remove their journal. These files are
-known by their names, so the mount tells `Handles` which database a handle belongs to.
+other clients' commits. It could also overwrite their log, or remove their journal. LMDB locks only
+`lock.mdb`, and writes `data.mdb`. These files are known by their names, so the mount tells
+`Handles` whose locks protect a handle.
 """
 
 from __future__ import annotations
@@ -14,13 +15,14 @@ from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.files import Files
 
-SUFFIXES = (b"-journal", b"-wal")
+LMDB_DATA, LMDB_LOCK = b"data.mdb", b"lock.mdb"
+SUFFIXES = (b"-journal", b"-wal", LMDB_DATA)
 NAMES_MAX = 4096
 """How many journals' names are remembered. One is needed only between its lookup and its open."""
 
 
-class SqliteJournals:
-    """Recognises the journals of SQLite databases among a mount's requests."""
+class Journals:
+    """Recognises the files that a database protects with the locks of another file."""
 
     def __init__(self, files: Files) -> None:
         self._files = files
@@ -60,5 +62,6 @@ class SqliteJournals:
 
     def _database(self, parent: int, name: bytes) -> int | None:
         """Return the inode of a journal's database, 0 if it is unknown, None if there is none."""
-        ino = self._files.said(parent, name.rpartition(b"-")[0])
+        locked = LMDB_LOCK if name.endswith(LMDB_DATA) else name.rpartition(b"-")[0]
+        ino = self._files.said(parent, locked)
         return 0 if ino is None else ino or None

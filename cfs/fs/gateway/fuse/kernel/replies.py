@@ -23,7 +23,7 @@ from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.aliases import Aliases
 from cfs.fs.gateway.fuse.kernel.entries import Entries
-from cfs.fs.gateway.fuse.kernel.journals import SqliteJournals
+from cfs.fs.gateway.fuse.kernel.journals import Journals
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.moved_directories import MovedDirectories
 from cfs.fs.gateway.fuse.kernel.prefetch import RegionPrefetcher
@@ -53,7 +53,7 @@ class Replies:
         self.permissions = Permissions(files, inodes, Callers())
         self.control = ControlService(files, self.permissions)
         self.reopening = Reopening()
-        self.journals = SqliteJournals(files)
+        self.journals = Journals(files)
         self.aliases = Aliases()
         self.moves = MovedDirectories(files, self.aliases)
         self.renumber = False
