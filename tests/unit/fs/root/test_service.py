@@ -16,6 +16,7 @@ import trio.testing
 from cfs.core.api import meta, root
 from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.api.store import DiskStat, StoreStat
+from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import CfsError, Malformed, NotFound, NotLeader, Refused, Unavailable
 from cfs.core.root import commands
 from cfs.core.root.settings import SettingsRecord
@@ -113,6 +114,7 @@ class Cluster:
         admin = AdminCommands(self.replica)
         for source in (
             self.service,
+            status,
             EnrolmentCommands(
                 replica=self.replica, vault=self.vault, clock=self.clock, entropy=self.entropy
             ),
@@ -656,3 +658,26 @@ def test_the_chunking_seed_survives_volume_key_rotation(tmp_path: Path) -> None:
         assert len(after.keys) == 2
 
     trio.run(main)
+
+
+def test_the_workers_of_other_nodes_are_listed_and_their_failures_reported(tmp_path: Path) -> None:
+    async def scenario(c: Cluster) -> None:
+        node = await c.add_storage("s1")
+        healthy = WorkerStatus(name="certificate", node="", state="idle")
+        failing = WorkerStatus(
+            name="encodings", node="", state="idle", last_error="why", failing_s=90
+        )
+        await c.beat(node, "s1", workers=(healthy, failing))
+        rows = (await c.admin("worker_list"))["workers"]
+        assert [(row["node"], row["name"]) for row in rows] == [
+            ("m1", "placement"),
+            ("s1", "certificate"),
+            ("s1", "encodings"),
+        ]
+        status = await c.call("root.status", root.GetStatus())
+        assert [worker.name for worker in status.workers] == ["placement", "encodings"]
+        assert not any(n.heartbeat.workers for n in status.nodes if n.heartbeat)
+        problem = status.problems[status.problem_kinds.index("worker_failing")]
+        assert problem.startswith("worker encodings on s1 has been failing for ")
+
+    run(tmp_path, scenario)
