@@ -92,7 +92,7 @@ def serve_leader(directory, admissions, placement, slowdown, ready):
         replica = node.root_server.replica
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.run, nursery)
-            while node.process.home.genesis() is not None:  # noqa: ASYNC110 - a file
+            while node.process.node_directory.genesis() is not None:  # noqa: ASYNC110 - a file
                 await trio.sleep(0.1)
             group = replica.require()
             await group.raise_level(levels.newest())
@@ -177,9 +177,9 @@ class Driver:
         )
         create_cluster(directory, plan, clock=SystemClock(), entropy=SystemEntropy())
         (directory / "cfs.toml").write_text('[log]\nlevel = "warning"\n')
-        home, state = NodeDirectory(directory), MemoryStore()
-        RootMachine().apply(state, 1, home.genesis()).unwrap()
-        self.authority = Vault(home.master_key(), SystemEntropy()).authority(state)
+        node_directory, state = NodeDirectory(directory), MemoryStore()
+        RootMachine().apply(state, 1, node_directory.genesis()).unwrap()
+        self.authority = Vault(node_directory.master_key(), SystemEntropy()).authority(state)
         self.operator = Member(TlsTransport(self.identity("admin", "operator")), self.port)
         self.stores = Stores(PROFILE)
         self.nodes, self.clients = {}, []

@@ -54,7 +54,7 @@ async def _step(directory: Path, command: admin.Request[admin.Version], wait_s: 
         nursery.start_soon(process.renew)
         version = await _call_until_accepted(process, command, trio.current_time() + wait_s)
         with trio.move_on_after(wait_s) as scope:
-            while process.home.membership().authority < version:
+            while process.node_directory.membership().authority < version:
                 await process.view.refresh()
                 await trio.sleep(POLL_S)
         if scope.cancelled_caught:

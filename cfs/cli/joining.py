@@ -60,12 +60,12 @@ def enrol(token: Token, directory: Path, options: JoinOptions) -> Membership:
     port = port or PORTS.get(Role(token.role), 0)
     if host and port:
         host, port = parse_host(host), check_port(port)
-    home = NodeDirectory(directory)
-    if (directory / FILE_NAME).exists() or not _is_member(home, token, name):
+    node_directory = NodeDirectory(directory)
+    if (directory / FILE_NAME).exists() or not _is_member(node_directory, token, name):
         member = trio.run(_join, token, directory, name, host, port, options)
         disks = options.disks
     else:
-        member, disks = home.membership(), tuple(home.disks())
+        member, disks = node_directory.membership(), tuple(node_directory.disks())
     write_configuration(
         directory,
         Configuration(
@@ -131,13 +131,17 @@ def enrol_machine(
         )
     options = replace(options, name=parse_name(options.name))
     for token in tokens:
-        home = NodeDirectory(directory / token.role)
+        node_directory = NodeDirectory(directory / token.role)
         role_options = _options_for_role(Role(token.role), options)
         message = f"{token.role} {role_options.name} has already joined"
-        if not (home.path / FILE_NAME).exists() or not _is_member(home, token, role_options.name):
-            enrol(token, home.path, role_options)
-            message = f"joined as {token.role} {role_options.name}, in {quoted(home.path)}"
-        about = {"name": role_options.name, "role": token.role, "directory": home.path}
+        if not (node_directory.path / FILE_NAME).exists() or not _is_member(
+            node_directory, token, role_options.name
+        ):
+            enrol(token, node_directory.path, role_options)
+            message = (
+                f"joined as {token.role} {role_options.name}, in {quoted(node_directory.path)}"
+            )
+        about = {"name": role_options.name, "role": token.role, "directory": node_directory.path}
         report("joined", message, as_json=as_json, **about)
 
 
@@ -187,10 +191,10 @@ def _options_for_role(role: Role, options: JoinOptions) -> JoinOptions:
     )
 
 
-def _is_member(home: NodeDirectory, token: Token, name: str) -> bool:
-    if not home.exists():
+def _is_member(node_directory: NodeDirectory, token: Token, name: str) -> bool:
+    if not node_directory.exists():
         return False
-    member = home.membership()
+    member = node_directory.membership()
     return (member.cluster_id, member.role, member.name) == (token.cluster_id, token.role, name)
 
 

@@ -125,7 +125,7 @@ class SimPorts:
     def __init__(self, machine: Machine, life: Incarnation) -> None:
         self._machine = machine
         self._life = life
-        self.home = machine.home
+        self.node_directory = machine.home
         self.configuration = machine.configuration
         self.clock = machine.wall
         self.entropy = machine.entropy

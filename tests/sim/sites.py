@@ -74,9 +74,9 @@ class SiteLinkPorts(SimPorts):
     def __init__(self, machine: Machine, life: Incarnation, title: str, remote: Cluster) -> None:
         super().__init__(machine, life)
         self.machine, self.title = machine, title
-        self.home = SimHome(machine.files, f"{machine.name}/site")
+        self.node_directory = SimHome(machine.files, f"{machine.name}/site")
         member = Membership(node_id=0, name=title, role="site", cluster_id=remote.cluster_id)
-        self.home.enrol(member, remote.newest_map(), master_key=remote.master_key)
+        self.node_directory.enrol(member, remote.newest_map(), master_key=remote.master_key)
 
     def network(self, counters: Any) -> SimTransport:
         transport = super().network(counters)

@@ -287,8 +287,8 @@ def recover_admin(
     """
     admin_home = NodeDirectory(admin)
     admin_home.require_empty()
-    home = NodeDirectory(directory)
-    if home.membership().role != Role.META:
+    node_directory = NodeDirectory(directory)
+    if node_directory.membership().role != Role.META:
         raise Refused(f"{directory} is not a metadata node's directory; specify one with --dir")
     key = new_key()
     request = root.RenewCertificate(csr=make_request(key), administrator=name)

@@ -48,12 +48,12 @@ def rebuild_meta(
 
 
 def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
-    home = NodeDirectory(directory)
-    member = home.membership()
+    node_directory = NodeDirectory(directory)
+    member = node_directory.membership()
     if member.role != Role.META:
         raise Refused(f"{directory} is a {member.role} node; specify a metadata node with --dir")
     processes.require_stopped(directory, member.name)
-    terms = {home: terms_after_elections(directory, member.node_id)}
+    terms = {node_directory: terms_after_elections(directory, member.node_id)}
     cluster_map = fetch(directory).map
     for node in cluster_map.nodes:
         if node.parent == member.node_id:
@@ -76,12 +76,12 @@ def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
     )
 
 
-def _empty(home: NodeDirectory, terms: dict[int, int], *, discard: bool) -> None:
+def _empty(node_directory: NodeDirectory, terms: dict[int, int], *, discard: bool) -> None:
     """Mark the replicas of one process for a rebuild, and move its log and state aside."""
-    home.write_rebuilding(terms, begins_empty=True)
-    (home.path / NOTE_NAME).unlink(missing_ok=True)  # identifies the discarded log
+    node_directory.write_rebuilding(terms, begins_empty=True)
+    (node_directory.path / NOTE_NAME).unlink(missing_ok=True)  # identifies the discarded log
     for part in _PARTS:
-        path, damaged = home.path / part, home.path / f"{part}.damaged"
+        path, damaged = node_directory.path / part, node_directory.path / f"{part}.damaged"
         shutil.rmtree(damaged, ignore_errors=True)
         if path.exists():
             path.rename(damaged)

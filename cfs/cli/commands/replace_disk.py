@@ -40,7 +40,7 @@ def replace_disk(
     """
     with acting_as_owner(directory):
         ports = SystemPorts(directory)
-        member = ports.home.membership()
+        member = ports.node_directory.membership()
         if member.role != Role.STORAGE:
             raise Refused(f"{directory} is a {member.role} node; specify a storage node with --dir")
         ledger = Ledger(ports.note(FILE_NAME), str(directory))
@@ -74,7 +74,7 @@ def _find_lost(
     ports: SystemPorts, ledger: Ledger, directory: Path, disk: Path
 ) -> tuple[tuple[OwnedDisk, ...], OwnedDisk]:
     """Return a storage node's disks, and the failed one to replace. Raises NotFound, Refused."""
-    member = ports.home.membership()
+    member = ports.node_directory.membership()
     configured = [place.path for place in ports.disks()]
 
     def id_at(path: str) -> str:

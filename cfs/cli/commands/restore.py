@@ -130,11 +130,11 @@ def recover_meta(
 
 
 def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
-    home = NodeDirectory(directory)
-    member = home.membership()
+    node_directory = NodeDirectory(directory)
+    member = node_directory.membership()
     if processes.running(directory) is not None:
         raise Refused(f"{member.name} is running: stop it first")
-    with open_survivor(home) as survivor:
+    with open_survivor(node_directory) as survivor:
         replicas = survivor.replicas
         if not as_json:
             typer.echo(f"{member.name} has {len(replicas)} groups:")
@@ -143,7 +143,7 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
             term = replayed.state.term
             message = f"  group {number}: up to entry {last} of term {term}"
             report("found", message, as_json=as_json, group=number, last=last, term=term)
-        if replicas and (cluster_map := home.load_map()) is not None:
+        if replicas and (cluster_map := node_directory.load_map()) is not None:
             require_all_groups(member.name, replicas, cluster_map.shard_count)
         if not confirmed:
             raise Refused(

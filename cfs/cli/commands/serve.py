@@ -64,11 +64,11 @@ def meta(
 def _shard_process(directory: Path, *, send_metrics: bool) -> None:
     if not directory.name.isdecimal():
         raise Refused(f"{directory} is not a shard process's directory; use cfs node processes")
-    home = ProcessDirectory(directory.parent.parent, int(directory.name))
+    node_directory = ProcessDirectory(directory.parent.parent, int(directory.name))
     module = importlib.import_module("cfs.fs.node.shard_process")
-    ports = module.ShardPorts(home)
+    ports = module.ShardPorts(node_directory)
     module.exit_with_main_process()
-    build = partial(module.ShardProcess, home.main.path, ports, send_metrics=send_metrics)
+    build = partial(module.ShardProcess, node_directory.main.path, ports, send_metrics=send_metrics)
     _run_meta(directory, build, configuration=ports.configuration)
 
 

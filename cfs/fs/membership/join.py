@@ -54,12 +54,12 @@ async def join(
         raise Malformed(
             f"a {token.role} node needs an address to listen on: give --host and --port"
         )
-    home = NodeDirectory(directory)
-    home.require_empty()
-    key = home.pending_key()
+    node_directory = NodeDirectory(directory)
+    node_directory.require_empty()
+    key = node_directory.pending_key()
     if key is None:
         key = new_key()
-        home.write_pending_key(key)
+        node_directory.write_pending_key(key)
     request = root.Enrol(
         token_id=token.token_id,
         role=token.role,
@@ -79,12 +79,12 @@ async def join(
             f"{name} and cfs node remove {name}, finish the upgrade, and join with a new token"
         )
     if token.role == Role.META:
-        home.write_master_key(reply.secrets["master_key"])
+        node_directory.write_master_key(reply.secrets["master_key"])
         if "session_key" in reply.secrets:  # an older leader does not send it
-            home.write_session_key(reply.secrets["session_key"])
+            node_directory.write_session_key(reply.secrets["session_key"])
     if disks:
-        home.write_disks(list(disks))
-    home.save_map(reply.map)
+        node_directory.write_disks(list(disks))
+    node_directory.save_map(reply.map)
     member = Membership(
         node_id=reply.node_id,
         name=name,
@@ -95,7 +95,7 @@ async def join(
         domain=domain or name,
         authority=reply.map.authority,
     )
-    home.write_identity(member, Identity(key, reply.certificate, reply.ca_bundle))
+    node_directory.write_identity(member, Identity(key, reply.certificate, reply.ca_bundle))
     return member
 
 

@@ -51,10 +51,17 @@ class MemberTransport(TlsTransport):
     """The TLS transport of a process whose identity is in a node directory."""
 
     def __init__(
-        self, home: NodeDirectory, counters: Counters, *, clock: WallClock, threads: Threads
+        self,
+        node_directory: NodeDirectory,
+        counters: Counters,
+        *,
+        clock: WallClock,
+        threads: Threads,
     ) -> None:
-        super().__init__(home.identity(), counters, clock=clock, standing=self._access_of_expired)
-        self._home = home
+        super().__init__(
+            node_directory.identity(), counters, clock=clock, standing=self._access_of_expired
+        )
+        self._node_directory = node_directory
         self._threads = threads
         self._renewing = trio.Lock()
 
@@ -87,19 +94,22 @@ class MemberTransport(TlsTransport):
         if clock_ms or self.subject.role == Role.STORAGE:
             return False
         return (self.identity.needs_renewal(now_s) or self._older_authority()) and os.access(
-            self._home.identity_path, os.W_OK
+            self._node_directory.identity_path, os.W_OK
         )
 
     def _now_s(self, clock_ms: int) -> float:
         return clock_ms / 1000 if clock_ms else self.clock.time_ns() / 1e9
 
     def _older_authority(self) -> bool:
-        cluster_map = _map_of(self._home)
-        return cluster_map is not None and self._home.membership().authority < cluster_map.authority
+        cluster_map = _map_of(self._node_directory)
+        return (
+            cluster_map is not None
+            and self._node_directory.membership().authority < cluster_map.authority
+        )
 
     async def _renew(self, timeout_s: float) -> bool:
         """Renew the certificate at the cluster leader, unless the cluster's clock shows no need."""
-        cluster_map, member = _map_of(self._home), self._home.membership()
+        cluster_map, member = _map_of(self._node_directory), self._node_directory.membership()
         if cluster_map is None:
             return False
         older = member.authority < cluster_map.authority
@@ -124,7 +134,7 @@ class MemberTransport(TlsTransport):
         member, identity = renewed(member, key, reply)
         self.reload(identity)
         try:
-            await self._threads.run(self._home.write_identity, member, identity)
+            await self._threads.run(self._node_directory.write_identity, member, identity)
         except OSError as error:  # the certificate remains usable until this process exits
             LOG.warning("certificate_not_kept", error=str(error))
         return True
@@ -175,7 +185,7 @@ class MemberTransport(TlsTransport):
             return ExpiredAccess.REFUSED
         if subject.role != Role.META:
             return ExpiredAccess.RETURNING
-        cluster_map = _map_of(self._home)
+        cluster_map = _map_of(self._node_directory)
         names = (
             ()
             if cluster_map is None
@@ -184,8 +194,8 @@ class MemberTransport(TlsTransport):
         return ExpiredAccess.MEMBER if subject.name in names else ExpiredAccess.RETURNING
 
 
-def _map_of(home: NodeDirectory) -> ClusterMap | None:
+def _map_of(node_directory: NodeDirectory) -> ClusterMap | None:
     try:
-        return home.load_map()
+        return node_directory.load_map()
     except Corrupt:
         return None

@@ -49,14 +49,14 @@ class Renewal:
     def __init__(
         self,
         *,
-        home: NodeDirectory,
+        node_directory: NodeDirectory,
         view: ClusterView,
         leader: RootLeader,
         reload: Callable[[Identity], None],
         clock: WallClock,
         threads: Threads,
     ) -> None:
-        self._home = home
+        self._node_directory = node_directory
         self._view = view
         self._leader = leader
         self._reload = reload
@@ -68,8 +68,8 @@ class Renewal:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Renew the certificate whenever it is due, until cancelled."""
-        identity = await self._threads.run(self._home.identity)
-        member = await self._threads.run(self._home.membership)
+        identity = await self._threads.run(self._node_directory.identity)
+        member = await self._threads.run(self._node_directory.membership)
         task_status.started()
 
         async def step() -> None:
@@ -136,7 +136,7 @@ class Renewal:
         self._view.offer(reply.map)
         member, identity = renewed(member, key, reply)
         try:
-            await self._threads.run(self._home.write_identity, member, identity)
+            await self._threads.run(self._node_directory.write_identity, member, identity)
         except OSError as error:  # the certificate remains usable until this process exits
             LOG.warning("certificate_not_kept", error=str(error))
         return member, identity

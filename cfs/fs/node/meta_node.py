@@ -78,9 +78,9 @@ class MetaNode:
             directory, handlers=handles(CLIENT_RECALL, self._recall), ports=ports
         )
         node = process.member.node_id
-        begins_empty = process.home.begins_empty()
+        begins_empty = process.node_directory.begins_empty()
         self._open(directory, rebuilt=begins_empty)
-        begin_empty(self.log, self.state, process.home.rebuilding())
+        begin_empty(self.log, self.state, process.node_directory.rebuilding())
         self.host: Host = Host(
             node=node,
             log=self.log,
@@ -92,12 +92,12 @@ class MetaNode:
             inline_log=process.ports.inline_log,
         )
         if begins_empty:
-            process.home.write_rebuilding({})
+            process.node_directory.write_rebuilding({})
         self._shard_processes = ShardSupervisor(process)
         self.exporter = Exporter(self.host)
-        self.examiner = Examiner(self.host, process.home)
+        self.examiner = Examiner(self.host, process.node_directory)
         self._session = 0
-        self._numbers = SessionNumbers(key=process.home.session_key())
+        self._numbers = SessionNumbers(key=process.node_directory.session_key())
         uploader = self._uploader = Uploader(
             pool=process.pool,
             cluster_map=lambda: process.view.map,
@@ -138,7 +138,7 @@ class MetaNode:
     def _root_office(self, uploader: Uploader) -> RootServer:
         process = self.process
         return RootServer(
-            home=process.home,
+            node_directory=process.node_directory,
             member=process.member,
             host=self.host,
             view=process.view,
@@ -189,7 +189,8 @@ class MetaNode:
             process.ports.note(NOTE_NAME),
             owner=(member.cluster_id, member.node_id),
             entropy=process.entropy,
-            must_be=votes(process.view.map, member.node_id) and process.home.genesis() is None,
+            must_be=votes(process.view.map, member.node_id)
+            and process.node_directory.genesis() is None,
             rebuilt=rebuilt,
             advice=(
                 f"mount its disk, then start {member.name}; if the log is permanently lost: "
@@ -255,7 +256,7 @@ class MetaNode:
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
         await nursery.start(self.host.run)
-        bootstrap.start_groups(self.host, process.home)
+        bootstrap.start_groups(self.host, process.node_directory)
         await nursery.start(self.service.run)
         await nursery.start(self.root_server.run)
         await nursery.start(self._heartbeat.run)

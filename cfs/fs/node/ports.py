@@ -44,7 +44,7 @@ class Network(Transport, Protocol):
 class Ports(Protocol):
     """The machine resources available to one process, real or simulated."""
 
-    home: NodeDirectory
+    node_directory: NodeDirectory
     configuration: Configuration
     clock: WallClock
     entropy: Entropy
@@ -95,7 +95,7 @@ class SystemPorts:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.home = NodeDirectory(directory)
+        self.node_directory = NodeDirectory(directory)
         self.configuration = load(directory / FILE_NAME)
         self.clock: WallClock = SystemClock()
         self.entropy: Entropy = SystemEntropy()
@@ -104,7 +104,9 @@ class SystemPorts:
 
     def network(self, counters: Counters) -> Network:
         """Return a transport that authenticates with this node's identity."""
-        transport = NodeTransport(self.home, counters, clock=self.clock, threads=self.threads)
+        transport = NodeTransport(
+            self.node_directory, counters, clock=self.clock, threads=self.threads
+        )
         transport.rdma = uses_rdma(self.configuration, self.directory)
         return transport
 
@@ -115,7 +117,7 @@ class SystemPorts:
     def state_store(self) -> ViewableStore:
         """Open the key-value store of the metadata state."""
         path = self.directory / "state"
-        member = self.home.membership()
+        member = self.node_directory.membership()
         path.mkdir(parents=True, exist_ok=True)
         require_own_state(
             RealStateFile(path / STATE_NAME),

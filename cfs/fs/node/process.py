@@ -63,9 +63,9 @@ class Process:
     ) -> None:
         self.directory = directory
         self.ports: Ports = ports or SystemPorts(directory)
-        self.home = self.ports.home
+        self.node_directory = self.ports.node_directory
         self.configuration = self.ports.configuration
-        self.member: Membership = self.home.membership()
+        self.member: Membership = self.node_directory.membership()
         self.clock = self.ports.clock
         self.entropy = self.ports.entropy
         self.threads = self.ports.threads
@@ -80,16 +80,16 @@ class Process:
         """The listen address for `/metrics` and `/health`; empty disables them."""
         self.started_ms = self.clock.time_ns() // 1_000_000
         self.transport = self.ports.network(self.counters)
-        cluster_map = self.home.load_map()
+        cluster_map = self.node_directory.load_map()
         if cluster_map is None:
             raise NotFound(f"{directory} holds no cluster map; enrol it again")
         self.view = ClusterView(
             cluster_map,
             node_id=self.member.node_id,
-            save=self.home.save_map,
+            save=self.node_directory.save_map,
             threads=self.threads,
             clock=self.clock,
-            load_moves=self.home.moves,
+            load_moves=self.node_directory.moves,
         )
         self.time = self.view.time
         """The cluster's time. `clock` is this machine's own, for certificates."""
@@ -174,7 +174,7 @@ class Process:
     async def renew(self) -> None:
         """Renew the certificate at half of its lifetime, and whenever the CA changes."""
         await Renewal(
-            home=self.home,
+            node_directory=self.node_directory,
             view=self.view,
             leader=self.leader,
             reload=self.transport.reload,

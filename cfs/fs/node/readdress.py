@@ -13,16 +13,17 @@ from cfs.fs.node.quantity import ConfigurationError, check_port, parse_host
 from cfs.net.log import LOG
 
 
-def apply_section(home: NodeDirectory, section: NodeSection) -> None:
+def apply_section(node_directory: NodeDirectory, section: NodeSection) -> None:
     """Move a starting node to its configured address. Raises ConfigurationError."""
-    member, cluster_map = home.membership(), home.load_map()
+    member, cluster_map = node_directory.membership(), node_directory.load_map()
     for key, wanted, actual in (
         ("name", section.name, member.name),
         ("role", section.role, member.role),
     ):
         if wanted not in ("", actual):
             raise ConfigurationError(
-                f"{home.path / FILE_NAME}: node.{key} is {wanted}, but the certificate says "
+                f"{node_directory.path / FILE_NAME}: node.{key} is {wanted}, "
+                "but the certificate says "
                 f"{actual}: restore the value, because only a new join can change it"
             )
     node = None if cluster_map is None else cluster_map.node(member.node_id)
@@ -40,18 +41,20 @@ def apply_section(home: NodeDirectory, section: NodeSection) -> None:
         return
     host, port = parse_host(host), check_port(port)
     processes = [(n, (host, n.port)) for n in cluster_map.nodes if n.parent == node.node_id]
-    home.write_moves(moves.extended(home.moves(), [(node, (host, port)), *processes]))
-    home.write_membership(msgspec.structs.replace(member, host=host, port=port))
+    node_directory.write_moves(
+        moves.extended(node_directory.moves(), [(node, (host, port)), *processes])
+    )
+    node_directory.write_membership(msgspec.structs.replace(member, host=host, port=port))
 
 
-def move_hosts(home: NodeDirectory, hosts: Mapping[str, str]) -> set[str]:
+def move_hosts(node_directory: NodeDirectory, hosts: Mapping[str, str]) -> set[str]:
     """Record that machines have new addresses, and return the old ones that the map contains.
 
     The addresses are those of the map, so that a repeated exchange of two does not undo itself.
     """
-    cluster_map = home.load_map()
+    cluster_map = node_directory.load_map()
     nodes = [node for node in cluster_map.nodes if node.host in hosts] if cluster_map else []
     if nodes:
         targets = [(node, (hosts[node.host], node.port)) for node in nodes]
-        home.write_moves(moves.extended(home.moves(), targets))
+        node_directory.write_moves(moves.extended(node_directory.moves(), targets))
     return {node.host for node in nodes}

@@ -33,10 +33,10 @@ METRICS_PERIOD_S = 2.0
 class ShardPorts(SystemPorts):
     """The machine resources of a shard process: the node's configuration, and its own directory."""
 
-    def __init__(self, home: ProcessDirectory) -> None:
-        super().__init__(home.main.path)
-        self.configuration = _configuration(self.configuration, home)
-        self.directory, self.home = home.path, home
+    def __init__(self, node_directory: ProcessDirectory) -> None:
+        super().__init__(node_directory.main.path)
+        self.configuration = _configuration(self.configuration, node_directory)
+        self.directory, self.node_directory = node_directory.path, node_directory
 
 
 class ShardProcess(MetaNode):
@@ -45,7 +45,7 @@ class ShardProcess(MetaNode):
     IS_MAIN = False
 
     def __init__(self, directory: Path, ports: ShardPorts, *, send_metrics: bool) -> None:
-        self._identity = ports.home.identity()  # read first, so that no renewal is missed
+        self._identity = ports.node_directory.identity()  # read first, so that no renewal is missed
         self._send_metrics = send_metrics
         super().__init__(directory, ports=ports)
 
@@ -59,7 +59,7 @@ class ShardProcess(MetaNode):
         process = self.process
 
         async def step() -> None:
-            old, new = self._identity, await process.threads.run(process.home.identity)
+            old, new = self._identity, await process.threads.run(process.node_directory.identity)
             if (new.certificate, new.ca_bundle) != (old.certificate, old.ca_bundle):
                 process.transport.reload(new)
                 self._identity = new
@@ -101,11 +101,11 @@ def exit_with_main_process() -> None:
     threading.Thread(target=watch, name="main-process-watch", daemon=True).start()
 
 
-def _configuration(node: Configuration, home: ProcessDirectory) -> Configuration:
+def _configuration(node: Configuration, node_directory: ProcessDirectory) -> Configuration:
     """Return a node's configuration with a separate log file and no metrics address."""
     log = node.log
     if log.file:
-        path = home.main.path / log.file
-        number = home.node().name.rpartition("/")[2]
+        path = node_directory.main.path / log.file
+        number = node_directory.node().name.rpartition("/")[2]
         log = dataclasses.replace(log, file=str(path.with_stem(f"{path.stem}-process{number}")))
     return dataclasses.replace(node, log=log, metrics=MetricsSection())

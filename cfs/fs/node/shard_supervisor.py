@@ -104,10 +104,10 @@ class ShardSupervisor:
         del self._supervised[node.node_id]
         self._changed.set()
 
-    async def _run_child(self, home: ProcessDirectory) -> int:
+    async def _run_child(self, node_directory: ProcessDirectory) -> int:
         """Run a shard process until it exits, and return its exit status."""
         command = [sys.executable, "-P", "-m", "cfs.cli.main", "serve", "meta", "--shard-process"]
-        command += ["--dir", str(home.path)]
+        command += ["--dir", str(node_directory.path)]
         if self._process.metrics:
             command += ["--metrics", self._process.metrics]
         environment = {k: v for k, v in os.environ.items() if k != supervisor.VARIABLE}
@@ -119,10 +119,10 @@ class ShardSupervisor:
                 )
             try:
                 while page := await channel.recv(MESSAGE_BYTES_MAX):
-                    self._metrics[home.node_id] = page
+                    self._metrics[node_directory.node_id] = page
                 return await child.wait()
             finally:
-                self._metrics.pop(home.node_id, None)
+                self._metrics.pop(node_directory.node_id, None)
                 await _stop(child)
 
 
@@ -134,42 +134,51 @@ async def _stop(child: trio.Process) -> None:
             await child.wait()
 
 
-def _prepare(home: ProcessDirectory, cluster_map: ClusterMap) -> None:
+def _prepare(node_directory: ProcessDirectory, cluster_map: ClusterMap) -> None:
     """Store the newest known map for a process, from which it learns its name and port."""
-    if _saved_epoch(home) < cluster_map.epoch and processes.running(home.path) is None:
+    if (
+        _saved_epoch(node_directory) < cluster_map.epoch
+        and processes.running(node_directory.path) is None
+    ):
         try:
-            home.create(cluster_map)
+            node_directory.create(cluster_map)
         except OSError:
-            if not _saved_epoch(home):  # on a full disk, the process starts with its older map
+            if not _saved_epoch(
+                node_directory
+            ):  # on a full disk, the process starts with its older map
                 raise
 
 
-def _delete(home: ProcessDirectory, cluster_map: ClusterMap) -> bool:
+def _delete(node_directory: ProcessDirectory, cluster_map: ClusterMap) -> bool:
     """Delete a process's directory if the map proves its removal, and return whether it did."""
     try:
-        if cluster_map.node(home.node_id) or cluster_map.epoch < _saved_epoch(home):
+        if cluster_map.node(node_directory.node_id) or cluster_map.epoch < _saved_epoch(
+            node_directory
+        ):
             return False
-        member = home.main.membership()
-        if cluster_map.node(member.node_id) is None or _is_foreign(home, cluster_map):
+        member = node_directory.main.membership()
+        if cluster_map.node(member.node_id) is None or _is_foreign(node_directory, cluster_map):
             return False  # the operator deletes what a removed node leaves behind
         with contextlib.suppress(FileNotFoundError):
-            shutil.rmtree(home.path)
+            shutil.rmtree(node_directory.path)
     except (CfsError, OSError) as error:
-        LOG.warning("shard_process_not_deleted", directory=str(home.path), error=str(error))
+        LOG.warning(
+            "shard_process_not_deleted", directory=str(node_directory.path), error=str(error)
+        )
         return False
-    LOG.info("shard_process_deleted", directory=str(home.path))
+    LOG.info("shard_process_deleted", directory=str(node_directory.path))
     return True
 
 
-def _is_foreign(home: ProcessDirectory, cluster_map: ClusterMap) -> bool:
+def _is_foreign(node_directory: ProcessDirectory, cluster_map: ClusterMap) -> bool:
     """Return whether a directory belongs to another cluster, as on a wrongly mounted disk."""
-    saved = home.load_map()
+    saved = node_directory.load_map()
     return saved is not None and saved.cluster_id != cluster_map.cluster_id
 
 
-def _saved_epoch(home: ProcessDirectory) -> int:
+def _saved_epoch(node_directory: ProcessDirectory) -> int:
     try:
-        saved = home.load_map()
+        saved = node_directory.load_map()
     except Corrupt:
         return 0
     return 0 if saved is None else saved.epoch

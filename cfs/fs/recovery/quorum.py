@@ -80,13 +80,15 @@ class Survivor:
 
 
 @contextmanager
-def open_survivor(home: NodeDirectory) -> Iterator[Survivor]:
+def open_survivor(node_directory: NodeDirectory) -> Iterator[Survivor]:
     """Open the metadata of all processes of a stopped node. Raises Refused, Corrupt."""
-    paths = {home.membership().node_id: home.path}
+    paths = {node_directory.membership().node_id: node_directory.path}
     nodes: dict[int, Node] = {}
-    for process in process_directories(home.path):
+    for process in process_directories(node_directory.path):
         if process.load_map() is None and (process.path / "wal").exists():
-            raise Refused(f"{process.path} has a log but no map: copy {home.path}/map there")
+            raise Refused(
+                f"{process.path} has a log but no map: copy {node_directory.path}/map there"
+            )
         try:
             nodes[process.node_id] = process.node()
         except NotFound:

@@ -81,8 +81,8 @@ def create_cluster(
     Raises Refused if the directory already belongs to a node, and Malformed if the plan is invalid.
     """
     _check(plan)
-    home = NodeDirectory(directory)
-    home.require_empty()
+    node_directory = NodeDirectory(directory)
+    node_directory.require_empty()
     now_ms = clock.time_ns() // 1_000_000
     cluster_id = entropy.random_bytes(CLUSTER_ID_BYTES)
     authority = Authority.create(cluster_id, now_s=now_ms // 1000)
@@ -93,9 +93,9 @@ def create_cluster(
     # The first leader raises the cluster to the level of this map.
     first_map = msgspec.structs.replace(map_after(genesis), level=plan.level)
 
-    home.write_master_key(vault.master_key)
-    home.write_genesis(commands.encode(genesis))
-    home.save_map(first_map)
+    node_directory.write_master_key(vault.master_key)
+    node_directory.write_genesis(commands.encode(genesis))
+    node_directory.save_map(first_map)
     admin_home = NodeDirectory(directory / "admin")
     admin_member = Membership(node_id=0, name="admin", role=Role.ADMIN, cluster_id=cluster_id)
     admin_home.write_identity(admin_member, admin)
@@ -109,7 +109,7 @@ def create_cluster(
         port=plan.port,
         domain=genesis.node.domain,
     )
-    home.write_identity(member, identity)
+    node_directory.write_identity(member, identity)
     return member
 
 
@@ -122,12 +122,12 @@ def map_after(genesis: commands.CreateCluster) -> ClusterMap:
     return first
 
 
-def start_groups(host: Host, home: NodeDirectory) -> None:
+def start_groups(host: Host, node_directory: NodeDirectory) -> None:
     """Create the missing Raft groups of a new cluster, before the node starts serving.
 
     Does nothing unless this node created the cluster and genesis is still pending.
     """
-    data = home.genesis()
+    data = node_directory.genesis()
     if data is None:
         return
     genesis = commands.decode(data)

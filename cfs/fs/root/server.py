@@ -44,7 +44,7 @@ class RootServer:
     def __init__(
         self,
         *,
-        home: NodeDirectory,
+        node_directory: NodeDirectory,
         member: Membership,
         host: Host,
         view: ClusterView,
@@ -65,7 +65,7 @@ class RootServer:
     ) -> None:
         self.detector = detector = Detector(limits)
         runtime = Runtime(
-            home=home,
+            node_directory=node_directory,
             member=member,
             host=host,
             view=view,
@@ -156,7 +156,7 @@ class RootServer:
             clock=runtime.clock,
             repairer=self.storage.stripes.repairer,
             number=number,
-            session_key=runtime.home.session_key(),
+            session_key=runtime.node_directory.session_key(),
             avoid_leaders=cluster.rollouts.avoid_leaders,
         )
         return Feature(commands=service.table, handlers=service.handlers)

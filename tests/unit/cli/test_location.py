@@ -20,11 +20,13 @@ class Identities:
     """Creates stub credential directories that state only a member's role and cluster."""
 
     def make(self, directory, role, cluster=b"c"):
-        home = NodeDirectory(Path(directory))
-        home.identity_path.mkdir(parents=True)
-        write_configuration(home.path, Configuration())
-        home.write_identity(Membership(node_id=0, name="n", role=role, cluster_id=cluster), self)
-        return home.path
+        node_directory = NodeDirectory(Path(directory))
+        node_directory.identity_path.mkdir(parents=True)
+        write_configuration(node_directory.path, Configuration())
+        node_directory.write_identity(
+            Membership(node_id=0, name="n", role=role, cluster_id=cluster), self
+        )
+        return node_directory.path
 
     def save(self, path):
         """Skip saving a cluster member's key and certificate, which these tests do not need.

@@ -78,7 +78,7 @@ def _health(runtime: Runtime, detector: Detector, status: StatusBuilder) -> Feat
 def _keys(runtime: Runtime) -> Feature:
     replica, vault, clock, entropy = runtime.replica, runtime.vault, runtime.clock, runtime.entropy
     master = MasterKey(
-        home=runtime.home,
+        node_directory=runtime.node_directory,
         node_id=runtime.member.node_id,
         replica=replica,
         vault=vault,

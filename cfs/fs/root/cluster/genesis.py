@@ -23,10 +23,10 @@ RETRY_S = 0.2
 
 async def create_cluster(runtime: Runtime, worker: Worker) -> None:
     """Return once the cluster exists. `worker` shows what it waits for."""
-    replica, genesis = runtime.replica, await runtime.threads.run(runtime.home.genesis)
+    replica, genesis = runtime.replica, await runtime.threads.run(runtime.node_directory.genesis)
     while genesis is not None:
         command = commands.decode(genesis)
-        first_map = await runtime.threads.run(runtime.home.load_map)
+        first_map = await runtime.threads.run(runtime.node_directory.load_map)
         try:
             group = replica.require(made=False)
             if first_map is not None:
@@ -38,7 +38,7 @@ async def create_cluster(runtime: Runtime, worker: Worker) -> None:
             worker.last_error = f"the cluster has not been created yet: {error}"
             await trio.sleep(RETRY_S)
             continue
-        await runtime.threads.run(runtime.home.remove_genesis)
+        await runtime.threads.run(runtime.node_directory.remove_genesis)
         _LOG.info("cluster_made")
         break
     while records.get_counters(replica.state).next_node == 1:

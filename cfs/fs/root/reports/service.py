@@ -40,7 +40,7 @@ class Reports:
         self._settings = settings = Stored(SETTINGS, replica, vault)
         files = FileCommands(
             node=node,
-            directory=runtime.home.path / INDEX_DIRECTORY,
+            directory=runtime.node_directory.path / INDEX_DIRECTORY,
             replica=replica,
             shards=shards,
             nodes=status.nodes,

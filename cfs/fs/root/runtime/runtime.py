@@ -37,7 +37,7 @@ class Runtime:
     def __init__(
         self,
         *,
-        home: NodeDirectory,
+        node_directory: NodeDirectory,
         member: Membership,
         host: Host,
         view: ClusterView,
@@ -50,7 +50,7 @@ class Runtime:
         busy: Callable[[], bool],
         busy_at: Callable[[int], bool],
     ) -> None:
-        self.home = home
+        self.node_directory = node_directory
         self.member = member
         self.host = host
         self.view = view
@@ -65,7 +65,7 @@ class Runtime:
         self.replica = RootReplica(
             host, view, now_ms=time.now_ms, earliest_ms=time.earliest_ms, latest_ms=time.latest_ms
         )
-        self.vault = Vault(home.master_key(), entropy, state=self._state)
+        self.vault = Vault(node_directory.master_key(), entropy, state=self._state)
         self.all_shards = AllShards(shards, lambda: view.map.shard_count)
         self.paths = Paths(view=view, shards=shards)
         self.jobs = Jobs(

@@ -66,14 +66,19 @@ class Process:
         `more` holds extra arguments for the root server.
         """
         self.clock = clock or SystemClock()
-        self.home = NodeDirectory(path)
-        self.member = self.home.membership()
-        cluster_map = self.home.load_map()
+        self.node_directory = NodeDirectory(path)
+        self.member = self.node_directory.membership()
+        cluster_map = self.node_directory.load_map()
         assert cluster_map is not None
         threads = TrioThreads()
-        transport = MemberTransport(self.home, Counters(), clock=self.clock, threads=threads)
+        transport = MemberTransport(
+            self.node_directory, Counters(), clock=self.clock, threads=threads
+        )
         self.view = ClusterView(
-            cluster_map, node_id=self.member.node_id, save=self.home.save_map, threads=threads
+            cluster_map,
+            node_id=self.member.node_id,
+            save=self.node_directory.save_map,
+            threads=threads,
         )
         self.pool = Pool(
             transport=transport,
@@ -102,7 +107,7 @@ class Process:
                 send=PoolSender(node=self.member.node_id, pool=self.pool),
             )
             self.root_server = RootServer(
-                home=self.home,
+                node_directory=self.node_directory,
                 member=self.member,
                 host=self.host,
                 view=self.view,
@@ -128,7 +133,7 @@ class Process:
                 await nursery.start(self.pool.run)
                 await nursery.start(self.view.run)
                 renewal = Renewal(
-                    home=self.home,
+                    node_directory=self.node_directory,
                     view=self.view,
                     leader=self.leader,
                     reload=self.transport.reload,
@@ -137,7 +142,7 @@ class Process:
                 )
                 await nursery.start(renewal.run)
                 if self.host is not None:
-                    bootstrap.start_groups(self.host, self.home)
+                    bootstrap.start_groups(self.host, self.node_directory)
                     await nursery.start(self.host.run)
                 if self.member.port:
                     listener = await self.transport.listen(self.member.host, self.member.port)

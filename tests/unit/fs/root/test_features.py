@@ -47,7 +47,7 @@ def test_each_worker_runs_in_its_scope_only(monkeypatch):
 
     async def story():
         others = (
-            "home",
+            "node_directory",
             "member",
             "calls",
             "shards",

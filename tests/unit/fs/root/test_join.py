@@ -156,8 +156,8 @@ def test_the_ca_is_rotated_while_the_cluster_runs(
                     except Refused:
                         await trio.sleep(0.05)
             for process in (storage, admin):
-                await until(lambda p=process: p.home.membership().authority == version)
-                await until(lambda p=process: p.transport.identity == p.home.identity())
+                await until(lambda p=process: p.node_directory.membership().authority == version)
+                await until(lambda p=process: p.transport.identity == p.node_directory.identity())
             after = storage.transport.identity
             assert after.ca_bundle.count(b"BEGIN") == 1
             assert after.ca_bundle not in before.ca_bundle
@@ -201,23 +201,23 @@ def test_an_interrupted_enrolment_continues_with_its_key(tmp_path: Path) -> None
         async with first_node(tmp_path) as (_nursery, admin, _first):
             token = (await admin.admin("token_create", role="client"))["token"]
             await join(token, tmp_path / "c", name="c")
-            home = NodeDirectory(tmp_path / "c")
+            node_directory = NodeDirectory(tmp_path / "c")
             # As if the machine had died after the answer, before the identity was written.
-            key = home.identity().key
-            (home.identity_path / "member").unlink()
-            home.write_pending_key(key)
+            key = node_directory.identity().key
+            (node_directory.identity_path / "member").unlink()
+            node_directory.write_pending_key(key)
             await join(token, tmp_path / "c", name="c")
-            assert home.identity().subject.name == "c"
-            assert home.pending_key() is None
+            assert node_directory.identity().subject.name == "c"
+            assert node_directory.pending_key() is None
 
     trio.run(main)
 
 
 def test_an_empty_directory_raises_not_found(tmp_path: Path) -> None:
-    home = NodeDirectory(tmp_path)
+    node_directory = NodeDirectory(tmp_path)
     with pytest.raises(NotFound):
-        home.membership()
+        node_directory.membership()
     with pytest.raises(NotFound):
-        home.master_key()
-    assert home.load_map() is None
-    assert home.disks() == []
+        node_directory.master_key()
+    assert node_directory.load_map() is None
+    assert node_directory.disks() == []

@@ -76,7 +76,7 @@ class Cluster:
             require=lambda: SimpleNamespace(config=config),
         )
         self.nodes[number] = MasterKey(
-            home=home,
+            node_directory=home,
             node_id=number,
             replica=replica,
             vault=Vault(home.master_key(), self.entropy, state=lambda: self.state),

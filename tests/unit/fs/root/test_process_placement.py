@@ -225,16 +225,16 @@ def test_a_process_and_its_directory_stay_until_no_group_can_need_it(tmp_path):
         await cluster.start()
         earlier = cluster.view.map
         await cluster.set(2)
-        home = ProcessDirectory(cluster.home.path, 2)
-        home.create(cluster.view.map)
+        node_directory = ProcessDirectory(cluster.node_directory.path, 2)
+        node_directory.create(cluster.view.map)
         await cluster.set(1)
         for voters, age in (((1, 2), 0), ((), 0), ((1,), 1)):
             await cluster.report(1, {0: (1,), 1: (1,), 2: voters}, age)
-            assert not _delete(home, cluster.view.map)
-        assert not _delete(home, earlier)
+            assert not _delete(node_directory, cluster.view.map)
+        assert not _delete(node_directory, earlier)
         await cluster.report(1, {0: (1,), 1: (1,), 2: (1,)})
-        assert _delete(home, cluster.view.map)
-        assert not home.path.exists()
+        assert _delete(node_directory, cluster.view.map)
+        assert not node_directory.path.exists()
 
     run(main)
 
@@ -281,8 +281,11 @@ def test_recovery_does_not_skip_a_process_that_lost_its_map(tmp_path):
     async def main():
         cluster = Root(tmp_path / "m1")
         await cluster.start()
-        (ProcessDirectory(cluster.home.path, 2).path / "wal").mkdir(parents=True)
-        with pytest.raises(Refused, match="a log but no map"), open_survivor(cluster.home):
+        (ProcessDirectory(cluster.node_directory.path, 2).path / "wal").mkdir(parents=True)
+        with (
+            pytest.raises(Refused, match="a log but no map"),
+            open_survivor(cluster.node_directory),
+        ):
             pass
 
     run(main)

@@ -56,9 +56,9 @@ def renewals(
     path: Path, *, own_day: float, reports_time: bool = True, days: float = 32
 ) -> list[float]:
     """Simulate a machine with a wrong clock; return the days when it renewed its certificate."""
-    home, key = NodeDirectory(path), new_key()
+    node_directory, key = NodeDirectory(path), new_key()
     certificate = AUTHORITY.issue(make_request(key), role="client", name="c", now_s=START_S)
-    home.write_identity(
+    node_directory.write_identity(
         Membership(node_id=0, name="c", role="client", cluster_id=bytes(16)),
         Identity(key, certificate, AUTHORITY.bundle),
     )
@@ -71,7 +71,7 @@ def renewals(
         time=TrustedClock(Clock(own_day)),
     )
     renewal = Renewal(
-        home=home,
+        node_directory=node_directory,
         view=view,
         leader=leader,
         reload=lambda _identity: None,  # type: ignore[arg-type]

@@ -148,9 +148,9 @@ def test_a_cluster_that_was_off_for_400_days_comes_back(
         assert all(p.transport.subject.ended(now_s) for p in running)
         await until(lambda: not any(p.transport.subject.ended(now_s) for p in running))
         for name in ("admin", "laptop"):
-            before = machines.process(name).home.identity()
+            before = machines.process(name).node_directory.identity()
             assert (await machines.call(name)).map.name == "t"
-            after = machines.process(name).home.identity()
+            after = machines.process(name).node_directory.identity()
             assert before.subject.ended(now_s)
             assert not after.subject.ended(now_s)
         await is_refused(machines, "stolen", "is revoked")

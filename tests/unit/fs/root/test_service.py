@@ -79,17 +79,17 @@ class Cluster:
         plan = msgspec.structs.replace(PLAN, placement_count=groups)
         self.clock, self.entropy = FixedClock(), SeededEntropy()
         self.member = create_cluster(path, plan, clock=self.clock, entropy=self.entropy)
-        self.home = NodeDirectory(path)
-        cluster_map = self.home.load_map()
+        self.node_directory = NodeDirectory(path)
+        cluster_map = self.node_directory.load_map()
         assert cluster_map is not None
         self.host = FakeHost(1)
-        bootstrap.start_groups(self.host, self.home)
+        bootstrap.start_groups(self.host, self.node_directory)
         self.view = ClusterView(cluster_map, node_id=1)
         self.replica = RootReplica(
             self.host, self.view, now_ms=lambda: self.clock.time_ns() // 10**6
         )
         self.detector = Detector()
-        self.vault = Vault(self.home.master_key(), self.entropy)
+        self.vault = Vault(self.node_directory.master_key(), self.entropy)
         self.calls = FakeCalls()
         self.view.attach(self.calls)
         self.collected = 0
@@ -126,10 +126,10 @@ class Cluster:
         self.calls.handlers[1] = {**self.service.handlers, "root.admin": admin.handle}
 
     async def make(self) -> None:
-        genesis = self.home.genesis()
+        genesis = self.node_directory.genesis()
         assert genesis is not None
         await self.replica.propose(commands.decode(genesis))
-        self.home.remove_genesis()
+        self.node_directory.remove_genesis()
         self.detector.begin(trio.current_time())
 
     async def call(self, method: str, request: Any, as_: Any = None) -> Any:
@@ -195,14 +195,14 @@ async def refused(error: type[CfsError], answer: Awaitable[Any]) -> None:
 def test_a_cluster_is_created_only_once(tmp_path: Path) -> None:
     async def scenario(c: Cluster) -> None:
         with pytest.raises(Refused):
-            create_cluster(c.home.path, PLAN, clock=c.clock, entropy=c.entropy)
-        assert c.home.genesis() is None
+            create_cluster(c.node_directory.path, PLAN, clock=c.clock, entropy=c.entropy)
+        assert c.node_directory.genesis() is None
         reply = await c.call("root.map", root.GetMap())
         assert reply.map.name == "test"
         assert [n.name for n in reply.map.nodes] == ["m1"]
         assert reply.root_leader == 1
         assert (await c.call("root.map", root.GetMap(have_epoch=99))).map is None
-        admin = NodeDirectory(c.home.path / "admin")
+        admin = NodeDirectory(c.node_directory.path / "admin")
         assert admin.identity().subject.role == "admin"
         serials = [x["serial"] for x in (await c.admin("certificate_list"))["certificates"]]
         assert f"{admin.identity().subject.serial:x}" in serials

@@ -97,26 +97,26 @@ def test_refresh_tries_nodes_until_one_responds() -> None:
 
 def test_a_short_command_stores_a_newer_map(tmp_path: Path) -> None:
     async def main() -> None:
-        home = NodeDirectory(tmp_path)
+        node_directory = NodeDirectory(tmp_path)
         calls = FakeCalls()
-        view = ClusterView(_map(1), save=home.save_map)
+        view = ClusterView(_map(1), save=node_directory.save_map)
         view.attach(calls)
         await view.settle()
-        assert home.load_map() is None
+        assert node_directory.load_map() is None
         view.on_epoch(2)
         await view.settle()  # no node responds
         _serve(calls, 1, [_map(2)])
         await view.settle()
-        assert home.load_map() == _map(2)
+        assert node_directory.load_map() == _map(2)
 
     trio.run(main)
 
 
 def test_a_newer_epoch_is_fetched_and_kept(tmp_path: Path) -> None:
     async def main() -> None:
-        home = NodeDirectory(tmp_path)
+        node_directory = NodeDirectory(tmp_path)
         calls, newest = FakeCalls(), [_map(1)]
-        view = ClusterView(_map(1), save=home.save_map)
+        view = ClusterView(_map(1), save=node_directory.save_map)
         view.attach(calls)
         async with trio.open_nursery() as nursery:
             await nursery.start(view.run)
@@ -127,7 +127,7 @@ def test_a_newer_epoch_is_fetched_and_kept(tmp_path: Path) -> None:
             _serve(calls, 1, newest)
             await trio.sleep(3)
             assert view.epoch == 3
-            kept = home.load_map()
+            kept = node_directory.load_map()
             assert kept == _map(3)
             call_count = len(calls.log)
             view.on_epoch(3)
@@ -142,20 +142,20 @@ def test_a_node_directory_follows_the_feature_level_and_keeps_its_identity(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     membership = Membership(node_id=3, name="m3", role="meta", cluster_id=b"c", host="h", port=3)
-    home, member = NodeDirectory(tmp_path), tmp_path / "identity" / "member"
+    node_directory, member = NodeDirectory(tmp_path), tmp_path / "identity" / "member"
     member.parent.mkdir()
     member.write_bytes(first := b"\x01" + msgspec.msgpack.encode(membership))
     for level in (1, 2, 2, 3):
         monkeypatch.setitem(levels.TABLE, level, "")
-        home.save_map(msgspec.structs.replace(_map(level), level=level))
+        node_directory.save_map(msgspec.structs.replace(_map(level), level=level))
         assert (member.read_bytes() == first) == (level == 1)
         assert member.read_bytes()[0] == level
-        assert home.membership() == membership
+        assert node_directory.membership() == membership
     monkeypatch.setattr(levels, "TABLE", {1: "", 2: ""})
     with pytest.raises(Newer, match=f"the cluster of {tmp_path} is at level 3"):
-        home.membership()
+        node_directory.membership()
     member.write_bytes(b"\x43" + member.read_bytes()[1:])  # a flipped bit
-    assert home.membership() == membership
+    assert node_directory.membership() == membership
 
 
 def test_hold_waits_for_the_epoch_and_stores_the_map_on_disk(tmp_path: Path) -> None:
@@ -163,11 +163,11 @@ def test_hold_waits_for_the_epoch_and_stores_the_map_on_disk(tmp_path: Path) -> 
 
     A storage node acknowledges a fence after `hold`, so the fence survives a restart.
     """
-    home = NodeDirectory(tmp_path)
+    node_directory = NodeDirectory(tmp_path)
 
     async def main() -> None:
         calls, newest = FakeCalls(), [_map(4)]
-        view = ClusterView(_map(1), save=home.save_map)
+        view = ClusterView(_map(1), save=node_directory.save_map)
         view.attach(calls)
         _serve(calls, 2, newest)
 
@@ -178,7 +178,7 @@ def test_hold_waits_for_the_epoch_and_stores_the_map_on_disk(tmp_path: Path) -> 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(apply_later)
             await view.hold(7)
-            kept = home.load_map()
+            kept = node_directory.load_map()
             assert kept is not None
             assert kept.epoch == 7
         with pytest.raises(Unavailable, match="epoch 8"):

@@ -73,7 +73,7 @@ class MasterKey:
     def __init__(
         self,
         *,
-        home: NodeDirectory,
+        node_directory: NodeDirectory,
         node_id: int,
         replica: RootReplica,
         vault: Vault,
@@ -81,7 +81,7 @@ class MasterKey:
         entropy: Entropy,
         threads: Threads,
     ) -> None:
-        self._home = home
+        self._node_directory = node_directory
         self._me = node_id
         self.worker = Worker("master-key")
         self._replica = replica
@@ -92,7 +92,7 @@ class MasterKey:
         self._writing = trio.Lock()
         self._checked: Mapping[str, bytes] | None = None
         self._rewrapped_since: float | None = None
-        next_key = home.next_master_key()
+        next_key = node_directory.next_master_key()
         vault.next_key = next_key if next_key != vault.master_key else b""
         self.kind = JobKind(name=KIND, run=self.replace, unit="secrets", key=lambda _spec: KIND)
         self.handlers: Mapping[str, Handler] = handles(ROOT_MASTER, self._exchange_keys)
@@ -145,7 +145,7 @@ class MasterKey:
             next_key = self._vault.next_key
             if not next_key:
                 return
-            await self._threads.run(self._home.promote_master_key)
+            await self._threads.run(self._node_directory.promote_master_key)
             self._vault.master_key, self._vault.next_key = next_key, b""
         self._rewrapped_since = None
         _LOG.info("master_key_replaced", key=fingerprint(next_key))
@@ -192,7 +192,7 @@ class MasterKey:
                 secrets = wrapped_secrets(group.state)
                 if any(vault.unwrapping_key(n, b) == vault.next_key for n, b in secrets.items()):
                     raise Unavailable("a master key rotation is already in progress")
-            await self._threads.run(self._home.write_next_master_key, key)
+            await self._threads.run(self._node_directory.write_next_master_key, key)
             vault.next_key = key
             self._checked = None
 
