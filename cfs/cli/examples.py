@@ -145,6 +145,8 @@ cfs admin job attach 12
 cfs admin job attach 12 --on /cfs/home/ann
 # Cancel job 12
 cfs admin job cancel 12
+# End a snapshot restore, and remove its work
+cfs admin job abort 12
 # Pause job 12
 cfs admin job pause 12
 # Limit job 12 to 50 MiB/s

@@ -47,6 +47,7 @@ def paths_of(cluster):
         "/var/lib/cfs/admin": cluster.state / "admin",
         "/mnt/elsewhere/cfs": cluster.state.parent / "backup",
         "/media/usb/master.key": cluster.state.parent / "master.key",
+        "/srv/rescued": cluster.state.parent / "rescued",
         "/cfs": cluster.mount,
     }
 

@@ -100,6 +100,10 @@ admin token list
 backup list BESIDE/files
 backup verify BESIDE/files
 backup status
+backup hold BESIDE/files
+backup extract BESIDE/files BESIDE/extracted --path /tree/large
+admin release
+admin forget-backup
 nfs export list
 nfs unlock 192.0.2.7
 smb share list
@@ -110,6 +114,7 @@ gateway domains s3.example.com
 s3 defaults
 
 backup prune BESIDE/files --keep daily=7
+backup release BESIDE/files --backup 1
 nfs export remove MOUNT/tree
 smb share remove answers
 gateway address remove 192.0.2.10
@@ -190,6 +195,7 @@ ELSEWHERE = {
 """The `cfs` commands whose JSON output is checked in other test modules."""
 UNRECORDED = {
     "cfs admin audit",
+    "cfs admin job abort",
     "cfs admin node out",
     "cfs admin token revoke",
     "cfs admin upgrade abort",

@@ -3,8 +3,12 @@
 import shutil
 import subprocess
 import sys
+import time
+
+import pytest
 
 from tests.system.cluster import LENIENT, cfs, cfs_json, full, until
+from tests.system.conftest import running
 from tests.system.nodes import assert_same, copy_tree, stop, write_tree
 from tests.system.redundancy import admin, jobs
 from tests.system.test_fsck import CHURN, fsck
@@ -15,6 +19,12 @@ def back_up(cluster, dest, *options):
     """Run a metadata backup and return its summary line."""
     output = cfs("admin", "backup", dest, *options, "--dir", cluster.state / "admin").stdout
     return output.splitlines()[0]
+
+
+def release(cluster):
+    assert "cfs admin release" in str(cluster.status()["problems"])
+    admin(cluster, "release")
+    assert "cfs admin release" not in str(cluster.status()["problems"])
 
 
 def new_pieces(line):
@@ -50,6 +60,10 @@ def test_all_metadata_nodes_are_lost_and_restored(cluster, tmp_path):
     stop(cluster, *metas)
     for name in metas:
         shutil.rmtree(cluster.state / name)
+    again = ("admin", "restore", tmp_path / "bk", "--dir", cluster.state / "meta1")
+    cfs(*again)
+    cfs(*again, "--abort")
+    assert not list((cluster.state / "meta1").iterdir())
     cfs_json(
         "admin",
         "restore",
@@ -70,6 +84,10 @@ def test_all_metadata_nodes_are_lost_and_restored(cluster, tmp_path):
     assert fsck(cluster)[1] == []
     scrub(cluster, "--deep")
     assert findings(cluster) == []
+    release(cluster)
+    stop(cluster, "meta1")
+    assert "has run since its restore" in cfs(*again, "--abort", check=False).stderr
+    cluster.up()
 
 
 def test_restore_names_the_damaged_piece_of_a_backup(cluster, tmp_path):
@@ -106,3 +124,32 @@ def test_one_survivor_recovers_from_the_loss_of_a_majority(cluster, tmp_path):
     assert fsck(cluster)[1] == []
     (cluster.mount / "goes-on").write_bytes(b"x" * 200_000)
     assert (cluster.mount / "goes-on").read_bytes() == b"x" * 200_000
+    release(cluster)
+
+
+@pytest.mark.acceptance
+def test_a_restore_keeps_reencrypted_files_and_the_trash(tmp_path):
+    with running(tmp_path / "c", "--meta", 1, "--storage", 1, "--profile", "1+0") as cluster:
+        where, meta = ("--dir", cluster.state / "admin"), cluster.state / "meta1"
+        tree = write_tree(cluster.mount / "tree", seed=3, small=5, medium=2, large_bytes=1 << 20)
+        cfs("trash", "keep", "30s", *where)
+        copy_tree({"deleted": b"in the trash"}, cluster.mount)
+        (cluster.mount / "deleted").unlink()
+        expired_at = time.monotonic() + 45
+        back_up(cluster, tmp_path / "bk", "--with-key", meta)
+        cfs("key", "rotate", "--reseal", *where, timeout=120)
+        assert "no space is freed" in str(cluster.status()["problems"])
+        time.sleep(20)  # for the collector to do its worst
+        cluster.down()
+        shutil.rmtree(meta)
+        cfs("admin", "restore", tmp_path / "bk", "--dir", meta, "--log-file", "log/node.log")
+        cluster.up()
+        assert_same(tree, cluster.mount / "tree")
+        time.sleep(max(10, expired_at - time.monotonic()))
+
+        def is_in_trash():
+            return "/deleted" in cfs("trash", "list", cluster.mount).stdout
+
+        assert is_in_trash()
+        release(cluster)
+        until(lambda: not is_in_trash(), seconds=60, what="the trash expires")

@@ -127,6 +127,18 @@ def _data_and_holes(path):
     return digest, edges, path.stat().st_blocks
 
 
+def portable(tree):
+    """Leave out of a description the sizes of directories, and the blocks, which differ by disk."""
+    return {
+        name: (s[:3], s[4:], stat.S_ISDIR(s[0]) or s[3], first, xattrs, _rounded(data))
+        for name, (s, first, xattrs, data) in tree.items()
+    }
+
+
+def _rounded(data):
+    return (data[0], [edge // 4096 for edge in data[1]]) if isinstance(data, tuple) else data
+
+
 def change(cluster):
     home = cluster.mount / "home"
     with (home / "large").open("r+b") as file:
@@ -162,6 +174,11 @@ def lose_and_restore(tmp_path, place, between=lambda: None):
         key = save_key(old, tmp_path / "key")
     assert not old.state.exists()
     between()
+    backup(None, "hold", *place, "--backup", 1)
+    assert backup(None, "prune", *place, *key, "--keep", "last=1")["held"] == [1]
+    backup(None, "extract", *place, tmp_path / "home", *key, "--backup", 1, "--path", "/home")
+    assert portable(describe(tmp_path / "home", exact=False)) == portable(first_home)
+    backup(None, "release", *place, "--backup", 1)
     assert backup(None, "prune", *place, *key, "--keep", "last=1")["kept"] == [2]
     assert backup(None, "verify", *place, *key)["problems"] == []
     assert backup(None, "list", *place)["backups"][-1]["number"] == 2
@@ -259,6 +276,91 @@ def test_killed_backups_and_restores_resume(tmp_path):
         assert fsck(new)[1] == []
         scrub(new, "--deep")
         assert findings(new) == []
+
+
+@pytest.mark.acceptance
+def test_aborted_and_failed_restores_leave_nothing(tmp_path):
+    place, slow = tmp_path / "backups", ("--max-rate", "500K")
+
+    def holds():
+        return [hold["number"] for hold in backup(None, "list", place)["holds"]]
+
+    with cluster_in(tmp_path / "old") as old:
+        command(old, "trash", "keep", "1d")
+        populate(old, 40 * MIB)
+        os.truncate(old.mount / "c" / "file", 4 << 40)
+        expected, key = describe(old.mount / "home"), save_key(old, tmp_path / "key")
+        backup(old, "create", place)
+        path = ("restore", place, "--path", "/home", "--to", "/a/home")
+        with in_background(old, *path, *slow):
+            until(
+                lambda: list(old.mount.glob("a/.cfs-restore-*/tree/*")), seconds=WAIT_S, what="it"
+            )
+        assert holds() == [1]
+        assert backup(old, *path, "--abort")["removed"]
+        assert "quota" in refusal(old, *path[:-1], "/limited/home")
+        for directory in ("a", "limited"):
+            assert [entry.name for entry in (old.mount / directory).iterdir()] == ["file"]
+        assert "home" not in cfs("trash", "list", old.mount).stdout
+        assert holds() == []
+        backup(old, "restore", place, "--path", "/c", "--to", "/thin")
+        assert (old.mount / "thin" / "file").stat().st_size == 4 << 40
+    with cluster_in(tmp_path / "new") as new:
+        cfs("umount", new.mount)
+        with in_background(new, "restore", place, *key, *slow) as running_restore:
+            until(lambda: backup(new, "status")["restoring"], seconds=WAIT_S, what="it begins")
+            assert backup(new, "restore", place, "--abort")["removed"]
+            assert running_restore.wait(WAIT_S) == 1
+        assert (holds(), backup(new, "status")["restoring"]) == ([], "")
+        assert fsck(new)[1] == []
+        backup(new, "restore", place, *key)
+        new.up()
+        assert describe(new.mount / "home") == expected
+        assert (new.mount / "c" / "file").stat().st_size == 4 << 40
+        assert fsck(new)[1] == []
+
+
+@pytest.mark.acceptance
+def test_an_aborted_snapshot_restore_frees_the_quota_that_it_has_filled(tmp_path):
+    with cluster_in(tmp_path) as cluster:
+        home = cluster.mount / "home"
+        for number in range(6):
+            (home / "ann" / str(number)).mkdir(parents=True)
+            (home / "ann" / str(number) / "file").write_bytes(bytes([number]) * MIB)
+        run("chown", "-R", "1001:1001", home / "ann")
+        command(cluster, "snapshot", "create", "monday")
+        shutil.rmtree(home / "ann")
+        command(cluster, "quota", "set", "--user", 1001, "--bytes", "4M")
+        failed = cfs("snapshot", "restore", "monday", home / "ann", check=False, timeout=WAIT_S)
+        assert "cfs admin job abort" in failed.stderr
+        assert list(home.glob("ann/*/file"))
+        [job] = (job for job in jobs(cluster) if job["kind"] == "restore")
+        cfs("admin", "job", "abort", job["id"], "--on", home, timeout=WAIT_S)
+        assert not list(home.iterdir())
+        assert "no unfinished" in admin(cluster, "job", "abort", job["id"], check=False).stderr
+        command(cluster, "snapshot", "delete", "monday")
+
+
+@pytest.mark.acceptance
+def test_a_schedule_finds_damage_and_replaces_the_backup(tmp_path):
+    place = tmp_path / "backups"
+    with cluster_in(tmp_path / "old") as old:
+        populate(old)
+        backup(old, "create", place)
+        pack = max(place.glob("packs/*/*"), key=lambda path: path.stat().st_size)
+        pack.write_bytes(bytes(pack.stat().st_size))
+        backup(old, "schedule", place, "--every", "3650d", "--verify-every", "1m")
+
+        def destination():
+            return backup(old, "status")["destinations"][0]
+
+        until(lambda: destination()["number"] == 2, seconds=WAIT_S, what="a new backup")
+        assert list(destination()["damaged"]) == ["1"]
+        assert "is damaged" in str(old.status()["problems"])
+        assert "--remove 1" in refusal(old, "prune", place)
+        backup(old, "prune", place, "--remove", 1)
+        assert backup(old, "verify", place, "--all")["problems"] == []
+        assert "backup" not in str(old.status()["problems"])
 
 
 @pytest.mark.acceptance

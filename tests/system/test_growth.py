@@ -212,6 +212,7 @@ def restore_metadata(cluster, backup, *options):
     cfs("admin", "restore", backup, "--dir", meta, "--log-file", "log/node.log", *options)
     cluster.up()
     wait_for_jobs(cluster, "relink")
+    admin(cluster, "admin", "release")
 
 
 def test_shard_processes_follow_new_keys_and_keep_journalled_writes(tmp_path):

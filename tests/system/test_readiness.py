@@ -78,6 +78,8 @@ def test_preflight_and_the_restore_drill_verify_the_backup_and_the_key(cluster, 
     cfs("key", "split", "--dir", meta, "--keepers=2", "--threshold=2", "--out", tmp_path / "shares")
     shares = [f"--master-key={file}" for file in (tmp_path / "shares").iterdir()]
     options = ("--backup", backups, "--skip=space", "--skip=domains")
+    assert not_passed(cluster, *options, *shares)["backup"] == "fail"  # it has no file data
+    cfs("backup", "create", backups, "--dir", cluster.state / "admin")
     assert "is ready for production" in admin(cluster, "preflight", *options, *shares).stdout
     assert "not ready" in refusal(cluster, "preflight", *options, *shares, "--strict")
     (tmp_path / "wrong").write_bytes(bytes(32))

@@ -86,6 +86,7 @@ def test_back_up_and_restore(tmp_path):
             step("list")
             step("--path")
             step("--master-key", at=new)
+            step("extract")
         new.up()
         assert_intact(new.mount)
 
@@ -245,6 +246,7 @@ def test_recover_metadata_nodes_and_the_admin_directory(tmp_path):
         shutil.rmtree(cluster.state / "meta1")
         step("admin restore")
         cluster.up()
+        step("admin release")
         assert_intact(cluster.mount)
 
         shutil.rmtree(cluster.state / "admin")

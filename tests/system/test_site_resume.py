@@ -105,15 +105,32 @@ def test_a_restored_secondary_gets_what_its_shards_lack(sites, tmp_path):
     catch_up(a, b)
 
 
-def test_the_secondary_follows_a_restored_primary(sites, tmp_path):
+def test_the_secondary_follows_a_restored_primary_once_it_is_released(sites, tmp_path):
     a, b = sites
     back_up(a, tmp_path)
     write(a, "lost")
     until((b.mount / "lost").exists, seconds=90, what="the file is replicated")
     restore(a, tmp_path)
     write(a, "new")
+    until(lambda: "cfs admin release" in str(b.status()["problems"]), seconds=90, what="b waits")
+    assert (b.mount / "lost").exists()
+    admin(a, "admin", "release")
     catch_up(a, b)
     assert not (b.mount / "lost").exists()
+
+
+def test_a_failback_does_not_merge_the_rollback_of_a_restored_primary(sites, tmp_path):
+    a, b = sites
+    back_up(a, tmp_path)
+    write(a, "newer")
+    catch_up(a, b)
+    restore(a, tmp_path)
+    admin(b, "failover", "b", "--accept-loss")
+    assert "--no-merge" in cfs("failback", "--dir", b.state / "admin", check=False).stderr
+    admin(b, "failback", "--no-merge")
+    admin(a, "admin", "release")
+    catch_up(a, b)
+    assert (a.mount / "newer").read_text() == "newer"
 
 
 @pytest.mark.parametrize("restored", ["primary", "secondary"])
@@ -126,6 +143,7 @@ def test_a_site_that_is_restored_with_fewer_shards_catches_up(sites, tmp_path, r
     write(a, restored)
     catch_up(a, b)
     restore(site, tmp_path)
+    admin(site, "admin", "release")
     catch_up(a, b)
     assert late.exists() == (site is b)
     for cluster in sites:

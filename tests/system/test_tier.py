@@ -137,16 +137,11 @@ def test_a_restored_cluster_deletes_no_object_before_it_takes_over(tmp_path):
         cfs("admin", "restore", tmp_path / "backup", "--dir", cluster.state / "meta1")
         cluster.up()
         assert (cluster.mount / "old").read_bytes() == old
-        until(
-            lambda: cluster.status()["tier"]["tiered_bytes"] < 1.5 * MIB,
-            seconds=180,
-            what="garbage collection",
-        )
-        assert "--take-over" in refusal(cluster, "remove")
+        assert "cfs admin release" in refusal(cluster, "remove")
         assert newer
         assert older | newer <= set(s3.objects)
         tier(cluster, "set", "--take-over")
-        until(lambda: not newer & set(s3.objects), seconds=60, what="the orphans are deleted")
+        until(lambda: not newer & set(s3.objects), seconds=180, what="the orphans are deleted")
 
 
 @contextlib.contextmanager

@@ -61,7 +61,9 @@ OnMount = Annotated[
     ),
 ]
 
-app = typer.Typer(help="Follow, pause, resume, cancel or throttle a job.", no_args_is_help=True)
+app = typer.Typer(
+    help="Follow, pause, resume, cancel, abort or throttle a job.", no_args_is_help=True
+)
 Number = Annotated[int, typer.Argument(help="Job id, as shown by `cfs admin jobs`.")]
 
 ListWorkers = Annotated[
@@ -146,6 +148,27 @@ def cancel(
 ) -> None:
     """Cancel a job permanently; completed work is not undone."""
     _control(directory, on, number, "cancel", as_json=as_json)
+
+
+@app.command()
+def abort(
+    number: Number,
+    directory: Directory = ADMIN,
+    on: OnMount = None,
+    as_json: Events = False,  # noqa: FBT002
+) -> None:
+    """End an unfinished snapshot restore or clone, and remove its work.
+
+    This removes its temporary files, and the directories that it has created with the copies in
+    them. Files that were written there meanwhile stay, as do its changes to existing directories.
+    """
+    if on is None:
+        started = call_admin(directory, admin.JobControl(id=number, action="abort")).job
+        follow(directory, started.id, as_json=as_json)
+        return
+    with open_control(on) as mount:
+        reply = mount.call(ControlRequest(job=number, action="abort"))
+        follow_on(mount, reply["id"], as_json=as_json)
 
 
 @app.command()
@@ -285,6 +308,8 @@ def _show(
             if job.state == "failed"
             else ""
         )
+        if advice and job.kind in ("clone", "restore"):
+            advice += f"; or remove its work with cfs admin job abort {job_args}"
         raise Refused(f"job {job.id} ({job.kind}) {job.state}{cause}{advice}")
     if not as_json:
         typer.echo(summary(job) if summary and job.state == "done" else _end_text(job, job_args))

@@ -24,6 +24,7 @@ from cfs.fs.recovery.format import (
 )
 from cfs.fs.recovery.newer_map import adopt_map
 from cfs.fs.recovery.quorum import open_survivor, require_all_groups
+from cfs.fs.recovery.restore import abort as abort_restore
 from cfs.fs.recovery.restore import require_empty, restore_node
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
@@ -47,6 +48,10 @@ def restore(
         ),
     ] = None,
     log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
+    abort: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option("--abort", help="Remove the restore in --dir, unless its node has run."),
+    ] = False,
     endpoint: Endpoint = "",
     region: Region = "",
     credentials: Credentials = None,
@@ -57,6 +62,11 @@ def restore(
     Creates one metadata node with the name and address of a lost one. It needs the master key, and
     the storage nodes must still have the file data. Changes since the backup are lost.
     """
+    if abort:
+        removed = abort_restore(directory)
+        text = f"removed the restore in {directory}" if removed else f"{directory} has no restore"
+        report("aborted", text, as_json=as_json, directory=directory, removed=removed)
+        return
     require_empty(directory)
     _require_local_disk(directory)
     objects = open_store(source, endpoint, region, credentials)

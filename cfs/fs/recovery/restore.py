@@ -4,6 +4,10 @@ The node takes the name, id and address of a lost one, so that storage nodes and
 is the only voter of every Raft group. The other metadata nodes are removed, and new ones join as
 usual. The epoch, and the ids that must never be reused (sessions, nodes, rounds, inodes), skip far
 beyond their values in the backup. Changes made after the backup are lost.
+
+The file `restored` marks the directory as a restore's work. It has the index of the root group's
+last log entry, in decimal. An abort removes the node only if its log still ends there, which means
+that it has never served.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +24,7 @@ import msgspec
 from cfs.core import levels
 from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
 from cfs.core.errors import Corrupt, NotFound, Refused
+from cfs.core.ids import ROOT_GROUP
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import keys
 from cfs.core.meta.records import STATE, since_of
@@ -29,6 +34,7 @@ from cfs.core.root.map import read_map
 from cfs.core.root.records import CertificateRecord, NodeRecord
 from cfs.core.root.sites import require_full_copy
 from cfs.fs.disk.real import RealDirectory
+from cfs.fs.disk.whole import write_whole
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.meta.log.wal import Wal
@@ -40,7 +46,14 @@ from cfs.fs.meta.state.group_record import (
     pack_slot,
     record_hash,
 )
-from cfs.fs.node.configuration import Configuration, LogSection, NodeSection, write_configuration
+from cfs.fs.node.configuration import (
+    FILE_NAME,
+    Configuration,
+    LogSection,
+    NodeSection,
+    write_configuration,
+)
+from cfs.fs.node.processes import require_stopped
 from cfs.fs.recovery.format import (
     DIGEST_MASK,
     Records,
@@ -57,13 +70,49 @@ COUNTER_SKIP = 1 << 20
 """How far id counters skip ahead in a restore: more than is allocated between two backups."""
 ID_SKIP = 1000
 _DATA_DIRECTORIES = ("state", "wal")
+_NODE_FILES = ("master.key", "session.key", "map", FILE_NAME)
+_MARK = "restored"
 
 
 def require_empty(directory: Path) -> None:
     """Raise Refused if a directory holds a node or the remains of an interrupted restore."""
     NodeDirectory(directory).require_empty()
     if any((directory / name).exists() for name in _DATA_DIRECTORIES):
-        raise Refused(f"{directory} contains files from an interrupted restore: empty it first")
+        raise Refused(
+            f"{directory} contains files from an interrupted restore: remove them with --abort"
+        )
+
+
+def abort(directory: Path) -> bool:
+    """Remove an interrupted restore, or a restored node that has never run. Raises Refused.
+
+    Returns whether there was anything to remove.
+    """
+    mark, home = directory / _MARK, NodeDirectory(directory)
+    if not mark.exists():
+        if home.exists() or any((directory / name).exists() for name in _DATA_DIRECTORIES):
+            raise Refused(
+                f"{directory} has metadata that is not marked as a restore, so it stays: if "
+                "nothing needs it, empty the directory yourself"
+            )
+        return False
+    require_stopped(directory, "the restored node")
+    root = None
+    if (directory / "wal").exists():
+        with closing(Wal(RealDirectory(directory / "wal"))) as log:
+            root = log.replayed.get(ROOT_GROUP)
+    is_as_restored = root and not root.entries and b"%d" % root.snapshot.index == mark.read_bytes()
+    if not is_as_restored and (root or home.exists()):
+        raise Refused(
+            f"the node in {directory} has run since its restore, and may have the only copy of "
+            "some changes, so it stays: move the directory away to restore another backup"
+        )
+    for path in (home.identity_path, *(directory / name for name in _DATA_DIRECTORIES)):
+        with suppress(FileNotFoundError):
+            shutil.rmtree(path)
+    for name in (*_NODE_FILES, _MARK):
+        (directory / name).unlink(missing_ok=True)
+    return True
 
 
 def restore_node(
@@ -86,6 +135,8 @@ def restore_node(
     identity = _issue_identity(state, master, replaced)
     rewrite_root(state, replaced, identity, {})
     config = Config(voters=(replaced.node_id,))
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_whole(directory / _MARK, b"%d" % manifest["groups"]["0"]["index"], mode=0o644)
     store = LmdbStore(directory / "state")
     log = Wal(RealDirectory(directory / "wal"))
     complete = False
@@ -102,6 +153,8 @@ def restore_node(
         store.close()
         for name in () if complete else _DATA_DIRECTORIES:  # partial metadata is useless
             shutil.rmtree(directory / name, ignore_errors=True)
+        if not complete:
+            (directory / _MARK).unlink()
     _write_node_directory(NodeDirectory(directory), state, replaced, identity, master)
     write_configuration(
         directory,

@@ -93,7 +93,7 @@ class JobControl(Request[JobReply], frozen=True, kw_only=True):
 
     id: int
     action: str
-    """The action to take on the background job: `pause`, `resume`, `cancel` or `rate`."""
+    """`pause`, `resume`, `cancel`, `rate`, or `abort`, whose reply is the job that cleans up."""
     rate: int | None = None
     """The new limit for the `rate` action, in bytes per second; 0 means unlimited."""
 

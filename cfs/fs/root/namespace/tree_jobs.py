@@ -4,6 +4,9 @@
     cursor  `cfs.fs.client.tree_copy.Cursor`
     result  files, bytes, directories, removed, unchanged; locked, if there are such files
 
+An `abort` job cancels one of those and removes its work (`cfs.fs.client.tree_undo`). Its spec adds
+the fields of `AbortSpec`, and its result has `removed` and `kept`.
+
 The root leader does the work as a client of its own cluster, with the permissions of the requesting
 user. Any user can start such a job through a mount (`cfs.fs.gateway.fuse.kernel.controls`) and
 inspect their own jobs. The client exists only while a job runs. It closes its sessions when the job
@@ -22,17 +25,20 @@ import msgspec
 import structlog
 import trio
 
+from cfs.core import levels
 from cfs.core.api import admin, root
 from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Caller
 from cfs.core.api.methods import ROOT_JOB, ROOT_JOB_CONTROL, ROOT_TAKE
 from cfs.core.api.trees import CloneTree, ControlJob, GetJob
 from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused, Unavailable
+from cfs.core.root.jobs import is_over
 from cfs.core.root.records import JobRecord, JobState
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of, slot_of_epoch
 from cfs.fs.client.trash import TRASH
 from cfs.fs.client.tree_copy import TreeCopy, count
+from cfs.fs.client.tree_undo import TreeUndo
 from cfs.fs.root.runtime.jobs.commands import control
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.runner import Jobs
@@ -42,7 +48,11 @@ from cfs.net.tasks import open_tasks
 
 _LOG = structlog.get_logger()
 
-KINDS = ("clone", "restore")
+ABORT = "abort"
+KINDS = ("clone", "restore", ABORT)
+STOPPING_S = 0.5
+STOP_S = 60
+"""How long after its last report a job may still have created entries."""
 RATE = 8 << 20
 """The default rate limit of clone and restore jobs, in bytes of metadata per second.
 
@@ -82,6 +92,14 @@ class TreeSpec(msgspec.Struct, frozen=True, kw_only=True):
     caller: tuple[int, int, tuple[int, ...]] | None
 
 
+class AbortSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The job that is aborted, and the wall-clock time in which it ran."""
+
+    job: int
+    since_ms: int
+    until_ms: int
+
+
 class TreeJobs:
     """Starts and runs clone and restore jobs on behalf of clients."""
 
@@ -99,7 +117,15 @@ class TreeJobs:
         self._connect = connect
         self._nursery: trio.Nursery | None = None
         self.kinds = [
-            JobKind(name=name, run=self.run, unit="entries", rate=RATE, key=_key, check=_check)
+            JobKind(
+                name=name,
+                run=self.run,
+                unit="entries",
+                rate=RATE,
+                key=_key,
+                check=_check,
+                abort=self._abort,
+            )
             for name in KINDS
         ]
         self.handlers: Mapping[str, Handler] = {
@@ -135,7 +161,7 @@ class TreeJobs:
         """Run a clone or restore job, adding its path to file system errors."""
         spec = _spec(job.spec)
         try:
-            return await self._run(job, spec, context)
+            return await (self._undo if job.kind == ABORT else self._run)(job, spec, context)
         except FsError as error:
             message = f"{spec.path}: {os.strerror(error.errno)} ({error})"
             raise FsError(error.errno, message) from error
@@ -191,6 +217,39 @@ class TreeJobs:
             "unchanged": done.unchanged,
             **({"locked": done.locked} if done.locked else {}),
         }
+
+    async def _abort(self, job: Job) -> int:
+        levels.require(levels.RESTORE_HOLD, self._replica.require().level, "aborting a job")
+        for running in self._jobs.active(ABORT):
+            if running.spec.get("job") == job.number:  # a repeated request
+                return running.number
+        if job.kind == ABORT or is_over(job):
+            raise Refused(f"job {job.number} ({job.kind}) is no unfinished clone or restore")
+        last_ms = self._replica.now_ms() if job.state == JobState.RUNNING else job.updated_ms
+        span = AbortSpec(job=job.number, since_ms=job.started_ms, until_ms=last_ms + 1000 * STOP_S)
+        spec = job.spec | msgspec.structs.asdict(span)
+        return await self._jobs.start(ABORT, spec, started_by=job.started_by)
+
+    async def _undo(self, job: Job, spec: TreeSpec, context: JobContext) -> dict[str, Any]:
+        span = msgspec.convert(job.spec, AbortSpec)
+        if self._jobs.find(span.job).state == JobState.DONE:
+            raise Refused(f"job {span.job} has finished meanwhile, so its work stays")
+        await self._jobs.control(span.job, state=JobState.CANCELLED)
+        await trio.sleep(STOPPING_S)
+        if self._jobs.is_stopping(KINDS):
+            raise Unavailable(f"job {span.job} is stopping")
+        context.message = spec.path
+        async with self.client() as files:
+            undo = TreeUndo(
+                files,
+                caller=Caller(*spec.caller) if spec.caller is not None else None,
+                number=span.job,
+                born_ns=range(span.since_ms * 10**6, span.until_ms * 10**6),
+                pace=context.pace,
+            )
+            await undo.run(spec.source, spec.parent, spec.name)
+            await files.sync()
+        return {"removed": undo.removed, "kept": undo.kept}
 
     @staticmethod
     async def _checkpoint(files: Files, copy: TreeCopy, context: JobContext) -> None:
@@ -255,6 +314,9 @@ class TreeJobs:
             remove=request.remove,
             caller=(caller.uid, caller.gid, caller.groups) if caller is not None else None,
         )
+        for job in self._jobs.active(ABORT):
+            if (job.spec["parent"], job.spec["name"]) == (spec.parent, spec.name):
+                raise Refused(f"job {job.number} is aborting a copy to {spec.path}: wait for it")
         for job in self._jobs.active(_kind(spec)):
             if _spec(job.spec) == spec:  # a retry after a lost reply, or a request to reattach
                 return root.AdminReply(value={"id": job.number})
@@ -278,8 +340,8 @@ class TreeJobs:
     ) -> root.AdminReply:
         self._replica.require()
         self._check_own(request.number, request.caller)
-        await control(self._jobs, request.number, request.action, request.rate)
-        return self._describe(request.number)
+        number = await control(self._jobs, request.number, request.action, request.rate)
+        return self._describe(number)
 
     def _check_own(self, number: int, caller: Caller | None) -> None:
         """Raise NotFound unless the job is a clone or restore that the caller may access.
@@ -318,6 +380,8 @@ def _kind(spec: TreeSpec) -> str:
 
 
 def _key(spec: dict[str, Any]) -> str:
+    if "job" in spec:  # it begins beside the job that it aborts
+        return f"{ABORT} {spec['job']}"
     return f"tree {spec['parent']} {spec['name'].hex()}"
 
 

@@ -42,8 +42,7 @@ class JobCommands:
         return self._described(request.id)
 
     async def _control(self, request: admin.JobControl, _by: str) -> admin.JobReply:
-        await control(self._jobs, request.id, request.action, request.rate)
-        return self._described(request.id)
+        return self._described(await control(self._jobs, request.id, request.action, request.rate))
 
     def _described(self, number: int) -> admin.JobReply:
         for job in self._jobs.describe():
@@ -52,16 +51,22 @@ class JobCommands:
         raise NotFound(f"there is no job {number}; see cfs admin jobs")
 
 
-async def control(jobs: Jobs, number: int, action: str, rate: int | None) -> None:
-    """Pause, resume, cancel or rate-limit a background job. Raises Malformed, NotFound, Refused."""
-    if action not in _STATE_OF:
-        raise Malformed(f"{action!r} is not a job action: use {', '.join(_STATE_OF)}")
+async def control(jobs: Jobs, number: int, action: str, rate: int | None) -> int:
+    """Pause, resume, cancel, abort or rate-limit a job. Raises Malformed, NotFound, Refused.
+
+    Returns the job's number, or after an abort that of the job which removes its work.
+    """
+    if action not in (actions := (*_STATE_OF, "abort")):
+        raise Malformed(f"{action!r} is not a job action: use {', '.join(actions)}")
     if (action == "rate") != (rate is not None):
         raise Malformed(
             "the action 'rate' needs a rate of 0 or more, and no other action accepts one"
         )
     _check_rate(rate)
+    if action == "abort":
+        return await jobs.abort(number)
     await jobs.control(number, state=_STATE_OF[action], rate=rate)
+    return number
 
 
 def _check_rate(rate: int | None) -> None:

@@ -123,3 +123,5 @@ class JobKind(msgspec.Struct, frozen=True, kw_only=True):
     """Validates a job spec, raising Malformed or Refused."""
     check_control: Callable[[Job, str, int | None], None] = _any_control
     """Raises Refused if an operator may not give a job this state or rate."""
+    abort: Callable[[Job], Awaitable[int]] | None = None
+    """Starts a job that ends an unfinished one and removes its work, and returns its number."""

@@ -146,6 +146,14 @@ class Jobs:
         self._wake.set()
         return self.find(number)
 
+    async def abort(self, number: int) -> int:
+        """End a job and remove its work; return the number of the job that does so."""
+        record = self.find(number)
+        abort = self._kind(record.kind).abort
+        if abort is None:
+            raise Refused(f"the work of job {number} ({record.kind}) cannot be undone: cancel it")
+        return await abort(record)
+
     def find(self, number: int) -> JobRecord:
         """Return a background job's record. Raises NotFound."""
         return jobs.read_job(self._replica.state, number)

@@ -93,6 +93,7 @@ class TierJobs:
 
     def _check_removal(self, spec: dict[str, Any]) -> None:
         _parse(spec, _Removal)
+        restore_hold.require_released(self._replica.state, "the removal of the tier")
         require_tier(self._settings.get())
         profile = self._replica.cluster().profile
         needed = self._tiered_bytes() * profile.total // profile.data
