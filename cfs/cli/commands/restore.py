@@ -29,6 +29,16 @@ from cfs.fs.recovery.restore import require_empty, restore_node
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
 HELD = "replication and all deletions wait until you run cfs admin release"
+Abort = Annotated[
+    bool, typer.Option("--abort", help="Remove the restore in --dir, unless its node has run.")
+]
+MapFrom = Annotated[
+    Path | None,
+    typer.Option(
+        help="A directory with a storage node's 'map' file. Needed if data has moved between "
+        "nodes since the backup."
+    ),
+]
 
 
 def restore(
@@ -40,18 +50,9 @@ def restore(
     ] = None,
     name: Annotated[str, typer.Option("--backup", help="Backup name. Default: the newest.")] = "",
     node: Annotated[str, typer.Option(help="Metadata node to replace. Default: the first.")] = "",
-    map_from: Annotated[
-        Path | None,
-        typer.Option(
-            help="A directory with a storage node's 'map' file. Needed if data has moved between "
-            "nodes since the backup."
-        ),
-    ] = None,
+    map_from: MapFrom = None,
     log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
-    abort: Annotated[  # noqa: FBT002
-        bool,
-        typer.Option("--abort", help="Remove the restore in --dir, unless its node has run."),
-    ] = False,
+    abort: Abort = False,  # noqa: FBT002
     endpoint: Endpoint = "",
     region: Region = "",
     credentials: Credentials = None,

@@ -59,8 +59,8 @@ async def extract(contents: Contents, source: str, destination: Path) -> Extract
             return await _Extraction(contents, LocalTree(destination, stack)).run(source, top)
     except OSError as error:
         raise Unavailable(
-            f"{destination} cannot be written ({error.strerror}): remove what is there, and try "
-            "again or choose another directory"
+            f"{destination} cannot be written ({error.strerror}): fix the cause, and extract "
+            "into a new directory"
         ) from error
 
 

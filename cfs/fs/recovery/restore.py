@@ -61,7 +61,7 @@ from cfs.fs.recovery.format import (
 )
 from cfs.fs.recovery.port import Objects, Progress
 from cfs.fs.root.runtime.vault import Vault
-from cfs.fs.root.storage.segments import relinker
+from cfs.fs.root.storage.segments import relinker, retained
 from cfs.net.certificates import make_request, new_key
 from cfs.net.identity import Identity
 from cfs.net.system import SystemEntropy
@@ -134,6 +134,7 @@ def restore_node(
     replaced = _node_to_replace(state, node)
     identity = _issue_identity(state, master, replaced)
     rewrite_root(state, replaced, identity, {})
+    retained.end_backup(state, Vault(master, SystemEntropy()))
     config = Config(voters=(replaced.node_id,))
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_whole(directory / _MARK, b"%d" % manifest["groups"]["0"]["index"], mode=0o644)

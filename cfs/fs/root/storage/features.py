@@ -122,7 +122,7 @@ class Storage:
                 commands=CollectionCommands(replica, self.collector.wake).table,
                 workers=[Duty(collecting, self.collector.run, Scope.EITHER_SITE)],
             ),
-            Feature(tables=[KEPT], commands=retained.table, notes=retained.problems),
+            Feature(tables=[KEPT], commands=retained.table, notes=self._kept_problems),
             self.tiering.feature,
             *([] if data is None else [self._rewriting(data), self._compaction(data)]),
         ]
@@ -276,6 +276,9 @@ class Storage:
             or restore_hold.is_held(runtime.replica.state)
             or self._retained.keeps_everything()
         )
+
+    def _kept_problems(self) -> tuple[Problem, ...]:
+        return self._retained.problems(reencoding=bool(self._runtime.jobs.active("reencode")))
 
     def _critically_full(self) -> bool:
         return self._detector.fullest() >= read_settings(self._runtime.replica.state).critical_share

@@ -1,15 +1,18 @@
 """The hold after a restore lasts until it is released, at every feature level."""
 
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.errors import Refused
 from cfs.core.kv import MemoryStore
-from cfs.core.root import commands, jobs, records, restore_hold
+from cfs.core.root import commands, jobs, records, restore_hold, snapshots
 from cfs.core.root.machine import RootMachine
 from cfs.core.root.map import read_map
 from cfs.fs.root.cluster.hold import RestoreHold
+from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from tests.unit.fs.root.test_service import Cluster
 from tests.unit.fs.root.test_tables import run
@@ -60,6 +63,25 @@ def test_only_the_release_ends_the_hold(tmp_path, level):
         after = read_map(leader.state)
         assert (hold.problems(), after.held) == ((), False)
         assert after == before or after.epoch > before.epoch
+
+    run(story)
+
+
+def test_expired_snapshots_stay_until_the_release(tmp_path):
+    async def story():
+        await (cluster := Cluster(tmp_path / "m1")).make()
+        leader = Restored(cluster.replica.state, 6)
+        await leader.propose(commands.SetSchedule(scope=1, path="/", keep={"daily": 1}))
+        for name in ("old", "new"):
+            tag = snapshots.tag("daily", 1)
+            begin = commands.BeginSnapshot(name=name, scope=1, path="/", schedule=tag, now_ms=5)
+            epoch = await leader.propose(begin)
+            await leader.propose(commands.SettleSnapshot(epoch=epoch, ready=True))
+        worker = Snapshots(replica=leader, shards=AsyncMock(), worker=Mock())
+        for left in (["old", "new"], ["new"]):
+            await worker._maintain(local=False)
+            assert [snapshot.name for snapshot in snapshots.ready(leader.state)] == left
+            await RestoreHold(leader).table[admin.RestoreRelease](admin.RestoreRelease(), "")
 
     run(story)
 

@@ -14,7 +14,8 @@ from tests.unit.fs.root.test_tables import SlowReplica, run
 class Leader:
     def __init__(self):
         self.full = False
-        self.kept = Retained(SlowReplica(6), Vault(bytes(32), SeededEntropy()), lambda: self.full)
+        self.replica, self.vault = SlowReplica(6), Vault(bytes(32), SeededEntropy())
+        self.kept = Retained(self.replica, self.vault, lambda: self.full)
 
     async def answer(self, request):
         return await self.kept.table[type(request)](request, "")
@@ -43,7 +44,12 @@ def test_only_a_complete_later_backup_frees_what_was_replaced(segments, kept):
         await leader.begin()  # and fails
         assert leader.state() == kept
         assert bool(leader.kept.problems()) == (segments is None)
+        assert leader.kept.problems(reencoding=True)
         await leader.answer(await leader.begin())
+        assert leader.state() == nothing
+        await leader.replace(segments)
+        await leader.begin()
+        retained.end_backup(leader.replica.state, leader.vault)  # that backup is restored
         assert leader.state() == nothing
         await leader.replace(segments)
         assert leader.state() == kept

@@ -22,6 +22,8 @@ from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.errors import CfsError, Unavailable
 from cfs.core.formats import Format
+from cfs.core.kv import Writer
+from cfs.core.root import records
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
@@ -102,12 +104,14 @@ class Retained:
                 await self._stored.update(add)
             yield
 
-    def problems(self) -> tuple[Problem, ...]:
-        """Report that space is not being freed."""
+    def problems(self, *, reencoding: bool = False) -> tuple[Problem, ...]:
+        """Report that space is not being freed, or that a re-encoding waits for that."""
         if self.keeps_everything():
             fact = "no space is freed, because the last metadata backup predates a re-encryption"
         elif len(self.segments()) >= SEGMENTS_MAX:
             fact = "overwritten data is not freed, because the last metadata backup needs it"
+        elif reencoding and self.segments():
+            fact = "re-encoding cannot end while old segments are kept for the last metadata backup"
         else:
             return ()
         return (Problem(kinds.BACKUP_KEEPS_SPACE, f"{fact}: {REMEDY}"),)
@@ -120,16 +124,25 @@ class Retained:
             return admin.Generation(generation=self._stored.get().generation)
 
     async def _end(self, request: admin.MetadataBackupEnd, _by: str) -> admin.Done:
-        def drop_older(kept: Kept) -> Kept:
-            if (first := request.generation) > kept.generation:  # from before a restore
-                return kept
-            segments = {name: since for name, since in kept.segments.items() if since >= first}
-            everything = kept.everything if kept.everything >= first else 0
-            return replace(kept, segments=segments, everything=everything)
-
-        await self._stored.update(drop_older)
+        await self._stored.update(lambda kept: _completed(kept, request.generation))
         return admin.Done()
 
     async def _forget(self, _request: admin.MetadataBackupForget, _by: str) -> admin.Done:
         await self._stored.update(lambda kept: Kept(generation=kept.generation))
         return admin.Done()
+
+
+def end_backup(state: Writer, vault: Vault) -> None:
+    """Record in a root group that is being restored that its own backup was completed."""
+    kept = KEPT.read(vault, state)
+    if (after := _completed(kept, kept.generation)) != kept:
+        records.put_secret(state, KEPT.name, vault.wrap_named(KEPT.name, KEPT.encode(after)))
+
+
+def _completed(kept: Kept, generation: int) -> Kept:
+    """Return what must still be kept once the backup of a generation is complete."""
+    if generation > kept.generation:  # it began before a restore
+        return kept
+    segments = {name: since for name, since in kept.segments.items() if since >= generation}
+    everything = kept.everything if kept.everything >= generation else 0
+    return replace(kept, segments=segments, everything=everything)
