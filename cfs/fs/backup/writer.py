@@ -32,6 +32,7 @@ from cfs.core.api.methods import (
 from cfs.core.errors import CfsError, FsError, Refused, Unavailable
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import pages
+from cfs.core.times import past_ms
 from cfs.fs.backup import manifest, marks, packs, reconcile
 from cfs.fs.backup.cluster import Cluster
 from cfs.fs.backup.copier import PACK_BYTES, Copier, drop_unused
@@ -151,7 +152,9 @@ class Writer:
         if parent is not None and (
             options.full
             or parent.header.full_ms <= state.damaged_ms
-            or 0 < options.full_every_s * 1000 <= state.now_ms - parent.header.full_ms
+            or 0
+            < options.full_every_s * 1000
+            <= state.now_ms - past_ms(parent.header.full_ms, state.now_ms)
         ):
             parent = None
         parents = ("", parent.body.snapshot) if parent else ("",)

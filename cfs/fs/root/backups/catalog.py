@@ -13,9 +13,11 @@ import msgspec
 from cfs.core.api.backup import BACKUP_LEVEL, Target
 from cfs.core.errors import CfsError
 from cfs.core.formats import Format
+from cfs.core.times import past_ms
 from cfs.fs.bucket.port import Account
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.kinds import DAY_S
+from cfs.fs.root.cluster.health.skew import future_time
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
@@ -61,8 +63,8 @@ class Destination(msgspec.Struct, kw_only=True):
         return max((last for _, last in self.masters.values()), default=self.number)
 
     def is_stale(self, now_ms: int) -> bool:
-        """Return whether the last good backup is too old, or the first is overdue."""
-        return now_ms - (self.taken_ms or self.added_ms) > 1000 * self.max_age_s
+        """Return whether the last good backup is too old or of unknown age, or the first is due."""
+        return now_ms - past_ms(self.taken_ms or self.added_ms, now_ms) > 1000 * self.max_age_s
 
 
 class Contents(msgspec.Struct, kw_only=True):
@@ -108,7 +110,9 @@ def backup_problems(catalog: Catalog, now_ms: int) -> tuple[Problem, ...]:
     problems = []
     for destination in contents.destinations:
         location = destination.target.location
-        if destination.is_stale(now_ms):
+        if ahead := future_time(f"the last backup to {location}", destination.taken_ms, now_ms):
+            problems.append(Problem(kinds.BACKUP_STALE, ahead[0]))
+        elif destination.is_stale(now_ms):
             age_ms = now_ms - (destination.taken_ms or destination.added_ms)
             message = (
                 f"{location} has had no good backup for {format_duration(age_ms / 1000)}: "

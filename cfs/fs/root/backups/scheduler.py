@@ -23,6 +23,7 @@ from cfs.core.errors import CfsError, Malformed, Refused
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.root import restore_hold
 from cfs.core.root.records import JobState
+from cfs.core.times import past_ms
 from cfs.fs.backup import retention
 from cfs.fs.backup.cluster import CALL_TIMEOUT_S, Cluster
 from cfs.fs.backup.prune import Doubt, prune
@@ -186,8 +187,9 @@ def is_due(destination: Destination, now_ms: int) -> bool:
     if schedule is None:
         return False
     began_ms = now_ms - now_ms % (1000 * schedule.every_s)
-    may_start = schedule.started_ms < max(began_ms, now_ms - 1000 * RETRY_S)
-    return may_start and destination.newest_ms < max(began_ms, destination.damaged_ms)
+    may_start = past_ms(schedule.started_ms, now_ms) < max(began_ms, now_ms - 1000 * RETRY_S)
+    needed_ms = max(began_ms, past_ms(destination.damaged_ms, now_ms))
+    return may_start and past_ms(destination.newest_ms, now_ms) < needed_ms
 
 
 def _parse(request: admin.BackupSchedule) -> Schedule:

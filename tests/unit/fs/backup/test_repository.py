@@ -274,6 +274,24 @@ def test_a_schedule_backs_up_once_an_interval_and_retries_slowly(newest_s, start
     assert is_due(known, 1000 * now_s) == due
 
 
+def test_a_backup_from_the_future_neither_stops_the_schedule_nor_counts_as_fresh():
+    now_ms, ahead_ms = 10**12, 2 * 10**12
+    schedule = Schedule(
+        every_s=60, keep={}, full_every_s=0, rate=0, account=None, started_ms=ahead_ms
+    )
+    known = Destination(
+        target=Target("/"),
+        added_ms=1,
+        taken_ms=ahead_ms,
+        newest_ms=ahead_ms,
+        damaged_ms=ahead_ms,
+        schedule=schedule,
+    )
+    assert (is_due(known, now_ms), known.is_stale(now_ms)) == (True, True)
+    known.taken_ms = known.newest_ms = now_ms
+    assert (is_due(known, now_ms), known.is_stale(now_ms)) == (False, False)
+
+
 def test_records_that_are_loaded_twice_count_once():
     rig, world = Rig(), World()
     for _ in range(5):
