@@ -107,10 +107,10 @@ class MetaNode:
             refresh=process.view.refresh,
         )
         pack_after_s = process.configuration.meta.pack_after_s
-        self.packer = Packer(uploader=uploader, clock=process.time, after_s=pack_after_s)
+        self.packer = Packer(uploader=uploader, clock=process.time.latest, after_s=pack_after_s)
         self.service = MetaService(
             host=self.host,
-            clock=process.time,
+            clock=process.time.latest,
             shard_count=lambda: process.view.map.shard_count,
             workers=(self._pack,),
             expiry_clock=process.time.earliest,

@@ -23,7 +23,7 @@ from cfs.core.root.machine import read_secret, read_volume_keys
 from cfs.core.root.map import read_map
 from cfs.core.root.settings import read_settings
 from cfs.core.root.sites import SiteRole
-from cfs.core.times import past_ms
+from cfs.core.times import is_future
 from cfs.fs.backup.manifest import Header
 from cfs.fs.backup.writer import incompleteness
 from cfs.fs.membership.trusted_clock import SKEW_MS_MAX
@@ -230,7 +230,9 @@ def _full_backup(facts: Facts, header: Header) -> Verdict:
 
 
 def _backup_age(facts: Facts, kind: str, taken_ms: int, fix: str) -> Verdict:
-    age_s = max(0, facts.now_ms - past_ms(taken_ms, facts.now_ms)) / 1000
+    if is_future(taken_ms, facts.now_ms):
+        return Verdict(Result.FAIL, f"the newest {kind} is dated in the future", fix)
+    age_s = max(0, facts.now_ms - taken_ms) / 1000
     detail = f"the newest {kind} is {format_duration(age_s)} old"
     if age_s > facts.backup_age_max_s:
         limit = format_duration(facts.backup_age_max_s)

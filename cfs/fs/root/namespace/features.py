@@ -47,7 +47,7 @@ class Namespace:
             replica=replica,
             view=view,
             shards=shards,
-            clock=runtime.time,
+            clock=runtime.time.latest,
             while_frozen=snapshots.while_frozen,
             worker=watcher,
         )
