@@ -36,7 +36,7 @@ class Losses:
         """False if the writers send lost changes again, as NFS clients do."""
         self.unreported: dict[int, CfsError] = {}
         """The errors that the next fsync of each inode reports."""
-        self._count_at_sync = 0
+        self._since_sync: set[int] = set()
         self._locked_files = 0
         self._recent: deque[int] = deque(maxlen=EXAMPLES)
         self._last_at = -math.inf
@@ -51,6 +51,7 @@ class Losses:
             return
         self._log.put(Event.LOST, ino)
         self.inos.add(ino)
+        self._since_sync.add(ino)
         self.unreported[ino] = error
         if len(self.unreported) > UNREPORTED_MAX:
             del self.unreported[next(iter(self.unreported))]
@@ -69,12 +70,15 @@ class Losses:
             raise FsError(errno.EIO, str(error))
 
     def report_all(self) -> None:
-        """For a sync of the whole client, raise EIO if changes were lost since the last one."""
-        count, self._count_at_sync = self.count - self._count_at_sync, self.count
-        if count and self.are_final:
-            inos = ", ".join(map(str, self._recent))
-            message = f"{count} changes were lost since the last sync; check the inodes {inos}"
-            raise FsError(errno.EIO, message)
+        """For a sync of the whole client, raise EIO once for losses that no fsync has reported."""
+        inos = sorted(self._since_sync & self.unreported.keys())
+        self._since_sync.clear()
+        if inos:
+            raise FsError(
+                errno.EIO,
+                f"changes were lost since the last sync: check inode {inos[0]}"
+                + (f" and {len(inos) - 1} more, which the log lists" if inos[1:] else ""),
+            )
 
     def summary(self) -> LossReport | None:
         """Return the totals for `cfs status`, or None if nothing was lost recently."""
