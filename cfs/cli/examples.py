@@ -387,6 +387,8 @@ cfs s3 defaults --private
 cfs s3 key create --user ann
 # Create a key for one bucket only
 cfs s3 key create --user backup --write archive
+# Keep the key that an application used with MinIO
+cfs s3 key import photo-app --user ann --secret-file secret.txt
 # List the keys and their users
 cfs s3 key list
 # Revoke a leaked key

@@ -76,6 +76,10 @@ ENTRY_CHECKS = 6
 """The feature level for `meta.check_entries`."""
 STAGGERED_SERIALS = 6
 """From this level, each shard numbers its new inodes from its own start."""
+S3_LOCK_CONDITIONS = 6
+"""From this level, bucket policies can have conditions on Object Lock and on the time."""
+S3_KEY_IMPORT = 6
+"""The feature level for adding S3 access keys with a given id and secret."""
 TIERING = 4
 """The cluster feature level that introduced tiering to an S3 bucket."""
 SHARD_INDEXES = 5

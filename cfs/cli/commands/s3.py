@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import getpass
 import json
+import sys
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
@@ -22,14 +24,31 @@ from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_MAP
 from cfs.core.api.root import GetMap
 from cfs.core.api.s3 import READ, WRITE
+from cfs.core.errors import Malformed
 from cfs.fs.display.escaping import one_line
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.s3_identity import identity_of
+from cfs.fs.node.saved_text import encoding_of
 
 app = typer.Typer(help="Manage S3 access keys and buckets.", no_args_is_help=True)
-keys = typer.Typer(help="Create, list and remove S3 access keys.", no_args_is_help=True)
+keys = typer.Typer(help="Create, import, list and remove S3 access keys.", no_args_is_help=True)
 app.add_typer(keys, name="key")
 app.add_typer(s3_bucket.app, name="bucket")
+
+SECRET_BYTES_MAX = 4096
+User = Annotated[
+    str, typer.Option("--user", help="User name or uid that the key acts as. Default: you.")
+]
+Group = Annotated[
+    str, typer.Option("--group", help="Group of new files. Default: the user's primary group.")
+]
+Read = Annotated[
+    list[str] | None, typer.Option("--read", help="Allow reading this bucket. Repeatable.")
+]
+Write = Annotated[
+    list[str] | None,
+    typer.Option("--write", help="Allow reading and writing this bucket. Repeatable."),
+]
 
 
 @app.command("ca")
@@ -69,19 +88,10 @@ def defaults(
 
 @keys.command("create")
 def create_key(
-    user: Annotated[
-        str, typer.Option("--user", help="User name or uid that the key acts as. Default: you.")
-    ] = "",
-    group: Annotated[
-        str, typer.Option("--group", help="Group of new files. Default: the user's primary group.")
-    ] = "",
-    read: Annotated[
-        list[str] | None, typer.Option("--read", help="Allow reading this bucket. Repeatable.")
-    ] = None,
-    write: Annotated[
-        list[str] | None,
-        typer.Option("--write", help="Allow reading and writing this bucket. Repeatable."),
-    ] = None,
+    user: User = "",
+    group: Group = "",
+    read: Read = None,
+    write: Write = None,
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
@@ -106,9 +116,55 @@ def new_key(
     write: list[str] | None = None,
 ) -> admin.S3Secret:
     """Create an S3 access key for a local user, by default the caller."""
-    identity = identity_of(user, group)
-    grants = dict.fromkeys(read or [], READ) | dict.fromkeys(write or [], WRITE)
-    return call_admin(directory, admin.S3KeyCreate(**identity, grants=grants))
+    request = admin.S3KeyCreate(**identity_of(user, group), grants=_grants(read, write))
+    return call_admin(directory, request)
+
+
+@keys.command("import")
+def import_key(
+    access: Annotated[str, typer.Argument(help="The access key; in MinIO, the user's name.")],
+    secret_file: Annotated[
+        Path,
+        typer.Option(help="File that holds the secret key; - is standard input.", parser=Path),
+    ] = Path("-"),
+    user: User = "",
+    group: Group = "",
+    read: Read = None,
+    write: Write = None,
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Add an access key from another S3 service, so that its applications keep their settings.
+
+    The secret is read from a file or standard input, and is not echoed on a terminal. The other
+    options are those of `cfs s3 key create`. Importing the same key again changes nothing.
+    """
+    identity, grants = identity_of(user, group), _grants(read, write)
+    secret = _read_secret(secret_file)
+    call_admin(
+        directory, admin.S3KeyImport(access=access, secret=secret, **identity, grants=grants)
+    )
+    message = f"{access} is imported, and acts as {one_line(identity['user'])}"
+    report("imported", message, as_json=as_json, access=access, user=identity["user"])
+
+
+def _grants(read: list[str] | None, write: list[str] | None) -> dict[str, str]:
+    return dict.fromkeys(read or [], READ) | dict.fromkeys(write or [], WRITE)
+
+
+def _read_secret(file: Path) -> str:
+    """Read a secret key, of which only the line ending is not a part."""
+    if file != Path("-"):
+        with file.open("rb") as stream:
+            data = stream.read(SECRET_BYTES_MAX)
+    elif sys.stdin.isatty():
+        return getpass.getpass("secret key: ")
+    else:
+        data = sys.stdin.buffer.read(SECRET_BYTES_MAX)
+    try:
+        return data.decode(encoding_of(data)).rstrip("\r\n")
+    except UnicodeDecodeError:
+        raise Malformed("the secret key is not text; save it as one line of UTF-8") from None
 
 
 @keys.command("list")

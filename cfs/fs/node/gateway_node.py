@@ -259,6 +259,7 @@ async def serve_s3(
         access=access,
         clock=process.time,
         expiry_clock=process.time.earliest,
+        retention_clock=process.time.latest,
         threads=process.threads,
         entropy=process.entropy,
         hosts=Hosts(domains),

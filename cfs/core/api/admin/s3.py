@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cfs.core.api.admin.request import Done, Request, Rules
+from cfs.core.levels import S3_KEY_IMPORT
 
 
 class S3Secret(msgspec.Struct, frozen=True, kw_only=True):
@@ -19,6 +20,25 @@ class S3KeyCreate(Request[S3Secret], frozen=True, kw_only=True):
 
     RULES = Rules("s3_key_create", primary_only=True)
 
+    user: str
+    uid: int
+    gid: int
+    groups: tuple[int, ...] = ()
+    grants: dict[str, str] = {}
+
+
+class S3KeyImport(Request[Done], frozen=True, kw_only=True):
+    """Add an S3 access key with a given id and secret; repeating it changes nothing.
+
+    Raises Malformed, or Refused if another key has the id or there are too many.
+    """
+
+    RULES = Rules(
+        "s3_key_import", level=S3_KEY_IMPORT, feature="importing a key", primary_only=True
+    )
+
+    access: str
+    secret: str
     user: str
     uid: int
     gid: int

@@ -16,7 +16,7 @@ from cfs.fs.gateway.s3.api.cors import granted
 from cfs.fs.gateway.s3.api.fixed import FixedResponses
 from cfs.fs.gateway.s3.api.form_operations import Check, FormOperations
 from cfs.fs.gateway.s3.api.lock_operations import LockOperations
-from cfs.fs.gateway.s3.api.members import ENCRYPTION, checked
+from cfs.fs.gateway.s3.api.members import AES256, ENCRYPTION, REPORT_ENCRYPTION, checked
 from cfs.fs.gateway.s3.api.object_operations import ObjectOperations
 from cfs.fs.gateway.s3.api.operations import (
     COPIES,
@@ -70,6 +70,7 @@ class Gateway:
         threads: Threads,
         entropy: Entropy,
         expiry_clock: WallClock | None = None,
+        retention_clock: WallClock | None = None,
         hosts: Hosts | None = None,
         proxies: TrustedProxies | None = None,
     ) -> None:
@@ -77,6 +78,7 @@ class Gateway:
         self._hosts = hosts or Hosts()
         self._proxies = proxies or TrustedProxies()
         self._clock = clock
+        self._retention_clock = retention_clock or clock
         self._queue = files.client.queue
         tree = Tree(files, clock, entropy)
         registry = Buckets(files)
@@ -110,7 +112,7 @@ class Gateway:
             settings,
             objects,
             uploads,
-            FixedResponses(buckets),
+            FixedResponses(buckets, files),
             VersionOperations(buckets, lister, versions),
             FormOperations(buckets, writer, objects, self._authenticate),
             AclOperations(buckets, objects),
@@ -155,20 +157,19 @@ class Gateway:
             action=operation.action,
             signed=signed,
             access=self._access.table,
+            time_ns=self._retention_clock.time_ns(),
         )
         # only requests without a body can be retried
         retrying = partial(retry_on_enoent, partial(operation.run, s3_request))
         if request.method in {"GET", "HEAD"}:
-            return await retrying()
+            return _with_encryption(operation, await retrying())
         lost_count = self._queue.lost_count
         response = await (retrying() if operation.name in COPIES else operation.run(s3_request))
         if self._queue.lost_count != lost_count:  # the lost changes may be this request's
             raise S3Error(
                 "ServiceUnavailable", "changes were lost before they were committed; try again"
             )
-        if s3_request.headers.get(ENCRYPTION):  # all data is encrypted
-            response.headers = {**response.headers, ENCRYPTION: "AES256"}
-        return response
+        return _with_encryption(operation, response)
 
     def _operation(
         self, request: Request, query: Mapping[str, str], bucket: str, key: bytes
@@ -221,6 +222,13 @@ class Gateway:
 def refuse(status: int, reason: str, request_id: str) -> Response:
     """Format a refusal by the HTTP layer as an S3 error response."""
     return refusal(by_http_status(status, reason), "", request_id)
+
+
+def _with_encryption(operation: Operation, response: Response) -> Response:
+    """Report that an object is encrypted, as all data is."""
+    if operation.name in REPORT_ENCRYPTION:
+        response.headers = {**response.headers, ENCRYPTION: AES256}
+    return response
 
 
 def _safe_headers(headers: Mapping[str, str]) -> dict[str, str]:

@@ -35,6 +35,8 @@ _FORMAT = Format("the table of S3 access", "gateways that run keep the one they 
 ACCESS = StoredTable("s3", Access, _FORMAT, inline=("keys", "buckets"), in_backup=True)
 _ACCESS_CHARACTERS = string.ascii_uppercase + "234567"
 _SECRET_CHARACTERS = string.ascii_letters + string.digits
+_IMPORTED_ACCESS = re.compile(r"[A-Za-z0-9._+@~-]{3,128}")
+"""Matches the ids that every kind of signature and a policy's principal can hold."""
 _BUCKET = re.compile(r"[A-Za-z0-9._-]{1,255}")
 
 
@@ -50,6 +52,7 @@ class S3Commands:
         self._entropy = entropy
         self.table: Table = {
             admin.S3KeyCreate: self._create_key,
+            admin.S3KeyImport: self._import_key,
             admin.S3KeyRemove: self._remove_key,
             admin.S3KeyList: self._list_keys,
             admin.S3BucketSet: self._set_bucket,
@@ -60,28 +63,38 @@ class S3Commands:
         }
 
     async def _create_key(self, request: admin.S3KeyCreate, _by: str) -> admin.S3Secret:
-        key = Key(
-            access=self._random_string(20, _ACCESS_CHARACTERS),
-            secret=self._random_string(40, _SECRET_CHARACTERS),
-            user=request.user,
-            uid=request.uid,
-            gid=request.gid,
-            groups=request.groups,
-            grants=request.grants,
-            created_ms=self._clock.time_ns() // 1_000_000,
-        )
+        access = self._random_string(20, _ACCESS_CHARACTERS)
+        secret = self._random_string(40, _SECRET_CHARACTERS)
+        await self._add_key(Key(access=access, secret=secret, **msgspec.structs.asdict(request)))
+        return admin.S3Secret(access=access, secret=secret)
+
+    async def _import_key(self, request: admin.S3KeyImport, _by: str) -> admin.Done:
+        if not _IMPORTED_ACCESS.fullmatch(request.access):
+            raise Malformed(
+                f"{request.access!r} cannot be an access key: use 3 to 128 letters, digits and "
+                "characters of . _ - + @ ~"
+            )
+        if not (8 <= len(request.secret) <= 128 and request.secret.isprintable()):
+            raise Malformed("a secret key must be one line of 8 to 128 characters")
+        await self._add_key(Key(**msgspec.structs.asdict(request)))
+        return admin.Done()
+
+    async def _add_key(self, key: Key) -> None:
         for name, grant in key.grants.items():
             check_bucket_name(name)
             if grant not in {READ, WRITE}:
                 raise Malformed(f"a key is granted {READ} or {WRITE} on a bucket, not {grant!r}")
 
         def add(access: Access) -> Access:
+            if key in (msgspec.structs.replace(other, created_ms=0) for other in access.keys):
+                return access
+            _check_unambiguous(key, access)
             if len(access.keys) >= KEYS_MAX:
                 raise Refused(f"the limit of {KEYS_MAX} keys is reached; remove some")
-            return msgspec.structs.replace(access, keys=(*access.keys, key))
+            dated = msgspec.structs.replace(key, created_ms=self._clock.time_ns() // 1_000_000)
+            return msgspec.structs.replace(access, keys=(*access.keys, dated))
 
         await self._change(add)
-        return admin.S3Secret(access=key.access, secret=key.secret)
 
     async def _remove_key(self, request: admin.S3KeyRemove, _by: str) -> admin.Done:
         name = request.access
@@ -180,6 +193,24 @@ class S3Commands:
                 if byte < usable
             )
         return word[:length]
+
+
+def _check_unambiguous(key: Key, access: Access) -> None:
+    """Refuse a key whose id is taken, or that a policy could mistake for another user."""
+    if key.access.isdecimal() and int(key.access) < 1 << 32 and int(key.access) != key.uid:
+        raise Refused(f"policies would take the access key {key.access} for a uid; use another id")
+    for other in access.keys:
+        if other.access == key.access:
+            raise Refused(
+                f"the access key {key.access} exists with another secret, user or buckets; remove "
+                "it first with 'cfs s3 key remove'"
+            )
+        if other.uid != key.uid and (key.access == other.user or key.user == other.access):
+            name = key.access if key.access == other.user else key.user
+            raise Refused(
+                f"{name} would name both a user and another user's access key, which policies "
+                "cannot tell apart; use another id, or give the user by uid"
+            )
 
 
 async def write_access(vault: Vault, replica: RootReplica, access: Access) -> None:

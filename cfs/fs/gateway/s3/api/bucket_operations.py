@@ -13,7 +13,7 @@ from cfs.fs.gateway.s3.api.new_buckets import DEFAULT_REGION, NewBucket
 from cfs.fs.gateway.s3.auth import canned, guests, publication
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.auth.authorization import AccessRequest, Authorization
-from cfs.fs.gateway.s3.auth.policy_conditions import value_of
+from cfs.fs.gateway.s3.auth.condition_keys import value_of
 from cfs.fs.gateway.s3.objects import locks
 from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, Entry, Lister, ListQuery, Page

@@ -78,12 +78,13 @@ class LockOperations:
     async def put_retention(self, request: S3Request) -> Response:
         """Handle S3 `PutObjectRetention`; an empty document removes the retention period."""
         document = parse(await self._buckets.body(request), "Retention")
-        retention = None
+        retention, stated = None, {}
         if document.all():
             mode, until = (document.get(name).strip() for name in ("Mode", "RetainUntilDate"))
             retention = locks.read_retention(mode, until, "MalformedXML")
-        locks.check_future(self._files, retention)
-        await retry_on_enoent(partial(self._retain, request, retention))
+            stated = {locks.MODE: mode, locks.UNTIL: until}
+        locks.check_future(retention, request.time_ns)
+        await retry_on_enoent(partial(self._retain, replace(request, lock=stated), retention))
         return Response()
 
     async def _retain(self, request: S3Request, retention: Retention | None) -> None:
@@ -110,6 +111,7 @@ class LockOperations:
             raise S3Error("MalformedXML", f"Status must be {ON} or {OFF}, not {status}")
         if status == OFF and request.user is not None and request.user.grants:
             raise limited_key(request.user, "lift a legal hold")
+        request = replace(request, lock={locks.HOLD: status})
         await retry_on_enoent(partial(self._hold, request, held=status == ON))
         return Response()
 

@@ -21,6 +21,8 @@ from cfs.net.http.message import Request
 
 META = "x-amz-meta-"
 ENCRYPTION = "x-amz-server-side-encryption"
+AES256 = "AES256"
+TRANSITION_MINIMUM = "x-amz-transition-default-minimum-object-size"
 EVERYWHERE = frozenset({"x-amz-expected-bucket-owner", "x-amz-request-payer"})
 """Headers that every S3 operation accepts. Requester-pays is a no-op: nothing is billed."""
 
@@ -124,7 +126,7 @@ APPLIED: Mapping[str, set[str]] = {
     "PutObjectRetention": _BODY | _VERSION | {_BYPASS},
     "PutObjectLegalHold": _BODY | _VERSION,
     "PutBucketPolicy": _BODY | {"x-amz-confirm-remove-self-bucket-access"},
-    "PutBucketLifecycleConfiguration": _BODY | {"x-amz-transition-default-minimum-object-size"},
+    "PutBucketLifecycleConfiguration": _BODY | {TRANSITION_MINIMUM},
     **dict.fromkeys(
         (
             "GetObjectAcl",
@@ -138,6 +140,7 @@ APPLIED: Mapping[str, set[str]] = {
     **dict.fromkeys(
         (
             "PutBucketCors",
+            "PutBucketEncryption",
             "PutBucketOwnershipControls",
             "PutBucketTagging",
             "PutBucketVersioning",
@@ -151,6 +154,7 @@ APPLIED: Mapping[str, set[str]] = {
             "HeadBucket",
             "DeleteBucket",
             "DeleteBucketCors",
+            "DeleteBucketEncryption",
             "DeleteBucketLifecycle",
             "DeleteBucketOwnershipControls",
             "DeleteBucketPolicy",
@@ -179,6 +183,18 @@ APPLIED: Mapping[str, set[str]] = {
     ),
 }
 
+REPORT_ENCRYPTION = frozenset(
+    {
+        *(name for name, members in APPLIED.items() if ENCRYPTION in members),
+        "GetObject",
+        "HeadObject",
+        "UploadPart",
+        "UploadPartCopy",
+        "CompleteMultipartUpload",
+    }
+)
+"""The operations whose response names the object's encryption."""
+
 UNSUPPORTED: Mapping[str, str] = {
     f"{ENCRYPTION}-customer-": "encryption with a customer's key",
     "x-amz-copy-source-server-side-encryption-": "encryption with a customer's key",
@@ -196,7 +212,8 @@ UNSUPPORTED: Mapping[str, str] = {
 """The unsupported S3 features, by the header name prefix that requests each."""
 
 VALUES: Mapping[str, tuple[str, ...]] = {
-    ENCRYPTION: ("AES256",),
+    ENCRYPTION: (AES256,),
+    TRANSITION_MINIMUM: ("all_storage_classes_128K",),
     f"{ENCRYPTION}-bucket-key-enabled": ("false",),
     "x-amz-storage-class": ("STANDARD",),
     "x-amz-bucket-namespace": ("global",),

@@ -148,6 +148,10 @@ def table_of(
         ("PUT", "bucket", "versioning", "PutBucketVersioning", "", settings.put_versioning),
         ("GET", "bucket", "versions", "ListObjectVersions",
          "ListBucketVersions", versions.list_versions),
+        ("PUT", "bucket", "encryption", "PutBucketEncryption",
+         "PutEncryptionConfiguration", fixed.put_encryption),
+        ("DELETE", "bucket", "encryption", "DeleteBucketEncryption",
+         "PutEncryptionConfiguration", fixed.reset_encryption),
         *_protection_rows(sharing, lists, locks),
         *(
             ("GET", "bucket", subresource, *names, fixed.get)

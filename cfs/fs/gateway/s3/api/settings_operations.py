@@ -8,6 +8,7 @@ from typing import Any
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
 from cfs.fs.gateway.s3.api.lifecycle import read_rules, rule_elements
+from cfs.fs.gateway.s3.api.members import TRANSITION_MINIMUM, VALUES
 from cfs.fs.gateway.s3.objects.settings import (
     CorsRule,
     Settings,
@@ -114,16 +115,24 @@ class SettingsOperations:
             raise S3Error(
                 "NoSuchLifecycleConfiguration", "the bucket has no lifecycle configuration"
             )
-        return xml("LifecycleConfiguration", [("Rule", rule_elements(rule)) for rule in rules])
+        response = xml("LifecycleConfiguration", [("Rule", rule_elements(rule)) for rule in rules])
+        return _with_transition_minimum(response)
 
     async def put_expiry(self, request: S3Request) -> Response:
         """Handle the S3 `PutBucketLifecycleConfiguration` request."""
         tree = parse(await self._body(request), "LifecycleConfiguration")
-        return await self._change(request, swept_ms=0, expiry=read_rules(tree))
+        response = await self._change(request, swept_ms=0, expiry=read_rules(tree))
+        return _with_transition_minimum(response)
 
     async def remove_expiry(self, request: S3Request) -> Response:
         """Handle the S3 `DeleteBucketLifecycle` request."""
         return await self._change(request, expiry=[])
+
+
+def _with_transition_minimum(response: Response) -> Response:
+    """Report the only value that the gateway accepts for this header; Terraform waits for it."""
+    response.headers = {**response.headers, TRANSITION_MINIMUM: VALUES[TRANSITION_MINIMUM][0]}
+    return response
 
 
 def _cors_rule(tree: Tree) -> CorsRule:

@@ -56,7 +56,8 @@ class SharingOperations:
         check_size(body)  # first: a parsed policy stays in a cache
         text = body.decode("utf-8", "replace")
         bucket = await self._buckets.open(request, writes=True)
-        check_policy(text, bucket.name, request.access, by_root=bucket.principal.uid == 0)
+        by_root, level = bucket.principal.uid == 0, self._files.client.router.level()
+        check_policy(text, bucket.name, request.access, by_root=by_root, level=level)
         if bucket.settings.block.block_policy and policy.is_public(text, bucket.name):
             raise S3Error(
                 "AccessDenied",

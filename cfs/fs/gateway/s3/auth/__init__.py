@@ -12,6 +12,7 @@ guests             limits on users admitted by an ACL or by public access
 publication        ties a public bucket to its directory
 actions            policy actions, grouped by the access that they need
 policy             parses and evaluates bucket policies
+condition_keys     the condition keys of policies, and their values in a request
 policy_conditions  policy conditions
 policy_variables   policy variables
 policy_checks      validates new policies

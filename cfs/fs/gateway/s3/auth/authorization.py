@@ -26,9 +26,9 @@ from cfs.core.meta.access import READ, SEARCH, WRITE, may_enter, permits
 from cfs.fs.client.bucket_settings import PREFIX
 from cfs.fs.gateway.s3.auth import actions, grants, guests, policy
 from cfs.fs.gateway.s3.auth.admitted import ABSENT, Admitted
+from cfs.fs.gateway.s3.auth.condition_keys import Values
 from cfs.fs.gateway.s3.auth.grants import Grants
 from cfs.fs.gateway.s3.auth.policy import Verdict
-from cfs.fs.gateway.s3.auth.policy_conditions import Values
 from cfs.fs.gateway.s3.auth.publication import is_published
 from cfs.fs.gateway.s3.auth.users import key_of_user, names_of, uid_of
 from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of

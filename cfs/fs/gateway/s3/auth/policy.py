@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from cfs.core.formats import UNREADABLE
-from cfs.fs.gateway.s3.auth.policy_conditions import Condition, Values, is_like, read_conditions
+from cfs.fs.gateway.s3.auth.condition_keys import Values
+from cfs.fs.gateway.s3.auth.policy_conditions import Condition, is_like, read_conditions
 from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, escaped
 from cfs.fs.gateway.s3.objects.settings import PolicyAuthor, Settings
 from cfs.fs.gateway.s3.protocol.errors import S3Error
@@ -68,7 +69,9 @@ class Statement(NamedTuple):
             and any(matches(item, action.lower()) for item in self.actions) != self.not_actions
             and any(is_like(resource, item, values) for item in self.resources)
             != self.not_resources
-            and all(condition.holds(values) for condition in self.conditions)
+            and all(
+                condition.holds(values, if_deferred=self.allows) for condition in self.conditions
+            )
         )
 
 

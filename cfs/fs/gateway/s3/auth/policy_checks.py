@@ -10,8 +10,11 @@ import json
 import re
 from typing import Any
 
+from cfs.core import levels
 from cfs.core.api.s3 import Access
+from cfs.core.errors import Refused
 from cfs.fs.gateway.s3.auth import actions
+from cfs.fs.gateway.s3.auth.condition_keys import SINCE_LEVEL_6
 from cfs.fs.gateway.s3.auth.policy import (
     ARN,
     PRINCIPAL_KINDS,
@@ -30,7 +33,7 @@ _ON_OBJECTS = tuple(f"s3:{action}".lower() for action in actions.ON_OBJECTS)
 _ON_BUCKETS = tuple(f"s3:{action}".lower() for action in actions.ON_BUCKETS)
 
 
-def check_policy(text: str, bucket: str, access: Access, *, by_root: bool) -> None:
+def check_policy(text: str, bucket: str, access: Access, *, by_root: bool, level: int) -> None:
     """Check a bucket policy that is about to be stored. Raises MalformedPolicy.
 
     Root, who makes the access keys, may name a user ahead of that user's first key.
@@ -54,9 +57,18 @@ def check_policy(text: str, bucket: str, access: Access, *, by_root: bool) -> No
         _check_actions(statement)
         for condition in statement.conditions:
             condition.check()
+            _check_level(condition.key, level)
         compared = (operand for condition in statement.conditions for operand in condition.operands)
         for operand in (*statement.resources, *compared):
             check_variables(operand)
+
+
+def _check_level(key: str, level: int) -> None:
+    if key in SINCE_LEVEL_6:
+        try:
+            levels.require(levels.S3_LOCK_CONDITIONS, level, f"a condition on {key}")
+        except Refused as error:
+            raise _malformed(str(error)) from None
 
 
 def _check_principal(principal: Any, access: Access, *, by_root: bool) -> None:

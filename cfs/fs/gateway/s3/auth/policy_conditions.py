@@ -11,62 +11,28 @@ then holds. Unknown operators and keys are refused when a policy is stored, so n
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable
 from ipaddress import ip_address, ip_network
+from operator import eq, ge, gt, le, lt
 from typing import Any, NamedTuple
-from urllib.parse import unquote
 
 from cfs.fs.gateway.s3.api.members import APPLIED
+from cfs.fs.gateway.s3.auth.condition_keys import BY_OPERATOR, Deferred, Values, is_known
 from cfs.fs.gateway.s3.auth.policy_variables import USER, fill, literal
 from cfs.fs.gateway.s3.protocol.errors import S3Error
-from cfs.fs.gateway.s3.protocol.request import S3Request
+from cfs.fs.gateway.s3.protocol.scalars import read_decimal, read_iso_date
 from cfs.fs.gateway.s3.protocol.wildcards import matches
 
-Values = Callable[[str], str | None]
-"""Callback that returns an S3 request's value for a condition key, or None if absent."""
 Holds = Callable[[str, str], bool]
 """Compares an S3 request's value with an operand of a policy condition."""
 
-_HEADERS = {"aws:referer": "referer", "aws:useragent": "user-agent"}
-_QUERY = {
-    "s3:prefix": "prefix",
-    "s3:delimiter": "delimiter",
-    "s3:max-keys": "max-keys",
-    "s3:versionid": "versionId",
-}
-_OTHERS = {"aws:securetransport", "aws:sourceip", USER, "s3:x-amz-copy-source"}
-_SENT = re.compile(
-    r"s3:x-amz-(acl|content-sha256|grant-[a-z-]+|metadata-directive|server-side-encryption"
-    r"|storage-class)"
-)
 _PREFIX_MIN = {4: 8, 6: 32}
 """By IP version: the shortest network prefix that does not count as public."""
 
 
-def value_of(request: S3Request, name: str) -> str | None:
-    """Return an S3 request's value for a lower-case policy condition key."""
-    if name == "s3:versionid":
-        return request.query.get("versionId") or None
-    if name in _QUERY:  # a parameter that the operation does not apply must not meet a condition
-        return (
-            request.query.get(_QUERY[name]) if _QUERY[name] in APPLIED[request.operation] else None
-        )
-    if name == "aws:securetransport":
-        return str(request.http.secure).lower()
-    if name == "aws:sourceip":
-        return request.http.peer
-    if name == USER:
-        return None if request.user is None else request.user.user
-    value = request.headers.get(_HEADERS.get(name, name.removeprefix("s3:")))
-    if value is not None and name == "s3:x-amz-copy-source":
-        return unquote(value).removeprefix("/")
-    return value
-
-
 def is_like(actual: str, operand: str, values: Values) -> bool:
     """Return whether a string matches a pattern with wildcards and policy variables."""
-    pattern = fill(operand, values(USER), literal)
+    pattern = fill(operand, _user(values), literal)
     return pattern is not None and _fits_filled(actual, pattern)
 
 
@@ -81,27 +47,54 @@ def _is_in(actual: str, operand: str) -> bool:
         return False
 
 
-def _by_number(compare: Callable[[float, float], bool]) -> Holds:
+def _user(values: Values) -> str | None:
+    name = values(USER)
+    return name if isinstance(name, str) else None
+
+
+def _number(text: str) -> float | None:
+    try:
+        number = float(text)
+    except ValueError:
+        return None
+    return number if math.isfinite(number) else None
+
+
+def _seconds(text: str) -> float | None:
+    """Parse a date of a policy: ISO 8601, or seconds since 1970."""
+    if (seconds := read_decimal(text)) is not None:
+        return seconds
+    date = read_iso_date(text)
+    return None if date is None else date.timestamp()
+
+
+def _ordered(read: Callable[[str], float | None], compare: Callable[[float, float], bool]) -> Holds:
     def holds(actual: str, operand: str) -> bool:
-        try:
-            return compare(float(actual), float(operand))
-        except ValueError:
-            return False
+        left, right = read(actual), read(operand)
+        return left is not None and right is not None and compare(left, right)
 
     return holds
 
 
+_READERS = {"numeric": _number, "date": _seconds}
+_ORDERS = {
+    "equals": eq,
+    "lessthan": lt,
+    "lessthanequals": le,
+    "greaterthan": gt,
+    "greaterthanequals": ge,
+}
 _OPERATORS: dict[str, Holds] = {
     "stringequals": lambda has, operands: has == operands,
     "stringequalsignorecase": lambda has, operands: has.lower() == operands.lower(),
     "stringlike": _fits_filled,
     "bool": lambda has, operands: has == operands.lower(),
     "ipaddress": _is_in,
-    "numericequals": _by_number(lambda has, operands: has == operands),
-    "numericlessthan": _by_number(lambda has, operands: has < operands),
-    "numericlessthanequals": _by_number(lambda has, operands: has <= operands),
-    "numericgreaterthan": _by_number(lambda has, operands: has > operands),
-    "numericgreaterthanequals": _by_number(lambda has, operands: has >= operands),
+    **{
+        kind + order: _ordered(read, compare)
+        for kind, read in _READERS.items()
+        for order, compare in _ORDERS.items()
+    },
 }
 _NEGATED = {
     "stringnotequals": "stringequals",
@@ -109,13 +102,8 @@ _NEGATED = {
     "stringnotlike": "stringlike",
     "notipaddress": "ipaddress",
     "numericnotequals": "numericequals",
+    "datenotequals": "dateequals",
 }
-_KEY_OF_KIND = {
-    "bool": "aws:securetransport",
-    "ipaddress": "aws:sourceip",
-    "numeric": "s3:max-keys",
-}
-"""The one condition key that bucket policies support for each non-string operator type."""
 
 
 class Condition(NamedTuple):
@@ -132,9 +120,9 @@ class Condition(NamedTuple):
 
     def check(self) -> None:
         """Refuse a bucket policy condition that no request could meet. Raises MalformedPolicy."""
-        kind = "numeric" if self.operator.startswith("numeric") else self.operator
-        if _KEY_OF_KIND.get(kind, self.key) != self.key:
-            problem = f"{self.operator} compares only {_KEY_OF_KIND[kind]}"
+        kind = next((kind for kind in _READERS if self.operator.startswith(kind)), self.operator)
+        if self.key not in BY_OPERATOR.get(kind, [self.key]):
+            problem = f"{self.operator} compares only {', '.join(BY_OPERATOR[kind])}"
         elif self.key.startswith("s3:x-amz-grant-") and self.key[3:] not in APPLIED["PutObjectAcl"]:
             problem = "there is no such header"
         elif not self.operands:
@@ -144,23 +132,26 @@ class Condition(NamedTuple):
             "false",
         }:
             problem = "its value must be true or false"
-        elif kind == "numeric" and not all(map(_is_number, self.operands)):
-            problem = "its value must be a number"
+        elif kind in _READERS and None in map(_READERS[kind], self.operands):
+            wanted = "a date like 2030-01-01T00:00:00Z" if kind == "date" else "a number"
+            problem = f"its value must be {wanted}"
         elif self.key == "aws:sourceip" and kind != "ipaddress" and "/" in "".join(self.operands):
             problem = "networks are compared by IpAddress and NotIpAddress"
         else:
             return
         raise S3Error("MalformedPolicy", f"the condition on {self.key} cannot hold: {problem}")
 
-    def holds(self, values: Values) -> bool:
+    def holds(self, values: Values, *, if_deferred: bool) -> bool:
         """Return whether an S3 request satisfies the policy condition."""
         actual = values(self.key)
+        if isinstance(actual, Deferred):
+            return if_deferred
         if self.compare is None:
             return str(actual is None).lower() in map(str.lower, self.operands)
         if actual is None:
             return self.if_exists or self.negated
         quote = literal if self.compare is _fits_filled else str
-        filled = (fill(operand, values(USER), quote) for operand in self.operands)
+        filled = (fill(operand, _user(values), quote) for operand in self.operands)
         return (
             any(item is not None and self.compare(actual, item) for item in filled) != self.negated
         )
@@ -193,7 +184,7 @@ def _condition(operator: str, key: str, value: Any) -> Condition:
     if plain not in _OPERATORS and plain != "null":
         raise S3Error("MalformedPolicy", f"conditions with {operator} are not supported")
     key = key.lower()
-    if not (key in _HEADERS or key in _QUERY or key in _OTHERS or _SENT.fullmatch(key)):
+    if not is_known(key):
         raise S3Error("MalformedPolicy", f"conditions on {key} are not supported")
     texts = tuple(_text(item) for item in (value if isinstance(value, list) else [value]))
     if plain == "ipaddress":
@@ -208,13 +199,6 @@ def _text(value: Any) -> str:
     if isinstance(value, str | int | float):
         return str(value)
     raise S3Error("MalformedPolicy", "a condition value must be a string, a number or a boolean")
-
-
-def _is_number(text: str) -> bool:
-    try:
-        return math.isfinite(float(text))
-    except ValueError:
-        return False
 
 
 def _check_network(text: str) -> None:

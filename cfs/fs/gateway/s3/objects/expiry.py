@@ -6,6 +6,9 @@ time and sweeps it. Concurrent sweeps are harmless.
 A rule runs with the credentials of the user who set it, and skips anything that this user may not
 delete. An object's age counts from its arrival (`metadata.arrival_ns`), and a noncurrent version's
 age from the arrival of its successor.
+
+Ages are judged by a time that has certainly been reached. A sweep can take hours, so before each
+deletion it checks that the bucket still has the rule.
 """
 
 from __future__ import annotations
@@ -19,13 +22,19 @@ from functools import partial
 import structlog
 
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.errors import CfsError
+from cfs.core.errors import CfsError, Refused
 from cfs.core.times import past_ms
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed
 from cfs.fs.gateway.s3.objects.listing import Entry, Lister, ListQuery, Page
-from cfs.fs.gateway.s3.objects.metadata import ObjectMetadata, arrival_ns, read_metadata, size_of
+from cfs.fs.gateway.s3.objects.metadata import (
+    ObjectMetadata,
+    arrival_ns,
+    read_metadata,
+    size_of,
+    time_of,
+)
 from cfs.fs.gateway.s3.objects.settings import DAY_MS, ExpiryRule, read_settings, write_setting
 from cfs.fs.gateway.s3.objects.tree import Bucket, ObjectFile, Principal, Tree, suppress_errno
 from cfs.fs.gateway.s3.objects.uploads import Uploads
@@ -111,7 +120,7 @@ class Expiry:
         removed = 0
         if rule.uploads_days:
             removed += await self._abort_uploads(bucket, rule, now_ms)
-        if rule.versions_days or rule.markers:
+        if rule.versions_days or rule.markers or _expires_markers(rule):
             async for page in self._pages(bucket, rule, versions=True):
                 for key in page.with_history:
                     with _skipping():
@@ -119,6 +128,11 @@ class Expiry:
         if (rule.days or rule.date_ms) and rule.date_ms <= now_ms:
             removed += await self._remove(bucket, rule, now_ms)
         return removed
+
+    async def _check_in_force(self, bucket: Bucket, rule: ExpiryRule) -> None:
+        """Raise Refused, which ends a rule's sweep, if the rule may no longer delete."""
+        if rule not in (await read_settings(self._files, bucket.ino)).expiry:
+            raise Refused("the rule was changed or removed while it was applied")
 
     def _author(self, rule: ExpiryRule, directory: Attr) -> Principal:
         """Return the user who set an S3 lifecycle rule.
@@ -153,6 +167,7 @@ class Expiry:
             age_ms = now_ms - arrival_ns(attr, metadata, bucket.name, key) // 1_000_000
             if (rule.days and age_ms < rule.days * DAY_MS) or not _matches(attr, metadata, rule):
                 raise _NotExpired
+            await self._check_in_force(bucket, rule)
 
         removed = 0
         async for page in self._pages(bucket, rule):
@@ -179,6 +194,7 @@ class Expiry:
         async def check(file: ObjectFile) -> None:  # a version that became current again is kept
             if not file.older:
                 raise _NotExpired
+            await self._check_in_force(bucket, rule)
 
         file = await self._tree.lookup(bucket, key)
         versions = await self._versions.of(bucket, key, file.attr.ino if file else 0)
@@ -191,7 +207,10 @@ class Expiry:
                 file.attr, await read_metadata(self._files, file.attr), bucket.name, key
             )
         else:  # a program removed the object at an unknown time, unless there is a marker
-            since_ns = versions[0].attr.btime_ns if removed else now_ms * 1_000_000
+            since_ns = now_ms * 1_000_000
+            if removed:
+                since_ns = max(versions[0].attr.btime_ns, time_of(versions[0].metadata.id))
+        is_old = _expires_markers(rule) and now_ms - since_ns // 1_000_000 >= rule.days * DAY_MS
         deleted = 0
         for number, version in enumerate(older if rule.versions_days else ()):
             expired = now_ms - since_ns // 1_000_000 >= rule.versions_days * DAY_MS
@@ -204,8 +223,8 @@ class Expiry:
                 with _skipping():
                     await self._versions.remove_version(bucket, key, version.id, check)
                     deleted += 1
-        if rule.markers and removed and deleted == len(older):
-            await self._versions.remove_version(bucket, key, versions[0].id)
+        if (rule.markers or is_old) and removed and deleted == len(older):
+            await self._versions.remove_version(bucket, key, versions[0].id, check)
             deleted += 1
         return deleted
 
@@ -216,6 +235,7 @@ class Expiry:
             prefix = rule.prefix.encode()
             if upload.key.startswith(prefix) and age_ms >= rule.uploads_days * DAY_MS:
                 with _skipping():
+                    await self._check_in_force(bucket, rule)
                     await self._uploads.abort(bucket, upload)
                     aborted += 1
         return aborted
@@ -229,6 +249,11 @@ def _skipping() -> Iterator[None]:
     """
     with suppress(_NotExpired), suppress_errno(errno.ENOENT, errno.EACCES, errno.EPERM):
         yield
+
+
+def _expires_markers(rule: ExpiryRule) -> bool:
+    """Return whether a rule's `Days` also removes old markers without versions, as in AWS."""
+    return bool(rule.days) and not (rule.tags or rule.larger or rule.not_empty)
 
 
 def _matches(attr: Attr, metadata: ObjectMetadata, rule: ExpiryRule) -> bool:

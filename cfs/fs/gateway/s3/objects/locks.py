@@ -25,6 +25,7 @@ from cfs.fs.gateway.s3.objects.settings import DAY_MS, LockConfiguration
 from cfs.fs.gateway.s3.objects.tree import Destination, Tree
 from cfs.fs.gateway.s3.objects.versions import NULL, Versions
 from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.scalars import read_iso_date
 
 MODE = "x-amz-object-lock-mode"
 UNTIL = "x-amz-object-lock-retain-until-date"
@@ -44,9 +45,11 @@ class NewLock(NamedTuple):
 
     retention: Retention | None
     hold: bool
+    now_ns: int
+    """The time from which a default retention period counts."""
 
     @classmethod
-    def of(cls, files: Files, bucket: Admitted, headers: Mapping[str, str]) -> NewLock:
+    def of(cls, files: Files, bucket: Admitted, headers: Mapping[str, str], now_ns: int) -> NewLock:
         """Parse the Object Lock headers of a request. Raises S3Error."""
         mode, until, hold = (headers.get(name, "") for name in HEADERS)
         if mode or until or hold:
@@ -55,7 +58,9 @@ class NewLock(NamedTuple):
             raise S3Error("InvalidArgument", f"send both {MODE} and {UNTIL}, or neither")
         if hold not in {"", ON, OFF}:
             raise S3Error("InvalidArgument", f"{HOLD} must be {ON} or {OFF}, not {hold}")
-        return cls(read_retention(mode, until, "InvalidArgument") if mode else None, hold == ON)
+        return cls(
+            read_retention(mode, until, "InvalidArgument") if mode else None, hold == ON, now_ns
+        )
 
     def at(
         self, destination: Destination, tree: Tree, versions: Versions, bucket: Admitted, key: bytes
@@ -80,7 +85,8 @@ class NewLock(NamedTuple):
         files = tree.files
         retention = self.retention
         if retention is None and default.mode:
-            until_ms = files.client.clock.time_ns() // _NS_PER_MS + period_days(default) * DAY_MS
+            begins_ns = self.now_ns + max(0, stored.ctime_ns - stored.btime_ns)  # the upload's end
+            until_ms = begins_ns // _NS_PER_MS + period_days(default) * DAY_MS
             retention = Retention(RetentionMode[default.mode], until_ms * _NS_PER_MS)
         await anchor(tree, bucket, key)
         attr = await files.retention.set(
@@ -119,9 +125,9 @@ def check_enabled(files: Files, bucket: Admitted) -> None:
         )
 
 
-def check_future(files: Files, retention: Retention | None) -> None:
+def check_future(retention: Retention | None, now_ns: int) -> None:
     """Refuse a retain-until date that is not in the future. Raises InvalidArgument."""
-    if retention is not None and retention.until_ns <= files.client.clock.time_ns():
+    if retention is not None and retention.until_ns <= now_ns:
         raise S3Error("InvalidArgument", "the retain-until date must be in the future")
 
 
@@ -130,11 +136,10 @@ def read_retention(mode: str, until: str, code: str) -> Retention:
 
     Raises S3Error with `code`.
     """
-    try:
-        date = datetime.fromisoformat(until)
-    except ValueError:
-        raise S3Error(code, f"{until} is not a date like 2030-01-01T00:00:00Z") from None
-    until_ms = ((date if date.tzinfo else date.replace(tzinfo=UTC)) - _EPOCH) // _MILLISECOND
+    date = read_iso_date(until)
+    if date is None:
+        raise S3Error(code, f"{until} is not a date like 2030-01-01T00:00:00Z")
+    until_ms = (date - _EPOCH) // _MILLISECOND
     if not 0 < until_ms * _NS_PER_MS <= TIME_MAX:
         raise S3Error("InvalidArgument", "a retention period must end between 1970 and 2262")
     return Retention(read_mode(mode, code), until_ms * _NS_PER_MS)

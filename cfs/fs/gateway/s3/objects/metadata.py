@@ -9,6 +9,7 @@ then gets a synthetic ETag that no client mistakes for an MD5, and a version id 
 from __future__ import annotations
 
 import hashlib
+import re
 import stat
 import zlib
 
@@ -31,6 +32,7 @@ See `folders`.
 """
 PARTS_MAX = 10_000
 DERIVED_ID_CHARACTERS = 32
+_ASSIGNED_ID = re.compile(r"[0-9a-f]{24}")
 _TIME_MAX = (1 << 64) - 1
 _LENGTH_BYTES = 5
 """Bytes per packed big-endian part length; a part is at most 5 GiB."""
@@ -145,6 +147,11 @@ def newest_first(time_ns: int) -> str:
     return f"{_TIME_MAX - max(time_ns, 0):016x}"
 
 
+def time_of(version: str) -> int:
+    """Return the cluster's time at which a version id was assigned; 0 if it holds none."""
+    return _TIME_MAX - int(version[:16], 16) if _ASSIGNED_ID.fullmatch(version) else 0
+
+
 def derived_id(attr: Attr) -> str:
     """Return the version id of a file that cannot have the id it was stored with.
 
@@ -187,9 +194,10 @@ def arrival_ns(attr: Attr, metadata: ObjectMetadata, bucket: str, key: bytes) ->
     """Return when a file appeared under its S3 key, or an upper bound if that is unknown.
 
     Programs can set a file's mtime and bring old files in by renaming, but cannot set its ctime.
+    A version id corrects these times if the writer's clock was behind.
     """
     if metadata.version == attr.data_version and metadata.key in {0, key_digest(bucket, key)}:
-        return min(max(attr.btime_ns, attr.mtime_ns), attr.ctime_ns)
+        return max(min(max(attr.btime_ns, attr.mtime_ns), attr.ctime_ns), time_of(metadata.id))
     return attr.ctime_ns
 
 

@@ -163,14 +163,18 @@ def check_size(encoded: bytes) -> None:
         raise S3Error("EntityTooLarge", "the bucket setting exceeds the limit of 64 KiB")
 
 
-async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> None:
-    """Set one S3 bucket setting, as the bucket's owner. Raises AccessDenied, EntityTooLarge."""
-    attr = await files.getattr(bucket.ino)
-    principal = bucket.principal
+async def check_owner(files: Files, bucket: Bucket) -> None:
+    """Raise AccessDenied unless the requester may change a bucket's settings."""
+    attr, principal = await files.getattr(bucket.ino), bucket.principal
     if principal.caller is not None and principal.uid != attr.uid:
         raise S3Error("AccessDenied", f"bucket {bucket.name} belongs to another user")
+
+
+async def write_setting(files: Files, bucket: Bucket, name: str, value: Any) -> None:
+    """Set one S3 bucket setting, as the bucket's owner. Raises AccessDenied, EntityTooLarge."""
+    await check_owner(files, bucket)
     if name == "expiry":
-        author = principal.caller or Caller()
+        author = bucket.principal.caller or Caller()
         value = [msgspec.structs.replace(rule, author=author) for rule in value]
     encoded = msgspec.json.encode(value)
     check_size(encoded)

@@ -33,6 +33,10 @@ class S3Request:
     """The operation's action name in bucket policies."""
     signed: Signed | None
     access: Access
+    time_ns: int
+    """When the request arrived, by the clock with which retention periods begin."""
+    lock: Mapping[str, str] | None = None
+    """The Object Lock in the request's document, in the form of headers, once it has been read."""
 
     @property
     def headers(self) -> Mapping[str, str]:

@@ -18,6 +18,15 @@ def read_decimal(text: str) -> int | None:
     return int(text) if len(text) <= DIGITS_MAX and text.isascii() and text.isdecimal() else None
 
 
+def read_iso_date(text: str) -> datetime | None:
+    """Parse an ISO 8601 date, in UTC by default; return None if it is invalid."""
+    try:
+        date = datetime.fromisoformat(text)
+    except ValueError:
+        return None
+    return date if date.tzinfo else date.replace(tzinfo=UTC)
+
+
 def read_http_date(text: str) -> datetime | None:
     """Parse an HTTP date, in UTC by default; return None if it is invalid."""
     try:

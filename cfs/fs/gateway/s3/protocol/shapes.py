@@ -75,6 +75,9 @@ SHAPES: Mapping[str, Shape] = {
         "BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"
     ),
     "Retention": _shape("Mode", "RetainUntilDate"),
+    "ServerSideEncryptionConfiguration": _shape(
+        Rule=_shape("BucketKeyEnabled", ApplyServerSideEncryptionByDefault=_shape("SSEAlgorithm"))
+    ),
     "Tagging": _shape(TagSet=_shape(Tag=_TAGS)),
     "VersioningConfiguration": _shape("Status", "MfaDelete"),
 }
@@ -84,6 +87,8 @@ UNSUPPORTED = frozenset(
     {
         "Transition",
         "NoncurrentVersionTransition",
+        "KMSMasterKeyID",
+        "BlockedEncryptionTypes",
         "Location",
         "Bucket",
         "ChecksumXXHASH3",

@@ -235,3 +235,15 @@ def test_the_owner_controls_prefixes_that_others_create(users: Users, writer: st
     for key in keys_of(ann, bucket):
         ann.delete_object(Bucket=bucket, Key=key)
     assert Mount(users.served, bucket).names() == []
+
+
+def test_no_lifecycle_rule_deletes_a_recovered_copy(users: Users) -> None:
+    ann, bucket = users.ann, users.bucket("k")
+    rule = {"Status": "Enabled", "Filter": {}, "Expiration": {"Date": "2020-01-01T00:00:00Z"}}
+    ann.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": [rule]})
+    source = snapshot(users, f"/{bucket}")
+    for name, restore in (("restored", True), ("cloned", False)):
+        copy(users, source, f"/{bucket}-{name}", restore=restore)
+    users.served.do(users.served.gateway.expiry.run_once)
+    left = [keys_of(ann, bucket + name) for name in ("", "-restored", "-cloned")]
+    assert left == [[], ["k"], ["k"]]

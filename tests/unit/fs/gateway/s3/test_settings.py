@@ -5,8 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from unittest import mock
 
-from tests.unit.fs.gateway.s3.served import BOTH_LAYOUTS, http_request
+from cfs.fs.gateway.s3.objects.settings import write_setting
+from tests.unit.fs.gateway.s3.served import ANN, BOTH_LAYOUTS, http_request
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
+from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
 
 
 def test_tags(s3, bucket):
@@ -241,3 +243,71 @@ def test_every_response_reports_the_same_owner(s3, bucket) -> None:
         *s3.list_object_versions(Bucket=bucket)["Versions"],
     ]
     assert [answer["Owner"] for answer in answers] == [{"ID": "0", "DisplayName": "root"}] * 5
+
+
+def test_the_encryption_can_be_set_to_what_it_is(s3, served, bucket):
+    def put(client, algorithm, **more):
+        rule = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": algorithm}, **more}
+        configuration = {"ServerSideEncryptionConfiguration": {"Rules": [rule]}}
+        client.put_bucket_encryption(Bucket=bucket, **configuration)
+        assert configuration.items() <= s3.get_bucket_encryption(Bucket=bucket).items()
+
+    put(s3, "AES256", BucketKeyEnabled=False)
+    s3.delete_bucket_encryption(Bucket=bucket)
+    assert code_of(lambda: put(s3, "aws:kms")) == "NotImplemented"
+    assert code_of(lambda: put(s3, "AES256", BucketKeyEnabled=True)) == "NotImplemented"
+    assert code_of(lambda: put(served.client(ANN), "AES256")) == "AccessDenied"
+
+
+def expire(s3, bucket, **options):
+    rule = {"Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Days": 3}}
+    rules = {"Rules": [rule | {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}}]}
+    s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration=rules, **options)
+
+
+def test_the_transition_minimum_reads_back_or_is_refused(s3, bucket):
+    name = "TransitionDefaultMinimumObjectSize"
+    refused = code_of(expire, s3=s3, bucket=bucket, **{name: "varies_by_storage_class"})
+    assert refused == "InvalidArgument"
+    expire(s3, bucket, **{name: "all_storage_classes_128K"})
+    assert s3.get_bucket_lifecycle_configuration(Bucket=bucket)[name] == "all_storage_classes_128K"
+    s3.delete_bucket_lifecycle(Bucket=bucket)
+
+
+def test_days_remove_a_delete_marker_of_that_age(s3, served, bucket):
+    set_versioning(s3, bucket)
+    s3.put_object(Bucket=bucket, Key="k")
+    s3.delete_object(Bucket=bucket, Key="k")
+    expire(s3, bucket)
+    for days, left in ((2, 1), (4, 0)):
+        sweep(served, time.time_ns(), days)
+        assert len(versions_of(s3, bucket)) == left
+
+
+def test_a_writer_whose_clock_is_behind_makes_no_version_expire(s3, served, bucket, monkeypatch):
+    set_versioning(s3, bucket)
+    expire(s3, bucket)
+    year_ago_ns = time.time_ns() - 365 * 86_400 * 10**9
+    s3.put_object(Bucket=bucket, Key="k")
+    with monkeypatch.context() as patch:
+        patch.setattr(served.gateway.expiry._files.client.clock, "time_ns", lambda: year_ago_ns)
+        s3.put_object(Bucket=bucket, Key="k")
+    sweep(served, time.time_ns(), 0)
+    assert [marker for *_, marker in versions_of(s3, bucket)] == [False, False]
+    s3.delete_bucket_lifecycle(Bucket=bucket)
+
+
+def test_a_sweep_ends_when_its_rule_is_removed(s3, served, bucket, monkeypatch):
+    for key in "abc":
+        s3.put_object(Bucket=bucket, Key=key)
+    expire(s3, bucket)
+    versions = served.gateway.expiry._versions
+    remove = versions.remove
+
+    async def remove_with_rule(opened, *arguments):
+        await remove(opened, *arguments)
+        await write_setting(served.files, opened, "expiry", [])
+
+    monkeypatch.setattr(versions, "remove", remove_with_rule)
+    sweep(served, time.time_ns(), 4)
+    assert keys_of(s3, bucket) == ["b", "c"]
