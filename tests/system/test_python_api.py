@@ -3,6 +3,7 @@
 import errno
 import gc
 import os
+import pickle
 import random
 import re
 import stat
@@ -12,6 +13,7 @@ import textwrap
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import fsspec
 import pytest
@@ -146,6 +148,69 @@ def test_a_closed_file_survives_an_exit_without_cleanup(cluster):
     assert (cluster.mount / "killed/final").read_text() == "kept"
 
 
+@pytest.mark.parametrize(("mode", "buffering"), [("w", -1), ("ab", 4096), ("w+b", 4096), ("wb", 0)])
+def test_signals_lose_and_repeat_no_write(cluster, mode, buffering):
+    """An interrupted write may be in the file or not. Every other one is there once, in order."""
+    program = f"""
+        import cfs, random, signal
+        def interrupt(*_):
+            global armed
+            if armed:
+                armed = False
+                raise KeyboardInterrupt
+        armed, rng = False, random.Random(1)
+        signal.signal(signal.SIGALRM, interrupt)
+        with cfs.connect() as fs, fs.open("/signals-{mode}", "{mode}", {buffering}) as file:
+            signal.setitimer(signal.ITIMER_REAL, 0.0007, 0.0007)
+            for number in range(1500):
+                line = "%d %s\\n" % (number, "x" * rng.choice([10, 3000, 9000]))
+                line = line.encode() if "b" in "{mode}" else line
+                try:
+                    armed = True
+                    file.write(line)
+                    armed = False
+                except KeyboardInterrupt:
+                    print(number)
+            signal.setitimer(signal.ITIMER_REAL, 0)
+    """
+    interrupted = set(map(int, python(cluster.state, program).split()))
+    lines = [line.split() for line in (cluster.mount / f"signals-{mode}").read_text().splitlines()]
+    numbers = [int(number) for number, _ in lines]
+    assert interrupted
+    assert numbers == sorted(set(numbers))
+    assert set(numbers) | interrupted == set(range(1500))
+    assert {len(text) for _, text in lines} == {10, 3000, 9000}
+
+
+def test_wrapped_files_that_are_left_open_are_complete_after_exit(cluster):
+    program = """
+        import cfs, fsspec, io
+        files = [
+            fsspec.filesystem("cfs").open("/left/0", "w"),
+            fsspec.open("cfs:///left/1", "w").open(),
+            io.TextIOWrapper(cfs.connect().open("/left/2", "wb")),
+            fsspec.filesystem("cfs").open("/left/3.gz", "w", compression="gzip"),
+            fsspec.open("cfs:///left/4.xz", "wt", compression="xz").open(),
+        ]
+        for file in files:
+            file.write("kept")
+    """
+    python(cluster.state, program)
+    left = fsspec.open_files(f"{cluster.mount}/left/*", "r", compression="infer")
+    with left as files:
+        assert [file.read() for file in files] == ["kept"] * 5
+
+
+@pytest.mark.acceptance
+def test_zarr_xarray_and_dask(cluster, tmp_path):
+    (analysis,) = (TOP / ".venv/clients/lib").glob("*/site-packages")
+    program = (TOP / "tests/system/array_programs.py").read_text()
+    script = tmp_path / "arrays.py"  # worker processes import it again
+    script.write_text(f"import sys; sys.path.append({str(analysis)!r})\n{program}")
+    environment = {**os.environ, "CFS_DIR": str(cluster.state)}
+    assert run(sys.executable, script, cluster.mount, env=environment).stdout.endswith("done\n")
+
+
 def test_a_file_collected_on_the_client_thread_is_flushed(client, cluster):
     files = [client.open("/forgotten", "w+")]
     files[0].write("kept")
@@ -252,6 +317,78 @@ class TestFsspec(
         fs.rm("/doomed", recursive=True)
         assert not fs.exists("/doomed")
         assert fs.cat("/outside/file") == b"kept"
+
+    @pytest.mark.parametrize(
+        ("source", "target", "expected"),
+        [
+            ("a", "new", "b/a/old new/d/y new/x"),
+            ("a", "b", "b/a/d/y b/a/old b/a/x"),
+            ("a/", "b", "b/a/old b/d/y b/x"),
+            ("a/x", "b/", "a/d/y b/a/old b/x"),
+            ("a/*", "b", "b/a/old b/d/y b/x"),
+            ("**/y", "new", "a/x b/a/old new/y"),
+            (["a/x", "a/d"], "b", "b/a/old b/d/y b/x"),
+            (["a/x", "a/d/y"], ["x", "y"], "b/a/old x y"),
+            ("a/x", "a", "a/d/y a/x b/a/old"),
+            ("a", "a/d", "EINVAL"),
+            ("a/", "a/d/e", "EINVAL"),
+            (["a/x", "a/d/y"], ["z", "z"], "EEXIST"),
+            (["a/x", "a/d/y"], ["a/d/y", "z"], "EEXIST"),
+            (["a/x", "missing"], "b", "ENOENT"),
+        ],
+    )
+    def test_every_move_is_a_rename(self, fs, tmp_path, source, target, expected):
+        def files():
+            rows = fs.find(top, detail=True).values()
+            return {row["name"][len(top) :]: row["ino"] for row in rows if not row["islink"]}
+
+        def below(paths):
+            return top + paths if isinstance(paths, str) else [top + path for path in paths]
+
+        top = f"/{tmp_path.name}/"
+        fs.pipe(dict.fromkeys(below(["a/x", "a/d/y", "b/a/old"]), b""))
+        fs.client.symlink("loop", top + "a/d/loop")
+        before = files()
+        error = outcome(lambda: fs.mv(below(source), below(target), recursive=True))
+        assert (error or " ".join(files())) == expected
+        assert sorted(files().values()) == sorted(before.values())
+        assert not error or files() == before
+
+    def test_listings_and_copies_do_not_descend_through_links(self, fs):
+        fs.pipe_file("/links/d/file", b"data")
+        for name, text in {"dir": "d", "file": "d/file", "loop": "loop", "none": "x"}.items():
+            fs.client.symlink(text, f"/links/{name}")
+        fs.copy("/links", "/links-copy", recursive=True)
+        for top in ("/links", "/links-copy"):
+            kinds = [row["type"] for row in fs.find(top, detail=True).values()]
+            assert kinds == ["file", "other", "file", "other", "other"]
+            assert fs.ls(f"{top}/dir", detail=False) == [f"{top}/dir/file"]
+
+    def test_a_timeout_is_not_an_empty_directory(self, fs, monkeypatch):
+        fs.pipe_file("/slow/d/file", b"")
+        scandir, timeout = fs.client.scandir, OSError(errno.ETIMEDOUT, "timed out")
+        fails = mock.Mock(side_effect=timeout)
+        monkeypatch.setattr(fs.client, "scandir", lambda p: (scandir if p == "/slow" else fails)(p))
+        assert outcome(fs.find, "/slow") == "ETIMEDOUT"
+
+    @pytest.mark.parametrize("wrapper", ["blockcache", "filecache", "simplecache"])
+    def test_caching_wrappers(self, fs, tmp_path, wrapper):
+        data, url = random.Random(1).randbytes(100_000), f"{wrapper}::cfs:///cached/{wrapper}"
+        options = {"cfs": fs.storage_options, wrapper: {"cache_storage": str(tmp_path)}}
+        with fsspec.open(url, "wb", **options) as file:
+            file.write(data)
+        for _ in range(2):  # the second time, only the cache has these bytes
+            with fsspec.open(url, **options) as file:
+                assert (file.seek(70_000), file.read(9)) == (70_000, data[70_000:70_009])
+            fs.pipe_file(f"/cached/{wrapper}", bytes(len(data)))
+
+    @pytest.mark.parametrize("options", [{}, {"cache_type": "readahead"}])
+    def test_a_pickled_file_continues_at_its_position(self, fs, options):
+        fs.pipe_file("/pickled", b"0123456789")
+        with fs.open("/pickled", **options) as file:
+            file.read(4)
+            with pickle.loads(pickle.dumps(file)) as copy:  # noqa: S301 - made here
+                assert (copy.size, copy.read(), file.read()) == (10, b"456789", b"456789")
 
 
 def test_a_client_continues_without_a_storage_node(client, cluster):

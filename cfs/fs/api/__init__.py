@@ -2,6 +2,8 @@
 
 blocking      `connect` and `Client`: the API for ordinary programs
 raw_file      an open file of a blocking client, as the `io` module needs it
+streams       the buffers above a raw file, and flushing those that programs add
+calls         a call to the background thread, which runs once whatever signals arrive
 connection    the background thread of a blocking client, and its replacement after a fork
 asynchronous  `connect_async` and `AsyncClient`: the same operations for trio programs
 async_file    an open file of a trio client, and the modes of `open`
@@ -9,6 +11,7 @@ resolver      path resolution with the caller's permissions
 records       results: `os.stat_result`, directory entries, snapshots
 os_errors     translation of CFS errors to `OSError`
 filesystem    the fsspec implementation behind `cfs://` URLs
+moves         fsspec's `mv`, as renames
 """
 
 from cfs.fs.api.async_file import AsyncFile

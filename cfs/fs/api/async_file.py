@@ -98,24 +98,34 @@ class AsyncFile(trio.abc.AsyncResource):
     async def write(self, data: bytes | bytearray | memoryview) -> int:
         """Write all of `data` at the current position, and return its length in bytes."""
         async with self._position_lock:
-            count = await self.pwrite(data, self._position)
+            with memoryview(data).cast("B") as view:
+                self._check(writes=True)
+                count = 0
+                while count < len(view):  # a cancelled write leaves the position after its bytes
+                    written = await self.write_piece(view[count:], self._position)
+                    count, self._position = count + written, self._position + written
             if self._flags & os.O_APPEND:
                 await self.seek(0, os.SEEK_END)
-            else:
-                self._position += count
             return count
 
     async def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> int:
         """Write all of `data` at `offset`, or at the end of a file opened for appending."""
         self._check(offset=offset, writes=True)
         count = 0
-        with os_errors(self.name), memoryview(data).cast("B") as view:
-            await drop_privileges(self._files, self.ino, self._caller)
+        with memoryview(data).cast("B") as view:
             while count < len(view):
-                await trio.lowlevel.checkpoint()
-                piece = bytes(view[count : count + IO_BYTES])
-                count += await self._files.write(self._handle, offset + count, piece)
+                count += await self.write_piece(view[count:], offset + count)
         return count
+
+    async def write_piece(self, data: bytes | memoryview, offset: int) -> int:
+        """Write the beginning of `data` as `pwrite` does, and return the number of bytes."""
+        self._check(offset=offset, writes=True)
+        await trio.lowlevel.checkpoint()
+        if not (piece := bytes(data[:IO_BYTES])):
+            return 0
+        with os_errors(self.name):
+            await drop_privileges(self._files, self.ino, self._caller)
+            return await self._files.write(self._handle, offset, piece)
 
     async def truncate(self, size: int | None = None) -> int:
         """Set the size of the file, by default to the current position, and return the size."""

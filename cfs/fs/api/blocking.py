@@ -12,8 +12,9 @@ from typing import IO, Any, Self, TypeVar, cast
 from cfs.fs.api.async_file import flags_of
 from cfs.fs.api.asynchronous import AsyncClient, find_identity
 from cfs.fs.api.connection import Connection
-from cfs.fs.api.raw_file import RawFile
+from cfs.fs.api.raw_file import RawFile, UnbufferedFile
 from cfs.fs.api.records import AnyPath, DirEntry, Snapshot
+from cfs.fs.api.streams import Reader, Updater, Writer
 
 BUFFER_BYTES = 128 << 10
 """The default buffer size of a file, large enough to amortize the switch between threads."""
@@ -78,13 +79,21 @@ class Client:
         if is_text and buffering == 0:
             raise ValueError("a text file cannot be unbuffered")
         binary_mode = mode.replace("t", "") + "b" if is_text else mode
-        stream: Any = RawFile(self._connection, path, binary_mode, permissions)
+        connection = self._connection
+        stream: Any
         if buffering:
-            one_way = io.BufferedReader if "r" in mode else io.BufferedWriter
-            buffered = io.BufferedRandom if "+" in mode else one_way
-            stream = buffered(stream, buffering if buffering > 1 else BUFFER_BYTES)
+            size = buffering if buffering > 1 else BUFFER_BYTES
+            layer = Updater if "+" in mode else Reader if "r" in mode else Writer
+            stream = layer(RawFile(connection, path, binary_mode, permissions, size), size)
+            if layer is Reader:
+                stream.reopen = functools.partial(Client.open, self, path, "rb", size)
+        else:
+            stream = UnbufferedFile(connection, path, binary_mode, permissions)
         if is_text:
-            stream = io.TextIOWrapper(stream, encoding, errors, newline, buffering == 1)
+            # Text that waited in this layer would be dropped if a signal interrupted its write.
+            stream = io.TextIOWrapper(
+                stream, encoding, errors, newline, buffering == 1, write_through=True
+            )
             stream.mode = mode
         self._connection.thread().open_files.add(stream)
         return cast("IO[Any]", stream)

@@ -7,7 +7,6 @@ leaves the inherited state untouched, and connects again at its first call.
 
 from __future__ import annotations
 
-import errno
 import math
 import multiprocessing.util
 import os
@@ -22,6 +21,8 @@ from typing import IO, Any, TypeVar
 import trio
 
 from cfs.fs.api.asynchronous import AsyncClient, connect_async
+from cfs.fs.api.calls import Call, not_connected
+from cfs.fs.api.streams import close_all
 from cfs.net.system import WORKER_NAME
 
 _T = TypeVar("_T")
@@ -34,9 +35,9 @@ class ClientThread:
         self._pid = os.getpid()
         self.open_files: weakref.WeakSet[IO[Any]] = weakref.WeakSet()
         """The files whose buffers are flushed before the client closes."""
-        self._defer, self._deferred = trio.open_memory_channel[Callable[[], Awaitable[object]]](
-            math.inf
-        )
+        self._defer, self._deferred = trio.open_memory_channel[Call[Any]](math.inf)
+        self._calls: trio.Nursery
+        self._latest = threading.local()
         self._connected: Future[tuple[AsyncClient, trio.lowlevel.TrioToken]] = Future()
         self._failure: BaseException | None = None
         self._thread = threading.Thread(
@@ -52,10 +53,33 @@ class ClientThread:
 
     def call(self, operation: Callable[[], Awaitable[_T]]) -> _T:
         """Run an operation on the client's thread and wait for its result."""
+        return self.run(self.new_call(operation))
+
+    def new_call(self, operation: Callable[[], Awaitable[_T]]) -> Call[_T]:
+        """Return a call that follows this thread's last one, which may still be running."""
+        return Call(operation, after=getattr(self._latest, "call", None))
+
+    def run(self, call: Call[_T]) -> _T:
+        """Start a call unless it has begun, and wait for its result.
+
+        A call that a signal has interrupted goes on, and ends before the client closes.
+        """
+        if not call.is_done:
+            self._latest.call = call
+            try:
+                self._token.run_sync_soon(self._start, call)
+            except trio.RunFinishedError:
+                raise not_connected() from self._failure
+        result = call.result()
+        if getattr(self._latest, "call", None) is call:
+            self._latest.call = None
+        return result
+
+    def _start(self, call: Call[Any]) -> None:
         try:
-            return trio.from_thread.run(operation, trio_token=self._token)
-        except (trio.RunFinishedError, trio.Cancelled):
-            raise OSError(errno.ENOTCONN, "the CFS client is closed") from self._failure
+            self._calls.start_soon(call.run)
+        except RuntimeError:  # the nursery is closed
+            call.refuse()
 
     @property
     def is_current(self) -> bool:
@@ -63,23 +87,23 @@ class ClientThread:
         current = threading.current_thread()
         return current is self._thread or current.name == WORKER_NAME
 
-    def defer(self, operation: Callable[[], Awaitable[object]]) -> None:
-        """Queue an operation without waiting. Queued operations run in order, before `close`."""
-        self._token.run_sync_soon(self._defer.send_nowait, operation)
+    def defer(self, call: Call[Any]) -> None:
+        """Queue a call without waiting. Queued calls run in order, before `close`."""
+        self._token.run_sync_soon(self._defer.send_nowait, call)
 
-    def close(self) -> None:
-        """Close all open files, end the session and stop the thread."""
+    def close(self, *, at_exit: bool = False) -> None:
+        """Close all open files, end the session and stop the thread; this can be repeated."""
         with ExitStack() as steps:
             steps.callback(self._shut_down)
-            for file in list(self.open_files):
-                steps.callback(_close_file, file)
+            close_all(self.open_files, with_wrappers=at_exit)
 
     def _shut_down(self) -> None:
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self._defer.close)
         self._thread.join()
-        if self._failure is not None:
-            raise self._failure
+        failure, self._failure = self._failure, None
+        if failure is not None:
+            raise failure
 
     def _run(self, directory: Path) -> None:
         try:
@@ -90,13 +114,11 @@ class ClientThread:
                 self._connected.set_exception(error)
 
     async def _serve(self, directory: Path) -> None:
-        async with connect_async(directory) as client:
+        async with connect_async(directory) as client, trio.open_nursery() as self._calls:
             self._connected.set_result((client, trio.lowlevel.current_trio_token()))
-            async for operation in self._deferred:
-                try:
-                    await operation()
-                except OSError as error:
-                    self._failure = error
+            async for call in self._deferred:
+                await call.run()
+                self._failure = call.error or self._failure
 
 
 class Connection:
@@ -106,7 +128,7 @@ class Connection:
         self.directory = directory
         self._lock = threading.Lock()
         self._thread: ClientThread | None = None
-        self._finalize: Callable[[], object] = lambda: None
+        self._finalize: multiprocessing.util.Finalize[..., None] | None = None
         self._closed = False
         _CONNECTIONS.add(self)
 
@@ -114,20 +136,22 @@ class Connection:
         """Return the client thread of this process, connecting first if there is none."""
         with self._lock:
             if self._closed:
-                raise OSError(errno.ENOTCONN, "the CFS client is closed")
+                raise not_connected()
             if self._thread is None:
                 self._thread = ClientThread(self.directory)
                 # Unlike `atexit`, this also runs in workers, and never in another process.
                 self._finalize = multiprocessing.util.Finalize(
-                    None, self._thread.close, exitpriority=0
+                    None, self._thread.close, kwargs={"at_exit": True}, exitpriority=0
                 )
             return self._thread
 
     def close(self) -> None:
-        """Close the connection of this process. Later calls do nothing."""
+        """Close the connection of this process. If a signal interrupts this, exit finishes it."""
         with self._lock:
             self._closed = True
-        self._finalize()
+        if self._thread is not None and self._finalize is not None:
+            self._thread.close()
+            self._finalize.cancel()
 
     def abandon(self) -> None:
         """In a forked child, drop the inherited cluster connection without running finalizers."""
@@ -138,11 +162,6 @@ class Connection:
 
 _CONNECTIONS: weakref.WeakSet[Connection] = weakref.WeakSet()
 _INHERITED: list[ClientThread | None] = []
-
-
-def _close_file(file: IO[Any]) -> None:
-    with suppress(ValueError):  # the program has detached the underlying stream
-        file.close()
 
 
 def _after_fork() -> None:
