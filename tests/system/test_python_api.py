@@ -387,7 +387,7 @@ class TestFsspec(
         fs.pipe_file("/pickled", b"0123456789")
         with fs.open("/pickled", **options) as file:
             file.read(4)
-            with pickle.loads(pickle.dumps(file)) as copy:  # noqa: S301 - made here
+            with pickle.loads(pickle.dumps(file)) as copy:
                 assert (copy.size, copy.read(), file.read()) == (10, b"456789", b"456789")
 
 

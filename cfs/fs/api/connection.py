@@ -24,6 +24,7 @@ from cfs.fs.api.asynchronous import AsyncClient, connect_async
 from cfs.fs.api.calls import Call, not_connected
 from cfs.fs.api.streams import close_all
 from cfs.net.system import WORKER_NAME
+from cfs.net.tasks import open_tasks
 
 _T = TypeVar("_T")
 
@@ -114,7 +115,7 @@ class ClientThread:
                 self._connected.set_exception(error)
 
     async def _serve(self, directory: Path) -> None:
-        async with connect_async(directory) as client, trio.open_nursery() as self._calls:
+        async with connect_async(directory) as client, open_tasks() as self._calls:
             self._connected.set_result((client, trio.lowlevel.current_trio_token()))
             async for call in self._deferred:
                 await call.run()
@@ -128,7 +129,7 @@ class Connection:
         self.directory = directory
         self._lock = threading.Lock()
         self._thread: ClientThread | None = None
-        self._finalize: multiprocessing.util.Finalize[..., None] | None = None
+        self._finalize: multiprocessing.util.Finalize[None] | None = None
         self._closed = False
         _CONNECTIONS.add(self)
 

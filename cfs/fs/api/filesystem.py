@@ -189,6 +189,12 @@ class CfsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         self.open(path, "wb" if truncate else "ab").close()
         self.client.utime(self._strip_protocol(path))
 
+    def open(self, *arguments: Any, **options: Any) -> Any:
+        file = super().open(*arguments, **options)
+        if isinstance(file, io.TextIOWrapper):
+            file.reconfigure(write_through=True)  # as in `Client.open`
+        return file
+
     def _open(
         self,
         path: str,

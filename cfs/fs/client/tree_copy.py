@@ -197,9 +197,6 @@ class TreeCopy:
             await self._file(Listed(name, source, 0, 0, attr), parent)
             return
         if not attr.nlink:  # in the trash, and empty: `parent` has taken its place
-            target = await self._files.getattr(parent)
-            if self._entries.owns(target) and not await self._entries.settings(parent):
-                await self._configure(parent, await self._settings_of(attr))
             await self._finish(attr, parent)
             return
         if source < SNAPSHOT_BIT:
@@ -331,7 +328,8 @@ class TreeCopy:
         made = await files.mkdir(parent, name, 0o700, uid=owner.uid, gid=owner.gid, caller=caller)
         if settings:
             adapt = bucket_settings.recreated if self._restore else bucket_settings.cloned
-            await self._configure(made.ino, adapt(settings))
+            for setting, value in adapt(settings).items():
+                await files.setxattr(made.ino, setting, value)
             await files.rename(parent, name, parent, listed.name, RENAME_NOREPLACE, caller=caller)
         return made
 
@@ -340,10 +338,6 @@ class TreeCopy:
         if self._caller is not None and not (self._restore and self._entries.owns(source)):
             return {}
         return await self._entries.settings(source.ino)
-
-    async def _configure(self, directory: int, settings: dict[bytes, bytes]) -> None:
-        for name, value in settings.items():
-            await self._files.setxattr(directory, name, value)
 
     async def _clean(self, frame: DirectoryFrame, *, everything: bool) -> None:
         """Remove stale temporary files from a target directory of a tree copy.

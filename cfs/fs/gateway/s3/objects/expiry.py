@@ -8,7 +8,7 @@ delete. An object's age counts from its arrival (`metadata.arrival_ns`), and a n
 age from the arrival of its successor.
 
 Ages are judged by a time that has certainly been reached. A sweep can take hours, so before each
-deletion it checks that the bucket still has the rule.
+deletion it checks that the bucket still has the rule, and that no restore holds deletions.
 """
 
 from __future__ import annotations
@@ -131,6 +131,8 @@ class Expiry:
 
     async def _check_in_force(self, bucket: Bucket, rule: ExpiryRule) -> None:
         """Raise Refused, which ends a rule's sweep, if the rule may no longer delete."""
+        if self._files.client.router.cluster_map().held:
+            raise Refused("deletions are held after a restore of the metadata")
         if rule not in (await read_settings(self._files, bucket.ino)).expiry:
             raise Refused("the rule was changed or removed while it was applied")
 

@@ -5,7 +5,11 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from unittest import mock
 
+import pytest
+from msgspec.structs import replace
+
 from cfs.fs.gateway.s3.objects.settings import write_setting
+from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket
 from tests.unit.fs.gateway.s3.served import ANN, BOTH_LAYOUTS, http_request
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
@@ -311,3 +315,21 @@ def test_a_sweep_ends_when_its_rule_is_removed(s3, served, bucket, monkeypatch):
     monkeypatch.setattr(versions, "remove", remove_with_rule)
     sweep(served, time.time_ns(), 4)
     assert keys_of(s3, bucket) == ["b", "c"]
+
+
+@pytest.mark.parametrize("doubt", ["held", "time unknown", "swept in the future"])
+def test_rules_wait_while_in_doubt_and_then_run(s3, served, bucket, monkeypatch, doubt):
+    s3.put_object(Bucket=bucket, Key="k")
+    expire(s3, bucket)
+    files, now_ns = served.gateway.expiry._files, time.time_ns()
+    with monkeypatch.context() as patch:
+        if doubt == "held":
+            view = files.client.router._view
+            patch.setattr(view, "map", replace(view.map, held=True))
+        elif doubt == "swept in the future":
+            opened = Bucket(bucket, served.do(files.walk, f"/{bucket}").ino, GATEWAY)
+            served.do(write_setting, files, opened, "swept_ms", now_ns)
+        sweep(served, 0 if doubt == "time unknown" else now_ns, 4 if doubt == "held" else 0)
+    assert keys_of(s3, bucket) == ["k"]
+    sweep(served, now_ns, 4)
+    assert keys_of(s3, bucket) == []
