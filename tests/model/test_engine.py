@@ -124,7 +124,7 @@ class Model:
                 assert (
                     self.value(key) if self.disk.find(segment_of(key[0]), key[1]) else None
                 ) == (expected), key
-        rows = self.disk.after(b"", 0, 1 << 30, 1 << 62)
+        rows = self.disk.after(b"", 0, 1 << 30)
         total = self.disk.counts().total
         assert total.fragments == len(rows)
         assert total.stored == sum(entry.length for _, _, entry in rows)

@@ -177,12 +177,15 @@ class Disk:
         return damage_of(self._readable(), self._log, self.disk_id, segment, index)
 
     def after(
-        self, segment: bytes, index: int, limit: int, written_before_ns: int
+        self, segment: bytes, index: int, limit: int, omit_ns: range = range(0)
     ) -> list[tuple[bytes, int, Entry]]:
-        """List the disk's fragments in order, after a cursor of segment id and fragment index."""
+        """List the disk's fragments in order, after a cursor of segment id and fragment index.
+
+        Those written at a time in `omit_ns` are left out.
+        """
         page: list[tuple[bytes, int, Entry]] = []
         for row in self._readable().after(segment, index):
-            if row[2].written_ns <= written_before_ns:
+            if row[2].written_ns not in omit_ns:
                 page.append(row)
                 if len(page) >= limit:
                     break

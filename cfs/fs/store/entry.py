@@ -7,6 +7,16 @@ import msgspec
 from cfs.core.errors import Tiered
 from cfs.core.segment.record import HEADER_BYTES, Record, RecordKind, aligned
 from cfs.core.segment.stub import Stub
+from cfs.core.times import FUTURE_MS
+
+
+def recent_ns(now_ns: int, age_s: int) -> range:
+    """Return the write times of the fragments that are younger than `age_s`; none if that is 0.
+
+    A fragment that a wrong clock has dated in the future may be of any age, so it is not among
+    them. Otherwise scrub, repair and restores would overlook it until that date.
+    """
+    return range(now_ns - age_s * 10**9 + 1, now_ns + FUTURE_MS * 10**6) if age_s > 0 else range(0)
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):

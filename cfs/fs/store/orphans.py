@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from cfs.core.api.garbage import SCANNED_MAX, FindOrphans, Orphans, contains
 from cfs.core.api.methods import STORE_ORPHANS
 from cfs.fs.store.committer import Committer
+from cfs.fs.store.entry import recent_ns
 from cfs.fs.store.index import FragmentIndex
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Threads, WallClock
@@ -33,7 +34,7 @@ class OrphanFinder:
 
 def find_orphans(indexes: Iterable[FragmentIndex], request: FindOrphans, now_ns: int) -> Orphans:
     """Compare one page of the disks' fragments with the request. Blocks."""
-    before_ns = now_ns - request.age_min_s * 1_000_000_000
+    recent = recent_ns(now_ns, request.age_min_s)
     rows = heapq.merge(*(index.write_times(request.start, request.end) for index in indexes))
     found: dict[bytes, None] = {}
     scanned, resume = 0, b""
@@ -42,6 +43,6 @@ def find_orphans(indexes: Iterable[FragmentIndex], request: FindOrphans, now_ns:
             resume = segment
             break
         scanned += 1
-        if written_ns <= before_ns and not contains(request.referenced, segment):
+        if written_ns not in recent and not contains(request.referenced, segment):
             found[segment] = None
     return Orphans(segments=tuple(found), scanned=scanned, resume=resume)

@@ -2,6 +2,9 @@
 
 The new payload must match the fragment's checksums in the index. Those are themselves verified on
 every index read, so bytes rebuilt from a faulty peer are never stored.
+
+A segment that cannot be repaired leaves the dedupe index. Otherwise a user who writes its data
+again, from a backup for example, would get references to the damaged copy.
 """
 
 from __future__ import annotations
@@ -86,7 +89,11 @@ class FragmentRepairer:
         except (Corrupt, NotFound):
             pass
         profile = Profile(entry.data, entry.parity)
-        rebuilt = await self._peers.rebuild(segment, index, profile, entry.segment_length)
+        try:
+            rebuilt = await self._peers.rebuild(segment, index, profile, entry.segment_length)
+        except (Corrupt, NotFound):
+            await self._peers.forget_entries(segment)
+            raise
         if checksum_blocks(rebuilt) != entry.block_crcs:
             raise Corrupt(
                 "the fragment rebuilt from the other nodes differs from the one stored "

@@ -22,14 +22,14 @@ import trio
 
 from cfs.core.api import scrub
 from cfs.core.api.cluster import Role
-from cfs.core.api.meta import Empty
-from cfs.core.api.methods import STORE_ENTRIES, STORE_FORGET, STORE_PROVE, STORE_VERIFY
+from cfs.core.api.methods import STORE_ENTRIES, STORE_PROVE, STORE_VERIFY
 from cfs.core.api.scrub import Chunk, Finding, SegmentEntries
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import CfsError, Unavailable
 from cfs.core.formats import UNREADABLE
 from cfs.core.times import past_ms
 from cfs.fs.store.committer import Committer
+from cfs.fs.store.entry import recent_ns
 from cfs.fs.store.peers import Peers
 from cfs.fs.store.repairer import FragmentRepairer
 from cfs.fs.store.reporter import Reporter
@@ -52,6 +52,11 @@ They were verified on arrival, and reading them from disk would evict them from 
 """
 STRIPES_MAX = 64
 SUSPECTS_MAX = 1000
+UNREPAIRED_S = 60.0
+"""How long failed reads of a fragment are ignored after its repair has failed.
+
+A repair reads the other fragments. If those are damaged too, their repairs read this one again.
+"""
 IDLE_S = 60.0
 RETRY_S = 5.0
 _DAY_MS = 86_400_000
@@ -102,12 +107,13 @@ class Scrubber:
         )
         self._verifier = StripeVerifier(peers=peers, threads=threads)
         self._suspects: deque[tuple[bytes, int]] = deque(maxlen=SUSPECTS_MAX)
+        self._unrepaired: dict[tuple[bytes, int], float] = {}
+        """When the repair of each suspect failed, oldest first, for the last `UNREPAIRED_S`."""
         self._wake = trio.Event()
         self.handlers: Mapping[str, Handler] = {
             **handles(STORE_VERIFY, self._verify),
             **handles(STORE_PROVE, self._verify_stripes),
             **handles(STORE_ENTRIES, self._entries),
-            **handles(STORE_FORGET, self._forget),
         }
 
     def with_counters(self, stat: StoreStat) -> StoreStat:
@@ -124,7 +130,10 @@ class Scrubber:
 
     def suspect(self, segment: bytes, index: int) -> None:
         """Queue a fragment that failed a read for prompt verification and repair."""
-        if (segment, index) not in self._suspects:
+        unrepaired, since = self._unrepaired, trio.current_time() - UNREPAIRED_S
+        while unrepaired and unrepaired[oldest := next(iter(unrepaired))] < since:
+            del unrepaired[oldest]
+        if (segment, index) not in self._suspects and (segment, index) not in unrepaired:
             self._suspects.append((segment, index))
             self._wake.set()
 
@@ -218,11 +227,6 @@ class Scrubber:
             end=len(chunks) < limit,
         )
 
-    def _forget(self, _context: Context, request: scrub.ForgetEntries, _payload: Any) -> Empty:
-        for committer in self._committers():
-            committer.disk.index.forget_all(request.segments)
-        return Empty()
-
     # --- the pass
 
     async def _passes(self) -> None:
@@ -269,8 +273,10 @@ class Scrubber:
                 segment, index = self._suspects[0]
                 try:
                     for committer in self._committers():
-                        result = await self._check(committer, segment, index, repair=True)
-                        self._reporter.add(result[1])
+                        _, findings = await self._check(committer, segment, index, repair=True)
+                        self._reporter.add(findings)
+                        if not all(finding.repaired for finding in findings):
+                            self._unrepaired[segment, index] = trio.current_time()
                 except CfsError as error:
                     _LOG.info("scrub_waits", error=str(error))
                     await trio.sleep(RETRY_S)
@@ -283,12 +289,10 @@ class Scrubber:
     ) -> tuple[list[tuple[Committer, bytes, int]], bool]:
         """Return the next page of fragments across all disks, and whether it is the last."""
         rows: list[tuple[bytes, int, Committer]] = []
-        before_ns = self._clock.time_ns() - age_s * 1_000_000_000
+        recent = recent_ns(self._clock.time_ns(), age_s)
         cut: tuple[bytes, int] | None = None
         for committer in self._committers():
-            page = await self._threads.run(
-                committer.disk.after, after, after_index, PAGE, before_ns
-            )
+            page = await self._threads.run(committer.disk.after, after, after_index, PAGE, recent)
             rows += [(segment, index, committer) for segment, index, _ in page]
             if len(page) >= PAGE:
                 last = page[-1][0], page[-1][1]

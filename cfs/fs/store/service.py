@@ -24,12 +24,14 @@ from cfs.core.api.meta import Empty
 from cfs.core.api.methods import (
     STORE_DELETE,
     STORE_FIND,
+    STORE_FORGET,
     STORE_GET,
     STORE_LIST,
     STORE_PUBLISH,
     STORE_PUT,
     STORE_STAT,
 )
+from cfs.core.api.scrub import ForgetEntries
 from cfs.core.api.store import (
     DeleteSegments,
     FindChunks,
@@ -57,7 +59,7 @@ from cfs.core.place.group import placement_group_of
 from cfs.core.segment.record import PAYLOAD_BYTES_MAX, aligned, record_length
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import Entry, recent_ns
 from cfs.fs.store.index import IndexDamaged
 from cfs.fs.store.jobs import Buffer, Delete, Put
 from cfs.fs.store.layout import DiskHandle, DiskPath
@@ -101,6 +103,7 @@ class StorageService:
             **handles(STORE_LIST, self._list),
             **handles(STORE_FIND, self._find),
             **handles(STORE_PUBLISH, self._publish),
+            **handles(STORE_FORGET, self._forget),
             **handles(STORE_STAT, lambda _context, _request, _payload: self.stat()),
         }
         self._node_id = node_id
@@ -265,11 +268,11 @@ class StorageService:
         if request.after:
             _check_segment(request.after)
         limit = max(1, min(request.limit, LIST_LIMIT_MAX))
-        before_ns = self._clock.time_ns() - max(0, request.age_min_s) * _NS
+        recent = recent_ns(self._clock.time_ns(), request.age_min_s)
         rows: dict[tuple[bytes, int], Entry] = {}
         for committer in self.committers():
             page = await self._threads.run(
-                committer.disk.after, request.after, request.after_index, limit, before_ns
+                committer.disk.after, request.after, request.after_index, limit, recent
             )
             rows.update({(segment, index): entry for segment, index, entry in page})
         chosen = sorted(rows)[:limit]
@@ -297,6 +300,11 @@ class StorageService:
                 raise Malformed("the dedupe entry has invalid ids")
             if not usable[ref.chunk_id[0] % len(usable)].checkpoint_due:  # best effort, bounded
                 usable[ref.chunk_id[0] % len(usable)].index.publish((ref,))
+        return Empty()
+
+    def _forget(self, _context: Context, request: ForgetEntries, _payload: Buffer) -> Empty:
+        for committer in self.committers():
+            committer.disk.index.forget_all(request.segments)
         return Empty()
 
     # --- private -------------------------------------------------------------------------------

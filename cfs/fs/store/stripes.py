@@ -52,6 +52,12 @@ class StripeVerifier:
 
     async def verify(self, stripe: Stripe, *, repair: bool) -> StripeResult:
         """Verify one data segment. Damage becomes a finding; only retryable errors are raised."""
+        result = await self._verify(stripe, repair=repair)
+        if repair and any(finding.kind == "stripe" for finding in result.findings):
+            await self._peers.forget_entries(stripe.segment)  # new writes must not depend on it
+        return result
+
+    async def _verify(self, stripe: Stripe, *, repair: bool) -> StripeResult:
         result = StripeResult()
         profile = Profile(stripe.data, stripe.parity)
         length = erasure.fragment_length(stripe.segment_length, profile)

@@ -116,5 +116,5 @@ def read(disk: Disk, number: int, index: int = 0) -> bytes:
 
 
 def listing(disk: Disk) -> list[tuple[int, int]]:
-    rows = disk.after(b"", 0, 1 << 30, 1 << 62)
+    rows = disk.after(b"", 0, 1 << 30)
     return [(int.from_bytes(segment, "big"), index) for segment, index, _ in rows]

@@ -15,6 +15,7 @@ import pytest
 import trio
 
 from cfs.core.api.cluster import ClusterMap, Profile
+from cfs.core.api.garbage import FindOrphans
 from cfs.core.api.store import (
     ChunkRef,
     DeleteSegments,
@@ -35,6 +36,8 @@ from cfs.core.errors import (
 )
 from cfs.core.place.group import placement_group_of
 from cfs.fs.store.layout import DiskHandle, lock_disk
+from cfs.fs.store.orphans import find_orphans
+from cfs.fs.store.peers import Peers
 from cfs.fs.store.service import StorageService
 
 from .rig import Rig, segment_of
@@ -297,6 +300,43 @@ def test_dedupe_entries_are_found_and_die_with_their_segment():
         await call("delete", DeleteSegments(segments=(segment_of(1),), round_number=1))
         refs = (await call("find", FindChunks(chunk_ids=ids))).refs
         assert [r is not None for r in refs] == [c % 2 == 1 for c in range(20)] + [False]
+
+    serve(service, body)
+
+
+@pytest.mark.parametrize(
+    ("ahead_s", "age_min_s", "listed"),
+    [(0, 0, 1), (5, 0, 1), (5, 300, 0), (9000, 0, 1), (9000, 300, 1)],
+)
+def test_a_fragment_from_the_future_is_listed_and_can_be_an_orphan(ahead_s, age_min_s, listed):
+    world = World()
+    world.time_ns = lambda: time.time_ns() + ahead_s * 10**9
+    service = world.service(memory_place(Rig()))
+
+    async def body(call):
+        await call("put", fragment(1), bytes(5000))
+        world.time_ns = time.time_ns
+        assert (
+            len((await call("list", ListFragments(limit=9, age_min_s=age_min_s))).fragments)
+            == listed
+        )
+        request = FindOrphans(start=b"", end=b"", referenced={}, age_min_s=age_min_s)
+        indexes = [committer.disk.index for committer in service.committers()]
+        assert len(find_orphans(indexes, request, time.time_ns()).segments) == listed
+
+    serve(service, body)
+
+
+def test_a_node_can_drop_its_own_dedupe_entries_like_those_of_its_peers():
+    service = World().service(memory_place(Rig(), "a"))
+    peers = Peers(node_id=1, calls=None, cluster_map=None, handlers=service.handlers)
+    peers.serving = lambda: [1]
+
+    async def body(call):
+        await call("publish", PublishChunks(refs=(ref(1, 1), ref(2, 2))))
+        await peers.forget_entries(segment_of(1))
+        ids = (ref(1, 1).chunk_id, ref(2, 2).chunk_id)
+        assert (await call("find", FindChunks(chunk_ids=ids))).refs == (None, ref(2, 2))
 
     serve(service, body)
 

@@ -1,0 +1,119 @@
+"""Tests what a storage node does about a fragment that cannot be repaired."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from cfs.core.api.scrub import Stripe
+from cfs.core.errors import Corrupt, NotFound, Unavailable
+from cfs.fs.store.scrubber import UNREPAIRED_S, Scrubber
+from cfs.fs.store.stripes import StripeVerifier
+from tests.unit.fs.store.rig import Rig, make_put, segment_of, store
+
+SEGMENT = segment_of(1)
+PAYLOAD = bytes(range(256)) * 300
+
+
+class Threads:
+    async def run(self, function, *args):
+        await trio.lowlevel.checkpoint()
+        return function(*args)
+
+
+class Peers:
+    """Other nodes whose fragments all fail with one error, or else hold garbage."""
+
+    node_id = 1
+
+    def __init__(self, error):
+        self.error = error
+        self.rebuilds = 0
+        self.forgotten = []
+        self.on_read = lambda: None
+
+    def name_of(self, node):
+        return f"storage{node}"
+
+    async def get(self, _node, _segment, _index):
+        if self.error is None:
+            return PAYLOAD
+        raise self.error("no good fragment")
+
+    async def rebuild(self, *_):
+        self.rebuilds += 1
+        self.on_read()
+        raise self.error("no good fragment")
+
+    async def forget_entries(self, segment):
+        self.forgotten.append(segment)
+
+
+def with_damaged_fragment(peers, body):
+    """Run a function beside the scrubber of a node whose only fragment is damaged."""
+    rig = Rig()
+    disk = rig.open()
+    store(disk, make_put(1, PAYLOAD))
+    rig.directory.flip("00000001.volume", 64 + 16 + 70_000)
+
+    async def main():
+        scrubber = Scrubber(
+            committers=lambda: [SimpleNamespace(disk=disk)],
+            peers=peers,
+            reporter=SimpleNamespace(add=lambda _findings: None, run=trio.sleep_forever),
+            threads=Threads(),
+            clock=rig,
+        )
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(scrubber.run)
+            await body(scrubber, nursery)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+def test_two_damaged_copies_do_not_keep_repairing_each_other():
+    peers = Peers(Corrupt)
+
+    async def body(scrubber, nursery):
+        async def repair_at_peer():
+            await trio.sleep(0.1)
+            scrubber.suspect(SEGMENT, 0)
+
+        peers.on_read = lambda: nursery.start_soon(repair_at_peer)
+        scrubber.suspect(SEGMENT, 0)
+        await trio.sleep(UNREPAIRED_S + 1)
+        assert peers.rebuilds == 1
+        scrubber.suspect(SEGMENT, 0)
+        await trio.sleep(1)
+        assert peers.rebuilds == 2, "a later read tries again"
+
+    with_damaged_fragment(peers, body)
+
+
+@pytest.mark.parametrize(("error", "lost"), [(Corrupt, 1), (NotFound, 1), (Unavailable, 0)])
+def test_a_segment_that_cannot_be_repaired_leaves_the_dedupe_index(error, lost):
+    peers = Peers(error)
+
+    async def body(scrubber, _nursery):
+        scrubber.suspect(SEGMENT, 0)
+        await trio.sleep(1)
+
+    with_damaged_fragment(peers, body)
+    assert (peers.rebuilds, peers.forgotten) == (1, [SEGMENT] * lost)
+
+
+@pytest.mark.parametrize("repair", [True, False])
+@pytest.mark.parametrize(("error", "lost"), [(Corrupt, 1), (None, 1), (Unavailable, 0)])
+def test_a_deep_scrub_removes_a_lost_segment_from_the_dedupe_index(error, lost, repair):
+    peers = Peers(error)
+    stripe = Stripe(
+        segment=SEGMENT, data=1, parity=1, segment_length=len(PAYLOAD), holders=((1, 0), (2, 1))
+    )
+    verifier = StripeVerifier(peers=peers, threads=Threads())
+    result = trio.run(lambda: verifier.verify(stripe, repair=repair))
+    assert len(result.findings) == lost
+    assert peers.forgotten == [SEGMENT] * (lost and repair)
