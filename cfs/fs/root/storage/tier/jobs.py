@@ -5,7 +5,7 @@ They have no cursor: after an interruption they start again, and skip what has a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
@@ -14,7 +14,8 @@ import trio
 from msgspec.structs import replace
 
 from cfs.core.api import tier
-from cfs.core.api.methods import STORE_TIER_DISOWN, STORE_TIER_FENCE
+from cfs.core.api.methods import STORE_PROVE, STORE_TIER_DISOWN, STORE_TIER_FENCE
+from cfs.core.api.scrub import Stripe, VerifyStripes
 from cfs.core.api.tier import TierConfig, TierState
 from cfs.core.errors import Malformed, Refused, Unavailable
 from cfs.core.root import restore_hold
@@ -29,6 +30,7 @@ from cfs.fs.root.storage.tier.moves import Moved, Moves
 from cfs.fs.root.storage.tier.nodes import Located, StorageNodes
 from cfs.fs.root.storage.tier.settings import Settings, require_active, require_tier
 from cfs.fs.root.storage.tier.trees import SegmentFilter, TreeWalk
+from cfs.net.tasks import run_all
 
 COLLECTOR_S = 2.0
 """The pause while a removal waits for the garbage collector to delete unreferenced stubs."""
@@ -196,21 +198,40 @@ class TierJobs:
         cursor = ""
         while True:
             page = await self._audit.page(config, cursor)
-            local = {
-                located.segment
-                for located in await self._nodes.locate(page.sizes)
-                if not located.stubs and len({i for _, i in located.local}) >= located.profile.data
-            }
+            local = await self._intact_on_disks(page.sizes)
             others = [segment for segment in page.sizes if segment not in local]
             if needed := len(others) - len(await self._sweep.unreferred(others)):
                 raise Unavailable(
-                    f"{needed} segments are in the bucket but not on the disks: bring back the "
-                    "missing disks (cfs status), or cancel this job and use --keep-objects"
+                    f"{needed} segments are in the bucket but not intact on the disks: bring back "
+                    "any missing disks (cfs status), or cancel this job and use --keep-objects"
                 )
             await self._audit.delete(config, tuple(page.sizes))
             if not (cursor := page.cursor):
                 break
         await self._nodes.call_any(STORE_TIER_DISOWN, tier.AtRevision(revision=config.revision))
+
+    async def _intact_on_disks(self, segments: Collection[bytes]) -> set[bytes]:
+        """Read segments back from the disks, where they may have decayed since their recall."""
+        intact: set[bytes] = set()
+
+        async def verify(located: Located) -> None:
+            stripe = Stripe(
+                segment=located.segment,
+                data=located.profile.data,
+                parity=located.profile.parity,
+                segment_length=located.length,
+                holders=tuple(located.local),
+            )
+            request = VerifyStripes(stripes=(stripe,), repair=False)
+            reply = await self._nodes.call_any(STORE_PROVE, request, [n for n, _ in located.local])
+            is_lost = any(finding.kind == "stripe" for finding in reply.findings)
+            if reply.bytes_read >= located.length and not is_lost:  # a silent node is no finding
+                intact.add(located.segment)
+
+        local = [located for located in await self._nodes.locate(segments) if not located.stubs]
+        for batch in self._moves.batches(local):
+            await run_all(verify, batch)
+        return intact
 
     def _tiered_bytes(self) -> int:
         return sum(stat.segment_bytes for stat in self._nodes.stats().values())
