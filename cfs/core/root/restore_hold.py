@@ -80,7 +80,8 @@ def refusal(what: str) -> str:
 def is_rolled_back(kv: Reader) -> bool:
     """Return whether this site was restored, and has shared no recovery point since then."""
     site = sites.read_site(kv)
-    return is_held(kv) or any(site and site.moment == h.spec["moment"] for h in _holds(kv))
+    moment = site.moment if site else 0
+    return is_held(kv) or any(hold.spec["moment"] == moment for hold in _holds(kv))
 
 
 def release(kv: Writer, command: ReleaseHold) -> int:

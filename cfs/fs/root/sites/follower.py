@@ -545,6 +545,13 @@ class Follower:
         """Copy the primary's volume keys and its settings for S3, NFS and SMB."""
         reply = await self.take_volume_keys(link)
         replica, vault = self._replica, self._vault
+        own = vault.volume_keys(replica.state)
+        if differing := [v for v, key in reply.keys.items() if own.get(v, key) != key]:
+            raise Refused(
+                f"volume key {min(differing)} of {link.map.name} differs from this site's, so new "
+                "data would be unreadable here: save any files that only this site has, then "
+                "create it again"
+            )
         if reply.access is not None and reply.access != s3.read_access(vault, replica.state):
             async with Stored(s3.ACCESS, replica, vault).locked():
                 await s3.write_access(vault, replica, reply.access)

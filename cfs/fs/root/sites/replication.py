@@ -83,6 +83,7 @@ class SiteReplication:
         self.source = Source(
             replica=replica, shards=all_shards, snapshots=snapshots, enrol=enrol,
             can_call=links.known, connect=connect, site_state=site_state, add_shards=growth.start,
+            take_keys=self.follower.take_volume_keys,
         )  # fmt: skip
         conflicts = Conflicts(replica=replica, resolve=runtime.paths.resolve, client=client)
         settings = Settings(replica=replica, vault=vault)

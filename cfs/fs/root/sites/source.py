@@ -50,11 +50,13 @@ class Source:
         connect: Connect,
         site_state: SiteState,
         add_shards: Callable[[int], Awaitable[None]] | None = None,
+        take_keys: Callable[[Link], Awaitable[object]] | None = None,
     ) -> None:
         """Build the dispatch table of the RPCs that the remote replication site calls.
 
         `enrol` enrols this site with the other one by its invitation, and `can_call` returns
-        whether that has been done. `add_shards` is `ShardGrowth.start`.
+        whether that has been done. `add_shards` is `ShardGrowth.start`, and `take_keys` is
+        `Follower.take_volume_keys`.
         """
         self.worker = Worker("peer-watch", has_problem=True)
         self._replica = replica
@@ -62,6 +64,7 @@ class Source:
         self._snapshots = snapshots
         self._enrol = enrol
         self._add_shards = add_shards
+        self._take_keys = take_keys
         self._can_call = can_call
         self._connect = connect
         self._site_state = site_state
@@ -92,6 +95,7 @@ class Source:
                 raise Refused(f"replication is paused at {self._replica.cluster().name}")
             if current is not None and current.opening:
                 raise Unavailable("this site is being promoted to primary: try again")
+            await self._recover_keys()
             if current is None or (current.peer, current.moment) != (peer, request.shown):
                 await self._site_state.change(
                     current, self._with_progress(current, peer, request.shown)
@@ -114,6 +118,13 @@ class Source:
     def _require_released(self, what: str) -> None:
         """Keep a restored primary from rolling back the secondary, which has newer files."""
         restore_hold.require_released(self._replica.state, f"{what} {self._replica.cluster().name}")
+
+    async def _recover_keys(self) -> None:
+        """After a restore, fetch the keys created since the backup, so that no version recurs."""
+        state = self._replica.state
+        if self._take_keys and restore_hold.is_rolled_back(state) and self._can_call(state):
+            async with self._connect() as link:
+                await self._take_keys(link)
 
     def _with_progress(self, current: SiteRecord | None, peer: str, published: int) -> SiteRecord:
         """Return the primary site's replication state, updated with the secondary's progress."""

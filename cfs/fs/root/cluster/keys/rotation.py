@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cfs.core.api import admin
 from cfs.core.errors import Refused
-from cfs.core.root import commands, records, sites
+from cfs.core.root import commands, records, restore_hold, sites
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import Vault
@@ -67,6 +67,11 @@ class RotationCommands:
             raise Refused(
                 f"{site.peer} may have created a volume key since the failover: run "
                 "cfs failback first, or abandon that site with cfs site forget"
+            )
+        if site is not None and site.peer and restore_hold.is_rolled_back(self._replica.state):
+            raise Refused(
+                f"{site.peer} may have volume keys that are newer than the restored metadata: run "
+                f"{restore_hold.RELEASE} and wait for replication, or run cfs site forget"
             )
         async with self._vault.changing:
             version = records.get_counters(self._replica.state).key_version + 1

@@ -346,6 +346,27 @@ def test_a_restored_primary_neither_replicates_nor_hands_over() -> None:
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
+def test_a_restored_primary_takes_the_newer_keys_before_it_replicates_again() -> None:
+    async def main() -> None:
+        a, b = await pair(Faults())
+        taken: list[object] = []
+
+        async def take_keys(link: object) -> None:
+            taken.append(link)
+
+        a.source._take_keys = take_keys
+        await b.poll()
+        assert not taken
+        restore_hold.begin(a.state, 1)
+        release = restore_hold.ReleaseHold(number=restore_hold.read(a.state).number, now_ms=2)
+        restore_hold.release(a.state, release)
+        for _ in range(3):
+            await b.poll()
+        assert len(taken) == 1
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
 def test_a_site_whose_handover_was_never_replicated_becomes_diverged() -> None:
     async def main() -> None:
         faults = Faults()
