@@ -31,6 +31,7 @@ space         checks that unused space is reclaimed
 run           one run of one seed
 sites         a run with two replicating sites
 site_restarts such a run in which whole sites restart
+pairs         runs that combine features, and scenarios for everything that deletes data
 journals      scripted scenarios for fsync journals
 everyday      a fault-free run that detects buffers in reference cycles
 command       the command line and its process pool

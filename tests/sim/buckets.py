@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import trio
@@ -18,6 +18,8 @@ class SimS3:
         self.objects: dict[str, bytes] = {}
         self.latency_s = 0.02
         self.error: CfsError | None = None
+        self.unreachable: set[str] = set()
+        """The prefixes, as `BUCKET/PREFIX/`, whose requests fail."""
         self.flips_bits = False
         self.ranges: list[int] = []
         """The length of each ranged read."""
@@ -45,6 +47,7 @@ class SimBucket:
 
     def __init__(self, service: SimS3, prefix: str, life: Any) -> None:
         self.location = f"s3://{prefix[:-1]}"
+        self.proxy = ""
         self._service = service
         self._prefix = prefix
         self._life = life
@@ -63,7 +66,7 @@ class SimBucket:
     def get_range(self, name: str, offset: int, length: int, verify: Any = None) -> bytes:
         self._service.ranges.append(length)
         span = slice(offset, offset + length)
-        return self._read(name, span, lambda data: len(data) == length and verify(data))
+        return self._read(name, span, lambda data: len(data) == length and (verify or bool)(data))
 
     def size(self, name: str) -> int | None:
         self._begin("head", name)
@@ -77,6 +80,15 @@ class SimBucket:
             for key, data in sorted(self._service.objects.items())
             if key.startswith(f"{self._prefix}{folder}/") and key > self._prefix + after
         ][: limit or PAGE_MAX]
+
+    def has(self, name: str) -> bool:
+        return self.size(name) is not None
+
+    def list_all(self, folder: str) -> Iterator[Listed]:
+        yield from self.page(folder, limit=len(self._service.objects))
+
+    def names(self, folder: str) -> list[str]:
+        return [row.name for row in self.list_all(folder)]
 
     def delete(self, names: Sequence[str]) -> None:
         for name in names:
@@ -103,5 +115,7 @@ class SimBucket:
             self._service.on_step(f"bucket {verb} {name.partition('/')[0]}")
         if not self._life.alive:
             raise Unavailable("the machine is off")
+        if self._prefix in self._service.unreachable:
+            raise Unavailable(f"{self.location} cannot be reached")
         if (error := self._service.error) is not None:
             raise type(error)(error.message)

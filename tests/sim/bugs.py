@@ -81,6 +81,8 @@ class Bug:
     length_s: float = 0.0
     """Duration of each injected fault in seconds; 0 selects random durations."""
     sites: bool = False
+    pairs: bool = False
+    """Whether `focus` names features instead of faults; see `tests.sim.pairs.bugs`."""
 
 
 BUGS: dict[str, Bug] = {}
@@ -92,13 +94,14 @@ def bug(
     work_s: float = 0.0,
     length_s: float = 0.0,
     sites: bool = False,
+    pairs: bool = False,
     **plan: Any,
 ) -> Callable[[Callable[[], None]], Callable[[], None]]:
     """Return a decorator that registers a deliberate bug which the simulator must detect."""
 
     def register(apply: Callable[[], None]) -> Callable[[], None]:
         BUGS[apply.__name__] = Bug(
-            apply.__name__, what, apply, focus, plan, work_s, length_s, sites
+            apply.__name__, what, apply, focus, plan, work_s, length_s, sites, pairs
         )
         return apply
 

@@ -143,7 +143,7 @@ class Cluster:
         volume_key, inherited = vault.new_volume_key(1), {}
         if self.primary is not None:
             keys = self.primary.root_server().vault.volume_keys(self.primary.root().state)
-            volume_key = vault.wrap_volume_key(1, keys[1])
+            volume_key = vault.wrap_volume_key(1, keys.get(1) or bytes(len(keys[max(keys)])))
             inherited = {SECRET_FOLLOWS: self.primary.title.encode()}
         genesis = commands.CreateCluster(
             cluster_id=self.cluster_id,

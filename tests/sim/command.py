@@ -15,13 +15,17 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from itertools import product
 from typing import Any
 
 from tests.sim import kept
 from tests.sim.bugs import BUGS
 from tests.sim.cluster import Shape
 from tests.sim.kept import minimise
-from tests.sim.run import Options, Report, run_seed
+from tests.sim.pairs import bugs as _registers_its_bugs  # noqa: F401
+from tests.sim.pairs.deleters import DELETERS, DOUBTS
+from tests.sim.pairs.run import FEATURES, PAIR, coverage, warm_up
+from tests.sim.run import Options, Report, run_seed, tracing
 from tests.sim.versions import ALL, load
 
 BUG_SHAPE = Shape(clients=3)
@@ -46,6 +50,21 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--kept", action="store_true", help="run the regression seeds")
     parser.add_argument("--no-faults", action="store_true", help="inject no faults")
     parser.add_argument("--sites", action="store_true", help="simulate a primary and a secondary")
+    parser.add_argument(
+        "--pairs",
+        nargs="*",
+        choices=FEATURES,
+        metavar="FEATURE",
+        help="combine these features, or random ones",
+    )
+    parser.add_argument(
+        "--deleters",
+        nargs="*",
+        choices=DELETERS,
+        metavar="DELETER",
+        help="run these deleters, or all, under doubts",
+    )
+    parser.add_argument("--doubts", nargs="+", choices=DOUBTS, help="only under these doubts")
     args = parser.parse_args(arguments)
     if args.bugs is not None:
         return hunt(
@@ -74,7 +93,8 @@ def main(arguments: list[str]) -> int:
             work_s=args.work,
             schedule=[] if args.no_faults else None,
             sites=args.sites,
-            focus=tuple(filter(None, args.focus.split(","))),
+            focus=tuple(args.pairs or filter(None, args.focus.split(","))),
+            pairs=args.pairs is not None,
         )
 
     limit = time.monotonic() + 60 * args.minutes if args.minutes else None
@@ -82,12 +102,19 @@ def main(arguments: list[str]) -> int:
     jobs: Iterable[Options] = (options(seed) for seed in seeds for _ in range(args.repeat))
     if args.kept:
         jobs = kept.regression_runs()
+    if args.deleters is not None:
+        cells = list(product(args.deleters or DELETERS, args.doubts or DOUBTS))
+        jobs = (dataclasses.replace(j, deleter=True, focus=cell) for j in jobs for cell in cells)
+    if args.pairs is not None or args.deleters is not None:
+        warm_up(tracing)
     for report in run_all(jobs, at_once=args.jobs, limit=limit):
         total.add(report)
         print(line(report), flush=True)
         for violation in report.violations:
             print(f"  VIOLATION {violation}", flush=True)
     print(total.text())
+    if args.pairs is not None:
+        print(coverage(total.counts))
     return 1 if total.failed or total.differing else 0
 
 
@@ -99,7 +126,9 @@ def fails(options: Options) -> bool:
 def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
     """Run simulations with each injected bug until one fails; print how many seeds that took."""
     missed = 0
-    if fails(Options(seed=1, shape=BUG_SHAPE)):
+    if any(BUGS[name].pairs for name in names):
+        warm_up(tracing)
+    if not all(BUGS[name].pairs for name in names) and fails(Options(seed=1, shape=BUG_SHAPE)):
         print("seed 1 fails without any seeded bug: fix that first")
         return 1
     for name in names:
@@ -114,6 +143,7 @@ def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
                 work_s=bug.work_s,
                 length_s=bug.length_s,
                 sites=bug.sites,
+                pairs=bug.pairs,
             )
             for seed in range(1, seeds_max + 1)
         )
@@ -128,6 +158,9 @@ def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
             if report.violations and not finding:
                 finding = f"seed {report.seed}: {report.violations[0].splitlines()[0][:110]}"
                 break
+        if finding and bug.pairs and fails(Options(seed=report.seed, focus=bug.focus, pairs=True)):
+            print(f"{finding} also fails without {name}: fix that first")
+            return 1
         missed += not finding
         print(
             f"| `{name}` | {bug.what} | {tried if finding else f'not in {tried}'} | {finding} |",
@@ -138,6 +171,9 @@ def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
 
 def enable_bug(name: str) -> None:
     """Enable a deliberate bug in every CFS release that the simulator has loaded."""
+    if BUGS[name].pairs:  # these runs have only one release
+        BUGS[name].apply()
+        return
     for version in ALL:
         version.module("tests.sim.bugs").BUGS[name].apply()
 
@@ -146,9 +182,10 @@ def line(report: Report) -> str:
     """Return a one-line summary of a simulation."""
     state = "FAILED" if report.violations else "ok"
     return (
-        f"seed {report.seed} {state} {report.digest[:12]} ops {report.operations} "
-        f"checked {report.checked} virtual {report.virtual_s:.1f}s cpu {report.cpu_s:.1f}s "
-        f"faults {len(report.schedule)}" + (" undecided" if report.undecided else "")
+        f"{report.name or 'seed'} {report.seed} {state} {report.digest[:12]} "
+        f"ops {report.operations} checked {report.checked} virtual {report.virtual_s:.1f}s "
+        f"cpu {report.cpu_s:.1f}s faults {len(report.schedule)}"
+        + (" undecided" if report.undecided else "")
     )
 
 
@@ -160,7 +197,7 @@ class Totals:
         self.seeds = self.operations = self.checked = self.undecided = 0
         self.virtual_s = self.cpu_s = 0.0
         self.failed: list[int] = []
-        self.digests: dict[int, str] = {}
+        self.digests: dict[tuple[str, int], str] = {}
         self.differing: set[int] = set()
 
     def add(self, report: Report) -> None:
@@ -173,12 +210,13 @@ class Totals:
         self.cpu_s += report.cpu_s
         if report.violations:
             self.failed.append(report.seed)
-        if self.digests.setdefault(report.seed, report.digest) != report.digest:
+        if self.digests.setdefault((report.name, report.seed), report.digest) != report.digest:
             self.differing.add(report.seed)
 
     def text(self) -> str:
         rate = self.checked / self.cpu_s if self.cpu_s else 0.0
-        counts = "\n".join(f"  {n:>10} {name}" for name, n in sorted(self.counts.items()))
+        shown = sorted(item for item in self.counts.items() if not item[0].startswith(PAIR))
+        counts = "\n".join(f"  {n:>10} {name}" for name, n in shown)
         return (
             f"{counts}\n{self.seeds} runs, {self.virtual_s / 3600:.2f} virtual hours, "
             f"{self.checked} of {self.operations} operations checked, {self.undecided} objects "

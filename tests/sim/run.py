@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import random
 import time
+import traceback
 from collections import Counter
 from typing import Any
 
@@ -29,6 +30,8 @@ from tests.sim.faults import (
 from tests.sim.history import History
 from tests.sim.machine import DISK_FAULT_EXITS, Machine
 from tests.sim.operator import GRACE_S
+from tests.sim.pairs.deleters import DeleterRun
+from tests.sim.pairs.run import PairsRun
 from tests.sim.races import Racer
 from tests.sim.sites import SitesRun
 from tests.sim.snapshots import read_snapshot
@@ -61,6 +64,8 @@ class Report:
     """The statistics and violations of one simulation."""
 
     seed: int
+    name: str = ""
+    """The name of a directed scenario."""
     digest: str = ""
     violations: list[str] = dataclasses.field(default_factory=list)
     virtual_s: float = 0.0
@@ -96,6 +101,13 @@ class Options:
     """Whether to report a failed simulation without diagnosing the cause."""
     sites: bool = False
     """Whether to simulate two sites; see `tests.sim.sites`."""
+    pairs: bool = False
+    """Whether to combine features, by default random ones, or else those in `focus`.
+
+    See `tests.sim.pairs`.
+    """
+    deleter: bool = False
+    """Whether to run the deleter and the doubt in `focus`; see `tests.sim.pairs.deleters`."""
 
 
 def run_seed(options: Options) -> Report:
@@ -107,7 +119,7 @@ def run_seed(options: Options) -> Report:
     began = time.process_time()
 
     async def main(clock: Any) -> None:
-        run = _sites(options, clock, report) if options.sites else Run(options, clock, report)
+        run = _create(options, clock, report)
         try:
             await run.run()
         finally:
@@ -118,16 +130,20 @@ def run_seed(options: Options) -> Report:
 
     try:
         simulate(main, options.seed)
-    except BaseExceptionGroup as error:
-        report.violations.append(f"the run ended: {_texts(error)}")
     except Exception as error:  # noqa: BLE001 - any exception fails the run
         report.violations.append(f"the run ended: {_texts(error)}")
+        if options.show:
+            traceback.print_exception(error)
     report.cpu_s = time.process_time() - began
     return report
 
 
-def _sites(options: Options, clock: Any, report: Report) -> SitesRun:
+def _create(options: Options, clock: Any, report: Report) -> Any:
+    if not (options.sites or options.pairs or options.deleter):
+        return Run(options, clock, report)
     trace = tracing(clock, show=options.show)
+    if not options.sites:
+        return (PairsRun if options.pairs else DeleterRun)(options, clock, report, trace)
     Run.speed_up_reclamation(random.Random(f"{options.seed}/space"))
     return SitesRun(options, clock, report, trace)
 

@@ -1,0 +1,123 @@
+"""Deliberate bugs that runs of feature pairs must detect. Each takes one safeguard out.
+
+`python -m tests.sim --bugs NAME` draws seeds with the features that the bug names.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from msgspec.structs import replace
+
+from cfs.cli.commands import backup_restore
+from cfs.core.api.backup import Expected
+from cfs.fs.backup import marks, prune, reconcile
+from cfs.fs.root.backups import scheduler
+from cfs.fs.root.sites.chunks import Chunks
+from cfs.fs.root.sites.missing import MissingData
+from cfs.fs.root.sites.source import Source
+from cfs.fs.root.storage.segments.retained import Retained
+from tests.sim.bugs import bug
+
+
+def _returning(result: Any) -> Any:
+    async def replacement(*_: Any, **_options: Any) -> Any:
+        return result
+
+    return replacement
+
+
+# --- a metadata restore destroys newer data
+
+
+@bug("a restored primary rolls its secondary back", "metadata restore", "second site", pairs=True)
+def restored_primary_replicates() -> None:
+    Source._require_released = lambda *_: None  # type: ignore[method-assign]
+
+
+@bug("a restored cluster prunes the newer backups", "metadata restore", "backups", pairs=True)
+def restored_cluster_prunes() -> None:
+    original = prune.prune
+
+    async def ignoring_restore(*arguments: Any, expected: Expected, **options: Any) -> Any:
+        return await original(*arguments, expected=replace(expected, restored=False), **options)
+
+    for name, module in list(sys.modules.items()):  # the callers have imported it by name
+        if name.startswith("cfs."):
+            vars(module).update(
+                {k: ignoring_restore for k, v in vars(module).items() if v is original}
+            )
+    marks.hold = _returning(None)
+
+
+# --- rewrites invalidate a metadata backup
+
+
+@bug("rechunking frees the chunks of a metadata backup", "metadata restore", pairs=True)
+def rechunked_data_not_kept() -> None:
+    Retained.segments = lambda _self: ()  # type: ignore[method-assign]
+
+
+@bug(
+    "re-encryption frees the chunks of a metadata backup",
+    "metadata restore",
+    "key rotation",
+    pairs=True,
+)
+def reencrypted_data_not_kept() -> None:
+    Retained.keeps_everything = lambda _self: False  # type: ignore[method-assign]
+
+
+# --- a replica gets worse
+
+
+@bug("a secondary forgets its evicted chunks", "second site", "damaged tier", pairs=True)
+def secondary_forgets_evicted_chunks() -> None:
+    async def reuse_nothing(*_: Any) -> list[Any]:
+        return []
+
+    Chunks._reuse, Chunks._salvage = reuse_nothing, _returning(None)  # type: ignore[method-assign]
+
+
+@bug("a secondary forgets what it lacks", "second site", "damaged tier", pairs=True)
+def secondary_never_refetches() -> None:
+    MissingData.count = _returning(0)  # type: ignore[method-assign]
+
+
+# --- retention and status trust their records
+
+
+@bug("prune keeps a damaged backup in place of an intact one", "damaged backup", pairs=True)
+def prune_trusts_manifests() -> None:
+    async def usage_of(store: Any, kept: Any, _expected: Any) -> Any:
+        usage = reconcile.Usage(store)
+        for backup in kept.values():
+            await usage.add(backup.body.root)
+        return usage
+
+    prune._require_intact = usage_of
+
+
+@bug("prune deletes a backup that is being restored", "path restore", pairs=True)
+def restore_takes_no_hold() -> None:
+    backup_restore._Hold.take = _returning(None)  # type: ignore[method-assign]
+
+
+@bug("the loss of the newest manifest goes unnoticed", "damaged backup", pairs=True)
+def lost_manifest_unnoticed() -> None:
+    async def none_lost(*_: Any) -> dict[int, str]:
+        return {}
+
+    reconcile.lost_backups = none_lost
+
+
+@bug("backups start again in an unmounted destination", "damaged backup", pairs=True)
+def empty_destination_accepted() -> None:
+    reconcile.require_repository = _returning(None)
+
+
+@bug("a backup from the future stops the schedule", "backups", "wrong clocks", pairs=True)
+def future_backup_stops_schedule() -> None:
+    assert hasattr(scheduler, "past_ms")
+    scheduler.past_ms = lambda stored_ms, _now_ms: stored_ms
