@@ -182,6 +182,16 @@ def test_a_killed_daemon_is_replaced_inside_the_unit(guest):
     assert guest.show("cfs-mount", "NRestarts") in {restarts, "0"}
 
 
+def test_a_killed_daemon_is_replaced_under_a_mount_unit(guest, fstab):
+    guest.run("systemctl stop cfs-mount; systemctl daemon-reload; systemctl start elsewhere.mount")
+    daemon = "$(cut -d' ' -f1 /var/lib/cfs/client/run.pid)"
+    guest.run(f"exec 3</elsewhere/data; kill -KILL {daemon}; cmp /root/data - <&3")
+    guest.run("stat -f /elsewhere")
+    assert guest.output(f"cat /proc/{daemon}/cgroup").endswith("/elsewhere.mount")
+    guest.run("systemctl stop elsewhere.mount")
+    assert not guest.succeeds("pgrep -f '[/]var/lib/cfs/client'")
+
+
 def test_the_unit_mounts_again_when_all_its_processes_are_killed(guest):
     guest.run("systemctl kill --signal=KILL cfs-mount")
     wait_for_data(guest, "/cfs")
