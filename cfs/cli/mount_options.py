@@ -99,8 +99,10 @@ _SWITCHES: dict[str, tuple[str, bool]] = {
     "atime": ("noatime", False),
     "relatime": ("noatime", False),
     "suid": ("suid", True),
+    "allow_suid": ("suid", True),  # mount(8) does not pass `suid` and `dev` on
     "nosuid": ("suid", False),
     "dev": ("dev", True),
+    "allow_dev": ("dev", True),
     "nodev": ("dev", False),
     "noexec": ("noexec", True),
     "exec": ("noexec", False),

@@ -15,9 +15,9 @@ from tests.system.cluster import cfs, run, until
 HELPER = Path(__file__).parents[2] / "packaging" / "mount.cfs"
 
 
-def helper(*args):
+def helper(*args, fstab="/etc/fstab"):
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    run("env", f"PATH={path}", "sh", HELPER, *args)
+    run("env", f"PATH={path}", f"LIBMOUNT_FSTAB={fstab}", "sh", HELPER, *args)
 
 
 def test_standard_mount_options_are_applied(cluster, tmp_path):
@@ -51,7 +51,7 @@ def test_standard_mount_options_are_applied(cluster, tmp_path):
     ("options", "flags"),
     [
         ("rw,_netdev", os.ST_NOSUID | os.ST_NODEV),
-        ("suid,dev", 0),
+        ("allow_suid,allow_dev", 0),
         ("suid,dev,nodev", os.ST_NODEV),
     ],
 )
@@ -60,6 +60,10 @@ def test_suid_and_dev_are_off_unless_requested(cluster, tmp_path, options, flags
     point.mkdir()
     helper(cluster.join("trusting"), point, "-o", options)
     try:
+        assert os.statvfs(point).f_flag & (os.ST_NOSUID | os.ST_NODEV) == flags
+        fstab = tmp_path / "fstab"  # mount(8) then takes the options from there, not the kernel
+        fstab.write_text(f"/client {point} cfs _netdev 0 0\n")
+        helper("/client", point, "-o", "ro,remount,_netdev", fstab=fstab)
         assert os.statvfs(point).f_flag & (os.ST_NOSUID | os.ST_NODEV) == flags
     finally:
         cfs("umount", point)

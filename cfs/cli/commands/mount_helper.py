@@ -42,7 +42,7 @@ def mount_helper(
 ) -> None:
     """Mount from fstab or mount -t cfs (run by /sbin/mount.cfs).
 
-    The options ro, root_squash, noatime, suid, dev, exclusive, nocontrol,
+    The options ro, root_squash, noatime, allow_suid, allow_dev, exclusive, nocontrol,
     renumber_inodes, subdir=PATH, cache_dir=PATH, cache_size=SIZE, binding=NAME, metrics=HOST:PORT
     and wait=SECONDS are those of cfs mount. The kernel enforces noexec and nosymfollow. With seal,
     the directory below the mount is made immutable, so that nothing is written to the local disk
@@ -130,6 +130,11 @@ def _check_remount(mountpoint: Path, text: str, wanted: Options) -> None:
 
 def _remount(mountpoint: Path, text: str, wanted: Options) -> None:
     kept = ",".join(option for option in text.split(",") if option not in wanted.ignored)
+    # mount(8) would clear these two flags if a line of fstab does not name them.
+    now = mount_at(mountpoint)
+    allowed = [name for name in ("suid", "dev") if now and f"no{name}" not in now.flags]
+    view = mount_options.parse(",".join([*allowed, kept]), sloppy=True).view
+    kept += f",{'suid' if view.suid else 'nosuid'},{'dev' if view.dev else 'nodev'}"
     command = ["mount", "--internal-only", "-o", kept, "--", str(mountpoint)]
     done = subprocess.run(command, check=False, capture_output=True, text=True)  # noqa: S603
     if done.returncode:

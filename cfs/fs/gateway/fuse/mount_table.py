@@ -39,6 +39,8 @@ class Mount(msgspec.Struct, frozen=True, kw_only=True):
     point: str
     kind: str
     source: str
+    flags: tuple[str, ...] = ()
+    """The options that the kernel enforces for this mount, such as `nosuid`."""
 
 
 def mounts() -> list[Mount]:
@@ -68,7 +70,7 @@ def _parsed(table: bytes) -> Iterator[Mount]:
     for line in table.split(b"\n"):
         head, _, tail = line.partition(b" - ")
         fields, type_fields = head.split(b" "), tail.split(b" ")
-        if len(fields) > 4 and len(type_fields) > 1:
+        if len(fields) > 5 and len(type_fields) > 1:
             yield Mount(
                 number=int(fields[0]),
                 parent=int(fields[1]),
@@ -77,6 +79,7 @@ def _parsed(table: bytes) -> Iterator[Mount]:
                 point=_path(fields[4]),
                 kind=_path(type_fields[0]),
                 source=_path(type_fields[1]),
+                flags=tuple(fields[5].decode().split(",")),
             )
 
 
