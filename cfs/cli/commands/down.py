@@ -78,6 +78,7 @@ def _clear(client: Path) -> None:
     """Remove the dead mount that a client's daemon left behind."""
     point = _mountpoint(client)
     if point is not None:
+        await_revival(point, 0)  # a daemon that ignored SIGTERM was killed
         clear_dead(point)
 
 

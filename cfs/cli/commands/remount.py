@@ -18,11 +18,13 @@ from typing import Annotated
 import typer
 
 from cfs.cli import units
+from cfs.cli.commands.umount import await_revival
 from cfs.cli.location import ImpliedByPath
 from cfs.cli.output.report import Json, report
 from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused
 from cfs.fs.gateway import supervisor
+from cfs.fs.gateway.fuse.kernel.keeper import OUTAGE_S
 from cfs.fs.node import processes
 from cfs.fs.node.daemons import Daemon, daemons, is_own
 from cfs.net import native
@@ -44,6 +46,7 @@ def remount(
     files and locks. If the new daemon cannot take over, the old one continues. The new daemon runs
     in the same systemd unit.
     """
+    await_revival(mountpoint, OUTAGE_S)
     serving = daemons(mountpoint)
     if not serving:
         raise Refused(f"no daemon serves {mountpoint}; see 'cfs mount --help'")

@@ -96,7 +96,9 @@ async def serve_mount(
             files.attach(invalidator)
             nursery.start_soon(operations.run, mountpoint)
             if options.signals:
-                await nursery.start(_end_on_signal, nursery.cancel_scope, mounted.write_back)
+                await nursery.start(
+                    _end_on_signal, nursery.cancel_scope, mounted.write_back, keeper
+                )
             await nursery.start(transfer.insure, mounted.device)
             nursery.start_soon(raise_readahead, mountpoint, device, operations.initialized)
             task_status.started()
@@ -185,6 +187,7 @@ def build(
 async def _end_on_signal(
     serving: trio.CancelScope,
     write_back: Callable[[], None],
+    keeper: KeeperLink | None,
     *,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
@@ -193,6 +196,8 @@ async def _end_on_signal(
         task_status.started()
         async for number in signals:
             _LOG.info("mount_ends", signal=signal.Signals(number).name)
+            if keeper is not None:
+                keeper.end()  # a SIGKILL that follows is meant to end the mount too
             with trio.move_on_after(WRITE_BACK_S):
                 await trio.to_thread.run_sync(write_back, abandon_on_cancel=True)
             serving.cancel()

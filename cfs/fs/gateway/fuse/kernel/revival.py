@@ -187,6 +187,7 @@ class KeeperLink:
 
     def end(self) -> None:
         """Dismiss the keeper: the mount ends with this daemon."""
+        self._hold = None
         self._send(keeper.END)
         self._close()
 
