@@ -22,6 +22,7 @@ from cfs.fs.gateway.fuse.kernel import keeper
 from cfs.fs.node import processes
 from cfs.fs.node.daemons import daemons, keeper_of
 from tests.system.cluster import cfs, full, keeper_pid, run, until
+from tests.system.conftest import running
 
 WITHOUT_RESEND = """
 from cfs.cli.main import main
@@ -287,6 +288,25 @@ def test_a_crash_loop_ends_in_a_dead_mount(mount):
     assert len(killed) == keeper.CRASHES_MAX
     assert "times in a row" in (mount.client / "log/mount.log").read_text()
     assert "gone already" in cfs("umount", mount.point, check=False).stderr
+
+
+@pytest.mark.acceptance
+def test_an_exclusive_mount_keeps_its_claim_and_the_kernels_dirty_pages(tmp_path, opened):
+    with running(tmp_path / "own", "--meta", 1, "--storage", 1, "--groups", 16) as cluster:
+        mount = Mount(cluster, tmp_path / "mnt", "alone")
+        cfs("umount", cluster.mount)
+        cfs(*mount.arguments, "--exclusive")
+        try:
+            held = opened(mount.point / "file", b"stored")
+            os.write(held, b" cached")
+            mount.crash()
+            os.fsync(held)
+            other = ("mount", "--dir", cluster.state / "client", cluster.mount)
+            assert "exclusively" in cfs(*other, check=False).stderr
+        finally:
+            cfs("umount", "--disconnect", mount.point)
+        cfs(*other)
+        assert (mount.there / "file").read_bytes() == b"stored cached"
 
 
 @pytest.mark.acceptance

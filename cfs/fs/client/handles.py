@@ -167,7 +167,7 @@ class Handles:
         handle = self.files[fh]
         if handle.writes:
             handle.database = database
-            self._log.put(Event.TIED, fh, database)
+            self._log.put(Event.TIED, fh, database, handle.opener)
             if self.is_barred(handle.opener, database):
                 self.fence(fh)
 

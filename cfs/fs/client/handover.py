@@ -44,6 +44,7 @@ class OpenFileState(msgspec.Struct, frozen=True, array_like=True):
     flags: int
     error: int = 0
     fenced: bool = False
+    opener: int = 0
     database: int | None = None
 
 
@@ -82,6 +83,8 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     """None unless the old process was killed; then the inodes whose changes were at risk."""
     blankets: tuple[int, ...] = ()
     """The files on which the shards may have a blanket lock; a handover leaves none."""
+    opened: dict[int, int] = {}
+    """`ShardSession.opened` by shard, which reveals that the session expired between processes."""
 
 
 class Handover:
@@ -136,6 +139,7 @@ class Handover:
                 for (flock, owner), locks in client.locks.of(ino).items()
             ),
             blankets=tuple(client.locks.blanketed()),
+            opened=client.session.openings(),
             next_handle=self._handles.next,
             next_ticket=next(self._locks.tickets),
             losses=tuple(client.ownership.losses.inos),
@@ -152,7 +156,7 @@ class Handover:
         Call this before any other operation.
         """
         client, handles = self.client, self._handles
-        client.session.adopt(handed.numbering)
+        client.session.adopt(handed.numbering, handed.opened)
         handles.next = handed.next_handle
         self._locks.tickets = itertools.count(handed.next_ticket)
         client.ownership.losses.inos.update(handed.losses)
@@ -165,8 +169,9 @@ class Handover:
                 errors_seen=0,
                 fh=opened.fh,
                 log=client.recovery_log,
+                opener=opened.opener,
+                database=opened.database,
             )
-            handles.files[opened.fh].database = opened.database
             if opened.fenced:
                 handles.fence(opened.fh)
         lost = {opened.fh for opened in handed.files if opened.error}
@@ -196,10 +201,8 @@ class Handover:
 
 
 def _opened_file(fh: int, handle: Handle) -> OpenFileState:
-    file = handle.file
-    if handle.errors_seen == file.error_count:
-        return OpenFileState(fh, file.ino, handle.flags, 0, bool(handle.fence), handle.database)
-    number = file.error.errno if isinstance(file.error, FsError) else None
-    return OpenFileState(
-        fh, file.ino, handle.flags, number or errno.EIO, bool(handle.fence), handle.database
-    )
+    file, error = handle.file, 0
+    if handle.errors_seen != file.error_count:
+        error = (file.error.errno if isinstance(file.error, FsError) else None) or errno.EIO
+    fenced = bool(handle.fence)
+    return OpenFileState(fh, file.ino, handle.flags, error, fenced, handle.opener, handle.database)

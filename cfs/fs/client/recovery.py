@@ -44,7 +44,7 @@ class _Replay:
     """A client's state while the events of its recovery log are applied."""
 
     def __init__(self, state: ClientState) -> None:
-        self.numbering = dict(state.numbering)
+        self.numbering, self.opened = dict(state.numbering), dict(state.opened)
         self.files = {file.fh: file for file in state.files}
         self.directories = dict(state.directories)
         self.locks = {(lock.ino, lock.flock, lock.owner): lock for lock in state.locks}
@@ -80,6 +80,11 @@ class _Replay:
                 self.queued.discard(subject)
             case Event.NUMBERED:
                 self.numbering[subject] = value
+            case Event.SESSION_OPENED:
+                self.opened[subject] = value
+            case Event.TIED:
+                file = self.files[subject]
+                self.files[subject] = msgspec.structs.replace(file, database=value, opener=flags)
             case Event.LOCKS:
                 lock = msgspec.msgpack.decode(body, type=LockState)
                 self.locks[lock.ino, lock.flock, lock.owner] = lock
@@ -96,8 +101,6 @@ class _Replay:
             case Event.LOSS_SEEN if subject in self.files:
                 self.files[subject] = msgspec.structs.replace(self.files[subject], error=0)
                 self.seen_at[subject] = at
-            case Event.TIED:
-                self.files[subject] = msgspec.structs.replace(self.files[subject], database=value)
             case Event.FENCED:
                 self.files[subject] = msgspec.structs.replace(self.files[subject], fenced=True)
             case _:
@@ -120,6 +123,7 @@ def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
     return msgspec.structs.replace(
         state,
         numbering=now.numbering,
+        opened=now.opened,
         files=tuple(now.open_files()),
         directories=tuple(now.directories.items()),
         locks=tuple(lock for lock in now.locks.values() if lock.ranges or lock.unsure),

@@ -73,7 +73,9 @@ class Event(IntEnum):
     BLANKET = 16
     """An inode, and whether the shard may have a blanket lock of this client on it."""
     TIED = 17
-    """A handle, and the inode whose locks protect it."""
+    """A journal's handle, its database's inode, and the thread that opened it."""
+    SESSION_OPENED = 18
+    """A shard, and `ShardSession.opened`."""
 
 
 class Record(NamedTuple):

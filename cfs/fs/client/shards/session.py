@@ -161,10 +161,15 @@ class Session:
         """Return the next operation sequence number for each metadata shard in use."""
         return {shard: numbers.next for shard, numbers in self._numberings.items()}
 
-    def adopt(self, numbering: dict[int, int]) -> None:
+    def openings(self) -> dict[int, int]:
+        """Return `ShardSession.opened` for each metadata shard in use."""
+        return {shard: state.opened for shard, state in self._shards.items()}
+
+    def adopt(self, numbering: dict[int, int], openings: dict[int, int]) -> None:
         """Resume another process's session with the shards, continuing its sequence numbers."""
         for shard, number in numbering.items():
             state = self._enter(shard, SequenceNumbers(number))
+            state.opened = openings.get(shard, 0)
             state.term_s = ADOPTED_S  # marks it as already open, so pins are reasserted
             self._reassert(state)
 
@@ -362,6 +367,7 @@ class Session:
                 # With no lease to reassert, the leader has reopened it; but its locks are gone.
                 raise SessionExpired(f"session {self.id} had expired on shard {state.shard}")
             state.opened = reply.opened
+            self._queue.recovery_log.put(Event.SESSION_OPENED, state.shard, reply.opened)
             state.trash = reply.trash
             state.term_s = reply.term_ms / 1000
             if reply.lost:

@@ -40,6 +40,7 @@ def essentials(state: ClientState) -> tuple[object, ...]:
         set(state.files),
         set(state.directories),
         locks,
+        {shard: opened for shard, opened in state.opened.items() if opened},
         state.next_handle,
         set(state.losses),
         set(state.unreported),
@@ -64,6 +65,8 @@ async def random_call(rng: random.Random, files: Files, handles: dict[int, int])
             await files.fsync(fh)
         case 4 | 5:
             await files.setlk(handles[fh], fh, start, start + 2, kind, 7, wait=False, fh=fh)
+        case 6 if start < 3:
+            files.handles.tie(fh, start)
         case 6:
             await files.unlink(1, name)
         case 7:
