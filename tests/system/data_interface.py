@@ -1,11 +1,15 @@
 """Makes the same seeded calls of Linux's data interface on a mount and on a local file system.
 
-    python -m tests.system.data_interface LOCAL DIRECTORY... --seed N --steps N [--faults ...]
+    python -m tests.system.data_interface LOCAL DIRECTORY... --seed N --steps N
+        [--client CLIENT_DIRECTORY]... [--faults stall crash]
 
 Each DIRECTORY is the same empty directory on another mount. Descriptors and mappings stay open
 while others are used. Every result and error must equal the local one, apart from the differences
 in docs/coherence.md, each of which is allowed for in one place below. Every step is logged in
 LOCAL/steps before it runs, so that the log also explains a SIGBUS. The program prints `equal`.
+
+Faults need each mount's client directory. A stall must change nothing. A killed daemon may lose
+only changes that were not synced, and the next fsync must then fail.
 """
 
 from __future__ import annotations
@@ -17,13 +21,17 @@ import fcntl
 import mmap
 import os
 import random
+import signal
 import struct
+import threading
 import time
 import traceback
 from dataclasses import dataclass
 from pathlib import Path
 
+from cfs.fs.node import processes
 from tests.system import kernel_io
+from tests.system.cluster import until
 from tests.system.fsx import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, fallocate
 
 NAMES = ("one", "two")
@@ -57,6 +65,9 @@ CALLS = {
     "fork": 2,
     "compare": 2,
 }
+STEPS_PER_FAULT = 100
+STALLS_S = (0.2, 2, 6)
+"""The longest outlasts a lease, and the time for which other clients wait."""
 IN_CHILD = ("write", "read", "set_flags", "write_at", "store", "load", "lock")
 
 
@@ -228,11 +239,11 @@ class Exerciser:
         self.note(interface.__name__)
         return interface
 
-    def _write_at(self):
+    def _write_at(self, choices=(0, 0, 0, os.RWF_DSYNC, os.RWF_SYNC, os.RWF_APPEND)):
         pair, interface = self._pick(self.descriptors), self._interface()
         at, length = self._span(self._size(pair) + 10_000)
         data = bytearray(self._data(pair, length))
-        flags = self.rng.choice((0, 0, 0, os.RWF_DSYNC, os.RWF_SYNC, os.RWF_APPEND))
+        flags = self.rng.choice(choices)
         self.note(flags)
         if flags == os.RWF_APPEND:
             self._refresh(pair)
@@ -351,6 +362,61 @@ class Exerciser:
             pair, span = self._mapped_span()
             self._same(pair.tested[span], pair.local[span])
 
+    # --- faults
+
+    def stall(self, mount, client):
+        """Pause a daemon, while another mount needs its directory but none of its files."""
+        pid, seconds = processes.running(client), self.rng.choice(STALLS_S)
+        self.note(seconds)
+        resume = threading.Timer(seconds, os.kill, (pid, signal.SIGCONT))
+        os.kill(pid, signal.SIGSTOP)
+        resume.start()
+        try:
+            if len(self.directories) > 1:
+                (self.directories[mount - 1] / f"other{self.rng.getrandbits(32)}").touch()
+        finally:
+            resume.join()
+
+    def crash(self, mount, client):
+        """Kill a daemon, either with unsynced changes or right after some synchronous writes."""
+        synced = self.rng.random() < 0.5
+        if synced:
+            self._open()
+            for name in NAMES:
+                self._same(self._fsync(mount, name), None)
+            for _ in range(self.rng.randrange(12)):
+                self.note("\n  write_at")
+                self._write_at((os.RWF_DSYNC, os.RWF_SYNC))
+        pid = processes.running(client)
+        os.kill(pid, signal.SIGKILL)
+        until(lambda: processes.running(client) not in {None, pid}, seconds=120, what="a successor")
+        for name in NAMES:
+            if error := self._fsync(mount, name):
+                self.note(f"\n  lost {name}")
+                assert (error, synced) == ("EIO", False), f"{error} after a crash"
+                self._accept_loss(mount, name)
+        self.compare_all()
+
+    def _fsync(self, mount, name):
+        """Sync a file through a new descriptor; as always, closing it ends POSIX locks."""
+        os.close(os.open(self.local / name, os.O_RDONLY))
+        fd = os.open(self.directories[mount] / name, os.O_RDONLY)
+        try:
+            return outcome(os.fsync, fd)
+        finally:
+            outcome(os.close, fd)
+
+    def _accept_loss(self, mount, name):
+        """Let each descriptor report a loss, and continue from what the mount has kept."""
+        for pairs, sync in ((self.descriptors, os.fsync), (self.mappings, mmap.mmap.flush)):
+            for pair in pairs:
+                if (pair.mount, pair.name) == (mount, name):
+                    assert any(not outcome(sync, pair.tested) for _ in range(3)), "EIO persists"
+        self._enter(mount, name)
+        (self.local / name).write_bytes((self.directories[mount] / name).read_bytes())
+        for mapping in self.mappings:
+            mapping.was_cut = True
+
     # --- locks and processes
 
     def _lock(self):
@@ -412,10 +478,17 @@ def main():
     parser.add_argument("directories", type=Path, nargs="+")
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--steps", type=int, required=True)
+    parser.add_argument("--client", type=Path, action="append")
+    parser.add_argument("--faults", nargs="+", choices=("stall", "crash"), default=())
     options = parser.parse_args()
     exerciser = Exerciser(options.directories, options.local, options.seed)
-    for _ in range(options.steps):
+    for number in range(1, options.steps + 1):
         exerciser.step()
+        if options.faults and not number % STEPS_PER_FAULT:
+            fault = exerciser.rng.choice(options.faults)
+            mount = exerciser.rng.randrange(len(options.directories))
+            exerciser.note(f"\n{fault} @{mount}")
+            getattr(exerciser, fault)(mount, options.client[mount])
     exerciser.close_all()
     exerciser.compare_all()
     print("equal")

@@ -17,6 +17,7 @@ from tests.system.overlay import overlay
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.acceptance) for seed in range(1, 6))]
 STEPS = full(3000, 150)
+FAULTY_STEPS = full(2000, 600)
 RACE_S = full(60, 1.5)
 
 
@@ -54,6 +55,22 @@ def test_through_an_overlay(views, tmp_path, seed):
     (tmp_path / "lower").mkdir()
     with overlay(tmp_path / "lower", views[0], tmp_path / "merged") as merged:
         exercise(tmp_path, [merged], 200 + seed)
+
+
+@pytest.mark.acceptance
+@pytest.mark.parametrize("seed", range(full(3, 1)))
+@pytest.mark.parametrize("layout", ["one", "two", "overlay"])
+def test_with_stalls_and_crashes_of_the_daemons(cluster, views, tmp_path, layout, seed):
+    clients = ("--client", cluster.join("data2"), "--client", cluster.state / "client")
+    options = (300 + seed, *clients, "--faults", "stall", "crash")
+    if layout != "overlay":
+        exercise(
+            tmp_path, views[::-1] if layout == "two" else views[1:], *options, steps=FAULTY_STEPS
+        )
+        return
+    (tmp_path / "lower").mkdir()
+    with overlay(tmp_path / "lower", views[1], tmp_path / "merged") as merged:
+        exercise(tmp_path, [merged], *options, steps=FAULTY_STEPS)
 
 
 @contextmanager
