@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from cfs_engine import VolumeKey
 
 SWITCH = "CFS_ENGINE"
-INTERFACE = 2
+INTERFACE = 3
 """The version of the engine's interface. Raise it here and in `lib.rs` when that changes."""
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import socket
 import struct
 import time
@@ -37,8 +38,7 @@ GRANT = Grant(
     ino=INO,
     key_version=1,
     fh=FH,
-    appends=False,
-    synced=False,
+    may_append=False,
     size=100,
     records_max=10,
     bytes_max=1000,
@@ -55,8 +55,9 @@ def request(opcode, body):
     return HEADER.pack(HEADER.size + len(body), opcode, 1, INO, 0, 0, 0, 0, 0) + body
 
 
-def write(offset, data, fh=FH, flags=0):
-    return request(Opcode.WRITE, struct.pack("=QQII16x", fh, offset, len(data), flags) + data)
+def write(offset, data, fh=FH, flags=0, how=0):
+    head = struct.pack("=QQII8xI4x", fh, offset, len(data), flags, how)
+    return request(Opcode.WRITE, head + data)
 
 
 def written(count):
@@ -151,9 +152,17 @@ def test_records_equal_those_of_python():
 
 
 def test_synchronous_appends_ignore_the_offset_and_need_no_fsync():
-    burst = Burst([write(0, b"ab"), write(0, b"c")], appends=True, synced=True)
+    how = os.O_APPEND | os.O_SYNC
+    burst = Burst([write(0, b"ab", how=how), write(0, b"c", how=how)], may_append=True)
     assert [record.commit.extents[0].offset for record in burst.records[1]] == [100, 102]
     assert burst.replies == [written(2), written(1)]
+
+
+def test_each_write_follows_its_own_flags():
+    writes = [write(0, b"a", how=os.O_APPEND | os.O_DSYNC), write(3, b"b", how=os.O_DSYNC)]
+    outcome = Burst([*writes, write(7, b"c")], may_append=True).outcome
+    assert [run["offset"] for run in outcome.durable] == [100, 3]
+    assert outcome.pending["offset"] == 7
 
 
 def test_the_first_record_begins_with_the_dirty_data():
@@ -180,10 +189,11 @@ def refuse():
     [(refuse, 120), (lambda: RecordKept(term=6), 120), (trio.sleep_forever, 0.05)],
 )
 def test_nothing_is_reported_durable_without_the_whole_quorum(follower, timeout_s, synced):
-    burst = Burst([write(0, b"a"), FSYNC], follower, timeout_s=timeout_s, synced=synced)
+    first = write(0, b"a", how=os.O_DSYNC if synced else 0)
+    burst = Burst([first, FSYNC], follower, timeout_s=timeout_s)
     outcome = burst.outcome
     assert burst.replies == ([] if synced else [written(1)])
-    assert outcome.unanswered == (write(0, b"a") if synced else FSYNC)
+    assert outcome.unanswered == (first if synced else FSYNC)
     assert (outcome.durable, outcome.pending["data"]) == ([], b"a")
     assert (outcome.in_doubt, outcome.accepted) == (True, synced)
     assert outcome.error
@@ -196,6 +206,7 @@ def test_nothing_is_reported_durable_without_the_whole_quorum(follower, timeout_
         ([write(0, b"a")], {"duration_s": 0}),
         ([write(0, b"a", fh=FH + 1)], {}),
         ([write(0, b"a", flags=1)], {}),
+        ([write(0, b"a", how=os.O_APPEND)], {}),
         ([write(0, b"ab")[:-1]], {}),
         ([write((1 << 64) - 1, b"ab")], {}),
         ([write(1099, b"a"), write(1100, b"b")], {}),

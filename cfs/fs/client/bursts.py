@@ -27,7 +27,7 @@ from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.meta.files import SIZE_MAX
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.journal import Journal
-from cfs.fs.client.contents import SYNCED, Contents
+from cfs.fs.client.contents import Contents
 from cfs.fs.client.handles import Handle
 from cfs.net import hello
 from cfs.net.certificates import member_uri
@@ -61,9 +61,8 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
     ino: int
     key_version: int
     fh: int
-    appends: bool
-    synced: bool
-    """Whether each write must be durable before it is acknowledged."""
+    may_append: bool
+    """Whether writes with O_APPEND are served. Those through the page cache need Python."""
     size: int
     dirty: tuple[int, bytes, int] | None = None
     """The offset, data and time of the earlier writes with which the first record begins."""
@@ -167,8 +166,7 @@ class Bursts:
             ino=file.ino,
             key_version=self._cipher().current,
             fh=fh,
-            appends=bool(handle.flags & os.O_APPEND),
-            synced=bool(handle.flags & SYNCED),
+            may_append=bool(handle.flags & os.O_APPEND),
             size=file.size,
             dirty=next(((at, bytes(run), file.mtime_ns) for at, run in file.dirty.joined()), None),
             records_max=RECORDS_MAX - journal.durable_count,

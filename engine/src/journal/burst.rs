@@ -29,8 +29,7 @@ pub struct Grant {
     pub key_version: u64,
     number: u64,
     fh: u64,
-    appends: bool,
-    synced: bool,
+    may_append: bool,
     size: u64,
     dirty: Option<(u64, PyBackedBytes, u64)>,
     records_max: usize,
@@ -116,11 +115,12 @@ impl Burst<'_> {
             return Ok(false);
         }
         match request.operation {
-            Operation::Write { offset, data } => {
-                if !self.buffer(if self.grant.appends { self.size } else { offset }, data) {
+            Operation::Write { offset, data, appends, synced } => {
+                let offset = if appends { self.size } else { offset };
+                if (appends && !self.grant.may_append) || !self.buffer(offset, data) {
                     return Ok(false);
                 }
-                if self.grant.synced {
+                if synced {
                     self.outcome.accepted = true;
                     self.sync()?;
                     self.outcome.accepted = false;

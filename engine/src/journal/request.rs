@@ -1,11 +1,13 @@
 //! The two FUSE requests that a burst serves.
 
+use rustix::fs::OFlags;
+
 const WRITE: u32 = 16;
 const FSYNC: u32 = 20;
 const FSYNC_BYTES: usize = 56;
 /// `fuse_in_header` and `fuse_write_in`.
 pub const HEAD_BYTES: usize = 80;
-/// Write-back of cached pages, for which the handle's flags do not apply.
+/// Write-back of cached pages, which carries no flags of a descriptor.
 const WRITE_CACHE: u32 = 1;
 
 pub struct Request<'a> {
@@ -15,7 +17,7 @@ pub struct Request<'a> {
 }
 
 pub enum Operation<'a> {
-    Write { offset: u64, data: &'a [u8] },
+    Write { offset: u64, data: &'a [u8], appends: bool, synced: bool },
     Fsync,
 }
 
@@ -30,7 +32,11 @@ impl<'a> Request<'a> {
                 if data.is_empty() || data.len() != u32_at(56)? as usize {
                     return None;
                 }
-                Operation::Write { offset: u64_at(48)?, data }
+                // The flags of this call: F_SETFL and RWF_DSYNC make them differ from the open's.
+                let flags = OFlags::from_bits_retain(u32_at(72)?);
+                let appends = flags.contains(OFlags::APPEND);
+                let synced = flags.intersects(OFlags::SYNC); // which includes the bit of O_DSYNC
+                Operation::Write { offset: u64_at(48)?, data, appends, synced }
             }
             _ => return None,
         };
