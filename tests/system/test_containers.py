@@ -52,7 +52,7 @@ def test_an_overlay_on_a_mount_behaves_as_on_a_local_disk(top, tmp_path, spread)
 
 @pytest.mark.acceptance
 @pytest.mark.skipif(
-    not shutil.which("podman") or not shutil.which("busybox"), reason="needs podman"
+    not all(map(shutil.which, ("podman", "runc", "busybox"))), reason="needs podman"
 )
 def test_podman_keeps_its_images_and_containers_on_a_mount(top, tmp_path):
     with tarfile.open(tmp_path / "image.tar", "w") as image:
@@ -61,8 +61,9 @@ def test_podman_keeps_its_images_and_containers_on_a_mount(top, tmp_path):
         image.add("/etc/passwd", "etc/old/passwd")
     script = f"""
         p() {{ podman --root {top}/storage --runroot /run/root --tmpdir /run/tmp \\
-            --storage-driver overlay --cgroup-manager cgroupfs --events-backend none "$@"; }}
-        r() {{ p run --pull never --network none --cgroups disabled \\
+            --storage-driver overlay --runtime runc --cgroup-manager cgroupfs \\
+            --events-backend none "$@"; }}
+        r() {{ p run --pull never --network none --cgroups no-conmon --cgroup-parent . \\
             --ulimit nofile=1024 --ulimit nproc=1024 "$@"; }}
         for private in /run /dev/shm /var/lib; do mount -t tmpfs tmpfs $private; done
         p import -q {tmp_path}/image.tar localhost/base >&2
@@ -79,10 +80,8 @@ def test_podman_keeps_its_images_and_containers_on_a_mount(top, tmp_path):
     (top / "volume").mkdir()
     done = run("unshare", "--mount", "--net", "sh", "-ec", script, timeout=600)
     assert done.stdout == "admin"
-    assert ((top / "volume/log").read_text(), (top / "volume/log").stat().st_uid) == (
-        "one\ntwo\n",
-        5,
-    )
+    log = top / "volume/log"
+    assert (log.read_text(), log.stat().st_uid) == ("one\ntwo\n", 5)
 
 
 class Container:
