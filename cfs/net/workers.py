@@ -84,7 +84,7 @@ class Workers:
             status = worker.status(self._node)
             other = worst.get(worker.name, status)
             worst[worker.name] = max(other, status, key=lambda s: (s.failing_s, bool(s.last_error)))
-        return list(worst.values())
+        return [worst[name] for name in sorted(worst)]
 
 
 _CURRENT: ContextVar[Workers | None] = ContextVar("workers", default=None)

@@ -36,6 +36,7 @@ from cfs.fs.store.reporter import Reporter
 from cfs.fs.store.stripes import StripeVerifier
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Threads, WallClock
+from cfs.net.workers import Worker, listed
 
 _LOG = structlog.get_logger()
 
@@ -110,6 +111,7 @@ class Scrubber:
         self._unrepaired: dict[tuple[bytes, int], float] = {}
         """When the repair of each suspect failed, oldest first, for the last `UNREPAIRED_S`."""
         self._wake = trio.Event()
+        self._scrubbing, self._repairing = Worker("scrub"), Worker("fragment-repair")
         self.handlers: Mapping[str, Handler] = {
             **handles(STORE_VERIFY, self._verify),
             **handles(STORE_PROVE, self._verify_stripes),
@@ -140,10 +142,11 @@ class Scrubber:
     async def run(self) -> None:
         """Run the storage node's background fragment scrub and repair until cancelled."""
         self._load()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._reporter.run)
-            nursery.start_soon(self._repair_suspects)
-            await self._passes()
+        with listed(self._scrubbing), listed(self._repairing):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._reporter.run)
+                nursery.start_soon(self._repair_suspects)
+                await self._passes()
 
     async def verify(
         self, after: bytes, after_index: int, bytes_max: int, *, repair: bool, age_s: int = 0
@@ -240,7 +243,9 @@ class Scrubber:
                 self._progress.began_ms = now_ms
             try:
                 await self._step()
+                self._scrubbing.last_error = ""
             except CfsError as error:
+                self._scrubbing.last_error = str(error)
                 _LOG.info("scrub_waits", error=str(error))
                 await trio.sleep(RETRY_S)
 
@@ -279,8 +284,10 @@ class Scrubber:
                             self._unrepaired[segment, index] = trio.current_time()
                 except CfsError as error:
                     _LOG.info("scrub_waits", error=str(error))
+                    self._repairing.last_error = str(error)
                     await trio.sleep(RETRY_S)
                     continue
+                self._repairing.last_error = ""
                 self._suspects.popleft()
             await self._wake.wait()
 

@@ -15,10 +15,11 @@ from cfs.fs.console.performance import PerformanceSample
 from cfs.fs.console.routing import Call, Input, Routes
 from cfs.fs.display.totals import totals, with_domains
 from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.runtime.problems import Kind, Severity
 
 routes = Routes()
 _KINDS = {kind.name: kind for kind in kinds.KINDS}
-_UNKNOWN = kinds.Kind(
+_UNKNOWN = Kind(
     name="unknown",
     severity=kinds.WARNING,
     fact="the cluster reports a problem",
@@ -62,7 +63,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     """A problem of the cluster, and the usual remedy for its kind."""
 
     kind: str
-    severity: kinds.Severity
+    severity: Severity
     message: str
     remedy: str
 
@@ -145,7 +146,7 @@ async def get_status(call: Call, _request: Input) -> Status:
         primary=status.map.follows,
         storage_survives=status.survives,
         metadata_survives=status.meta_survives,
-        problems=sorted(problems, key=lambda problem: list(kinds.Severity).index(problem.severity)),
+        problems=sorted(problems, key=lambda problem: list(Severity).index(problem.severity)),
         bytes=totals(status),
         nodes=[_node(node, domain, status.leader) for node, domain in with_domains(status)],
         workers=[_worker(call, worker) for worker in status.workers],
@@ -170,7 +171,7 @@ async def list_events(call: Call, _request: Input) -> admin.Events:
     return await call.command(admin.EventList())
 
 
-def _problem(call: Call, message: str, kind: kinds.Kind) -> Problem:
+def _problem(call: Call, message: str, kind: Kind) -> Problem:
     shown = message if kind in _WITHOUT_FILE_NAMES else call.private(message) or kind.fact
     return Problem(kind=kind.name, severity=kind.severity, message=shown, remedy=kind.action)
 

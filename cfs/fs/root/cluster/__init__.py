@@ -7,6 +7,7 @@ members   reconciles this node's Raft groups with the cluster map
 settings  lists and changes the cluster settings
 audit     records administrative commands in the audit log
 hold      reports and releases the hold after a metadata restore
+clock     reports leaps of the cluster's time, and accepts one
 upgrade   raises the cluster's feature level
 health/   failure detection and `cfs status`
 keys/     join tokens, certificates, and the rotation of keys

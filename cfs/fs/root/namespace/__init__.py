@@ -2,6 +2,7 @@
 
 features           declares this package to the runtime
 snapshots          takes, schedules and deletes snapshots
+schedule_binding   keeps each snapshot schedule attached to its directory
 snapshot_commands  the commands for snapshots and the trash
 quotas             divides quota limits among shards and monitors soft limits
 quota_job          the job that enables or removes a quota

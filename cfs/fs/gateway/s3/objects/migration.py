@@ -17,6 +17,7 @@ from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.objects.buckets import Buckets
 from cfs.fs.gateway.s3.objects.relocation import Relocation
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket, Tree
+from cfs.net import workers
 
 POLL_S = 5.0
 """Interval for polling the cluster's feature level, which needs no request."""
@@ -38,15 +39,18 @@ class Migration:
 
         It runs periodically and when the feature level changes.
         """
-        annexes = self._tree.files.annexes
-        while True:
-            available, due = annexes.available, trio.current_time() + REPEAT_S
-            try:
-                await self.run_once()
-            except CfsError as error:
-                _LOG.warning("s3_migration_failed", error=str(error))
-            while annexes.available == available and trio.current_time() < due:  # noqa: ASYNC110
-                await trio.sleep(POLL_S)
+        annexes, worker = self._tree.files.annexes, workers.Worker("s3-migration")
+        with workers.listed(worker):
+            while True:
+                available, due = annexes.available, trio.current_time() + REPEAT_S
+                try:
+                    await self.run_once()
+                    worker.last_error = ""
+                except CfsError as error:
+                    worker.last_error = str(error)
+                    _LOG.warning("s3_migration_failed", error=str(error))
+                while annexes.available == available and trio.current_time() < due:  # noqa: ASYNC110
+                    await trio.sleep(POLL_S)
 
     async def run_once(self) -> None:
         """Run one pass that converts all buckets from the legacy layout. Raises CfsError."""

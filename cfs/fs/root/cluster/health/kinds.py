@@ -7,9 +7,7 @@ remedy. Alert rules and their documentation are generated from them (`cfs.fs.met
 
 from __future__ import annotations
 
-from cfs.fs.root.runtime.problems import Kind as Kind  # noqa: PLC0414
-from cfs.fs.root.runtime.problems import Problem as Problem  # noqa: PLC0414
-from cfs.fs.root.runtime.problems import Severity as Severity  # noqa: PLC0414
+from cfs.fs.root.runtime.problems import Kind, Severity
 
 MINUTE_S = 60
 HOUR_S = 3600
