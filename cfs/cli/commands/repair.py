@@ -54,7 +54,9 @@ def repair(
     from cfs.fs.recovery import chunk_repair  # noqa: PLC0415 - the data path is slow to import
 
     if not dest and (key_files or endpoint or region or credentials or ca):
-        raise ConfigurationError("--master-key and the --s3 options need --from-backup")
+        raise ConfigurationError(
+            "--master-key and the --s3 options apply to a backup: add --from-backup"
+        )
     if dest and dry_run:
         raise ConfigurationError("--dry-run reads no backup: omit --from-backup")
     peer = "" if dest or dry_run else call_admin(directory, admin.SiteStatus()).peer

@@ -8,7 +8,7 @@ from cfs.core.api.admin.request import Request, Rules
 
 
 class ClockState(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster's time. A leap ends by itself after `hold_ms`."""
+    """The cluster's time. A leap ends automatically after `hold_ms`."""
 
     now_ms: int
     leap_ms: int

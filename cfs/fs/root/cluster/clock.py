@@ -38,7 +38,7 @@ class ClusterClock:
     def problems(self) -> Iterator[Problem]:
         """Yield an unaccepted leap, and the newest record of each kind that is in the future."""
         if self._time.leap_ms:
-            yield Problem(kinds.TIME_LEAPED, self._summary())
+            yield _leaped(self._time)
         state, now_ms = self._replica.state, self._time.latest_ms()
         if newest := max(snapshots.visible(state), key=lambda s: s.created_ms, default=None):
             yield from future_time(f"snapshot {newest.name}", newest.created_ms, now_ms)
@@ -97,17 +97,17 @@ class ClusterClock:
             now_ms=time.now_ms(),
             leap_ms=time.leap_ms,
             hold_ms=time.hold_ms(),
-            summary=self._summary(),
+            summary=str(_leaped(time))
+            if time.leap_ms
+            else f"the cluster's time is {format_time(time.now_ms())}",
         )
 
-    def _summary(self) -> str:
-        time = self._time
-        now = format_time(time.now_ms())
-        if not time.leap_ms:
-            return f"the cluster's time is {now}"
-        return (
-            f"the cluster's time has leaped {format_duration(time.leap_ms / 1000)} "
-            f"{'forward' if time.leap_ms > 0 else 'back'} to {now}, and expiry keeps to the safer "
-            f"time for another {format_duration(time.hold_ms() / 1000)}: correct the clocks or, "
-            "if they are right, run cfs admin clock --accept"
-        )
+
+def _leaped(time: TrustedClock) -> Problem:
+    return Problem(
+        kinds.TIME_LEAPED,
+        f"the cluster's time has leaped {format_duration(time.leap_ms / 1000)} "
+        f"{'forward' if time.leap_ms > 0 else 'back'} to {format_time(time.now_ms())}, and expiry "
+        f"keeps to the safer time for another {format_duration(time.hold_ms() / 1000)}: correct "
+        "the clocks or, if they are right, run cfs admin clock --accept",
+    )

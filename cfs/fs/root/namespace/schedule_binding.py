@@ -57,11 +57,7 @@ class ScheduleBinding:
     def problems(self) -> tuple[Problem, ...]:
         """Report the schedules whose directory is deleted."""
         return tuple(
-            Problem(
-                kinds.SNAPSHOTS_LATE,
-                f"the snapshot schedule of {plan.path} waits, because that directory was deleted: "
-                f"restore it, or create it again and run cfs snapshot schedule --keep none on it",
-            )
+            _waiting(plan)
             for local, deleted in self._deleted.items()
             if deleted
             for plan in snapshots.read_schedules(self._replica.state, local=local)
@@ -112,3 +108,11 @@ class ScheduleBinding:
                 raise
             return False
         return stat.S_ISDIR(attr.mode) and attr.nlink > 0
+
+
+def _waiting(plan: ScheduleRecord) -> Problem:
+    return Problem(
+        kinds.SNAPSHOTS_LATE,
+        f"the snapshot schedule of {plan.path} waits, because that directory was deleted: restore "
+        "it, or create it again and run cfs snapshot schedule --keep none on it",
+    )

@@ -64,7 +64,7 @@ class Metered:
 
 @dataclass(slots=True)
 class Losses:
-    """What the passes towards one recovery point have learned about data that is lost."""
+    """The knowledge about lost data that the passes towards one recovery point have gathered."""
 
     pages: set[bytes] = field(default_factory=set)
     """Keys of the pages that did not change although their data is gone: it is not garbage."""
