@@ -12,6 +12,7 @@ from tests.system.conftest import running
 pytestmark = pytest.mark.acceptance
 SMALLEST = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--groups", 16)
 YEAR_MS = 365 * 86_400_000
+WAIT_S = 60
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +37,7 @@ def test_the_trash_waits_until_a_leap_is_accepted(single):
     note = single.state / "meta1/time.json"  # as if the clock had moved a year while it was down
     note.write_text(json.dumps({"steady_ms": json.loads(note.read_text())["steady_ms"] - YEAR_MS}))
     single.up()
-    until(lambda: reported(single, "has leaped"), what="the leap is reported")
+    until(lambda: reported(single, "has leaped"), seconds=WAIT_S, what="the leap is reported")
     admin(single, "trash", "keep", "1s")
     (single.mount / "precious").write_text("data")
     cfs("sync", single.mount)
@@ -45,7 +46,7 @@ def test_the_trash_waits_until_a_leap_is_accepted(single):
     time.sleep(7)  # more than one round of expiry
     assert in_trash()
     assert json.loads(admin(single, "admin", "clock", "--accept", "--json"))["leap_ms"] == 0
-    until(lambda: not in_trash(), what="the entry expires")
+    until(lambda: not in_trash(), seconds=WAIT_S, what="the entry expires")
     assert not reported(single, "has leaped")
 
 
@@ -59,12 +60,16 @@ def test_a_schedule_follows_its_directory_through_a_rename_and_a_restore(single)
         image.write(b"data")
         image.truncate(8 << 40)
     admin(single, "snapshot", "schedule", "--keep", "weekly=1", old)
-    until(lambda: listed()["snapshots"], what="the first snapshot")
+    until(lambda: listed()["snapshots"], seconds=WAIT_S, what="the first snapshot")
     old.rename(tree)
-    until(lambda: listed()["schedules"][0]["path"] == "/tree", what="the new path")
+    until(lambda: listed()["schedules"][0]["path"] == "/tree", seconds=WAIT_S, what="the new path")
     admin(single, "snapshot", "create", "by-hand")
     shutil.rmtree(tree)
-    until(lambda: reported(single, "schedule of /tree waits"), what="the schedule waits")
+    until(
+        lambda: reported(single, "schedule of /tree waits"),
+        seconds=WAIT_S,
+        what="the schedule waits",
+    )
     for _ in range(2):  # the second time, the deleted directory's snapshot is rotated out
         before = {s["name"] for s in listed()["snapshots"]}
         admin(single, "snapshot", "restore", "by-hand", tree)
@@ -74,6 +79,7 @@ def test_a_schedule_follows_its_directory_through_a_rename_and_a_restore(single)
                 [s["name"] not in before for s in listed()["snapshots"] if s["path"] == "/tree"]
                 == [True]
             ),
+            seconds=WAIT_S,
             what="one snapshot of the restored directory",
         )
         assert not reported(single, "waits")

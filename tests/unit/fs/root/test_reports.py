@@ -42,6 +42,7 @@ class Memory:
 
 def leader():
     replica = Mock(leads=True, now_ms=lambda: int(trio.current_time() * 1000))
+    replica.is_time_in_doubt.return_value = False
     replica.cluster.return_value = SimpleNamespace(name="home", created_ms=0)
     replica.require.return_value.level = 4
     return replica
