@@ -1,0 +1,55 @@
+"""Runs combinations of features, and the deleters under doubts; see `tests.sim.pairs`."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.sim.test_sim import first_seed, sim
+
+SAMPLE = ("deduplication", "tier removal", "replication", "prune")
+
+
+def require_success(*arguments):
+    code, output = sim(*arguments, "--jobs", "2")
+    assert code == 0, output
+    return output
+
+
+def test_a_few_seeds_pass_and_repeat_their_traces():
+    assert "8 runs" in require_success("--pairs", "--seeds", "1..4", "--repeat", "2")
+
+
+def test_deleters_keep_the_last_good_copy():
+    require_success("--deleters", *SAMPLE, "--doubts", "damaged")
+
+
+def test_clocks_that_were_behind_do_not_empty_the_trash():
+    require_success("--deleters", "trash expiry", "--doubts", "all clocks behind", "restored")
+
+
+def test_the_design_page_names_existing_modules():
+    root = Path(__file__).parents[2]
+    named = set(re.findall(r"`([\w/]+\.py)`", (root / "docs/design/deletion.md").read_text()))
+    modules = [f"/{path.relative_to(root)}" for path in root.glob("[ct]*/**/*.py")]
+    assert len(named) > 30
+    assert [name for name in named if not any(m.endswith(f"/{name}") for m in modules)] == []
+
+
+@pytest.mark.acceptance
+def test_every_deleter_under_every_doubt():
+    require_success("--deleters")
+
+
+@pytest.mark.acceptance
+def test_fresh_seeds_cover_every_pair():
+    first = first_seed()
+    output = require_success("--pairs", "--seeds", f"{first}..{first + 499}")
+    assert re.search(r"^(\d+) of \1 pairs", output, re.MULTILINE), output
+
+
+@pytest.mark.acceptance
+def test_deliberate_bugs_are_found():
+    from tests.sim.command import BUGS  # noqa: PLC0415 - loads the whole product
+
+    require_success("--bugs", *(name for name in BUGS if BUGS[name].pairs), "--seeds", "1..60")
