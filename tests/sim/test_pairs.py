@@ -28,6 +28,10 @@ def test_clocks_that_were_behind_do_not_empty_the_trash():
     require_success("--deleters", "trash expiry", "--doubts", "all clocks behind", "restored")
 
 
+def test_a_tier_is_removed_with_the_data_of_a_metadata_backup():
+    require_success("--deleters", "tier removal after rechunking", "--doubts", "none")
+
+
 def test_the_design_page_names_existing_modules():
     root = Path(__file__).parents[2]
     named = set(re.findall(r"`([\w/]+\.py)`", (root / "docs/design/deletion.md").read_text()))

@@ -218,6 +218,11 @@ DELETERS = {
         damage=_damage_disks_below_tier,
         cut_off=mishaps.cut_off,
     ),
+    "tier removal after rechunking": Deleter(
+        (_FILE, steps.overwrite, mishaps.back_up_metadata, steps.evict, steps.wait),
+        (steps.remove_tier,),
+        _tier_objects,
+    ),
     "replication": Deleter(
         _TWO_SITES,
         (_first(steps.delete), _first(steps.append), steps.add_secondary),

@@ -110,6 +110,10 @@ class Ledger:
         for place, blocks in self.intact.items():
             blocks.intersection_update(self.promised(place))
 
+    def give_up(self, place: str) -> None:
+        """Record that a fault may have destroyed any block of a place."""
+        self.damaged[place] |= self.intact.pop(place, set())
+
     def save(self) -> Promises:
         return copy.deepcopy(self.promises)
 

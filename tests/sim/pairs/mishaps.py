@@ -191,6 +191,8 @@ async def restore_metadata(rig: Rig) -> bool:
     cluster.watch.commands.clear()  # the logs continue from the backup
     cluster.held_down.clear()
     rig.ledger.roll_back(site.name, rig.saved)
+    if any(name.startswith(site.tier) for name in rig.removed):
+        rig.ledger.give_up(site.name)  # the damage may have hit what only this backup refers to
     rig.is_held, rig.held_data = True, _stored_data(rig)
     await _resume(rig, site)
     await rig.check()

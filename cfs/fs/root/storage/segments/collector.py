@@ -145,6 +145,10 @@ class Collector:
         """
         self._queued.update(dict.fromkeys(islice(segments, QUEUED_MAX - len(self._queued))))
 
+    async def collectable(self, segments: list[bytes]) -> list[bytes]:
+        """Return the segments that a pass would free now; none while collection is suspended."""
+        return [] if self._held() else await self._garbage(segments)
+
     async def run(self) -> None:
         """Run garbage collection periodically until cancelled.
 

@@ -5,7 +5,7 @@ They have no cursor: after an interruption they start again, and skip what has a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
@@ -24,7 +24,7 @@ from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.runtime.sweep import Shards, Sweep
+from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.storage.tier.audit import Audit
 from cfs.fs.root.storage.tier.moves import Moved, Moves
 from cfs.fs.root.storage.tier.nodes import Located, StorageNodes
@@ -59,7 +59,7 @@ class TierJobs:
         nodes: StorageNodes,
         moves: Moves,
         audit: Audit,
-        sweep: Sweep,
+        collectable: Callable[[list[bytes]], Awaitable[list[bytes]]],
         free: Callable[[Iterable[bytes]], None],
         held: Callable[[], bool],
     ) -> None:
@@ -70,7 +70,7 @@ class TierJobs:
         self._nodes = nodes
         self._moves = moves
         self._audit = audit
-        self._sweep = sweep
+        self._collectable = collectable
         self._free = free
         self._held = held
 
@@ -181,7 +181,7 @@ class TierJobs:
             if self._nodes.require_all() != nodes:
                 raise Unavailable("the storage nodes have changed: starting again")
             found |= bool(page)
-            garbage = set(await self._sweep.unreferred([located.segment for located in page]))
+            garbage = set(await self._collectable([located.segment for located in page]))
             self._free(sorted(garbage))
             live = [located.segment for located in page if located.segment not in garbage]
             await self._recall_segments(context, live, moved)
@@ -200,7 +200,7 @@ class TierJobs:
             page = await self._audit.page(config, cursor)
             local = await self._intact_on_disks(page.sizes)
             others = [segment for segment in page.sizes if segment not in local]
-            if needed := len(others) - len(await self._sweep.unreferred(others)):
+            if needed := len(others) - len(await self._collectable(others)):
                 raise Unavailable(
                     f"{needed} segments are in the bucket but not intact on the disks: bring back "
                     "any missing disks (cfs status), or cancel this job and use --keep-objects"

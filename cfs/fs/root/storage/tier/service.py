@@ -83,7 +83,7 @@ class Tiering:
             nodes=nodes,
             moves=moves,
             audit=self._audit,
-            sweep=sweep,
+            collectable=collector.collectable,
             free=collector.free,
             held=lambda: relinker.in_progress(jobs.active),
         )
