@@ -40,6 +40,7 @@ def test_a_principal_is_allowed_and_denied_by_every_name(users: Users, principal
 def test_an_allow_grants_at_most_its_authors_access(users: Users) -> None:
     bucket = users.bucket("anns")
     users.root.put_object(Bucket=bucket, Key="roots/k", ACL="private")
+    users.change(f"{bucket}/roots", uid=0)  # the gateway has given it to the owner
     users.allow(bucket, {"AWS": "bob"}, ["s3:GetObject", "s3:PutObject", "s3:ListBucket"])
     assert [may(users.bob.get_object, bucket, key) for key in ("anns", "roots/k")] == [True, False]
     assert [may(users.bob.put_object, bucket, key) for key in ("d/k", "roots/k")] == [True, False]
