@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from cfs.core.api.cluster import Profile
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.data.pipeline import ChunkCipher
-from cfs.core.errors import Corrupt, DeadlineExceeded, NotFound, Retryable
+from cfs.core.errors import Corrupt, NotFound, Retryable
 from cfs.core.kv import prefix_end
 from cfs.fs.backup import packs
 from cfs.fs.backup.cluster import CALL_TIMEOUT_S
@@ -29,6 +29,7 @@ from cfs.fs.backup.packs import LOST, PACK, SEGMENT, UNUSED, Pack
 from cfs.fs.backup.store import PACKS, Store, gather, name_of, new_id
 from cfs.fs.backup.tree import Tree
 from cfs.fs.data.fragments import Fragments, Segment
+from cfs.net.retry import retry
 
 PACK_BYTES = 8 << 20
 PACKS_AT_ONCE = 4
@@ -128,21 +129,19 @@ class Copier:
     async def _read(self, run: list[Extent]) -> _Chunks:
         """Read the chunks of a run, leaving out those that no longer exist."""
         deadline = trio.current_time() + CALL_TIMEOUT_S
-        while True:
-            try:
-                data = await self._fragments.read(_segment(run[0]), *packs.span(run))
-            except NotFound:
+        try:
+            data = await retry(
+                lambda: self._fragments.read(_segment(run[0]), *packs.span(run)),
+                pause_s=RETRY_S,
+                deadline=deadline,
+            )
+        except NotFound:
+            return []
+        except Corrupt:
+            if not (half := len(run) // 2):
                 return []
-            except Corrupt:
-                if not (half := len(run) // 2):
-                    return []
-                return await self._read(run[:half]) + await self._read(run[half:])
-            except (Retryable, DeadlineExceeded):
-                if trio.current_time() > deadline:
-                    raise
-                await trio.sleep(RETRY_S)
-            else:
-                return packs.slices(run, memoryview(data))
+            return await self._read(run[:half]) + await self._read(run[half:])
+        return packs.slices(run, memoryview(data))
 
     def _authenticate(self, chunks: _Chunks) -> tuple[_Chunks, list[Extent]]:
         intact, corrupt = [], []

@@ -40,6 +40,7 @@ from cfs.fs.backup.manifest import Body, Header, Manifest
 from cfs.fs.backup.store import PROGRESS, Damaged, Store
 from cfs.fs.backup.tree import Tree
 from cfs.net.periodic import run_periodically
+from cfs.net.retry import retry
 from cfs.net.tasks import open_tasks
 
 BATCH_RECORDS = 8192
@@ -119,16 +120,12 @@ class Writer:
 
     async def _acquire(self) -> None:
         """Get the destination's lease, waiting for that of a killed process to expire."""
-        deadline = trio.current_time() + api.LEASE_S + RENEW_S
-        while True:
-            try:
-                await self._lease()
-            except Refused as error:
-                if not error.detail.get("busy") or trio.current_time() > deadline:
-                    raise
-                await trio.sleep(1)
-            else:
-                return
+        await retry(
+            self._lease,
+            pause_s=1,
+            deadline=trio.current_time() + api.LEASE_S + RENEW_S,
+            when=lambda error: isinstance(error, Refused) and bool(error.detail.get("busy")),
+        )
 
     async def _lease(self) -> api.TargetState:
         request = api.LeaseTarget(target=self._target, run=self._run)

@@ -42,6 +42,7 @@ from cfs.fs.data.uploader import Uploader
 from cfs.fs.node.process import Process
 from cfs.fs.recovery.connection import cluster_of
 from cfs.net.clocks import format_time
+from cfs.net.retry import retry
 
 PAGE_RECORDS = 8192
 ENTRY_RECORDS = 1024
@@ -209,16 +210,13 @@ class FullRestore:
 
         refs = await self._uploader.find(list({extent.chunk_id for extent in extents}))
         chunks = await self._contents.chunks((e for e in extents if e.chunk_id not in refs), chunk)
-        deadline = trio.current_time() + SPACE_S
-        while True:
-            try:
-                stored = await self._uploader.pack(list(chunks.values()))
-            except NoSpace:
-                if trio.current_time() > deadline:
-                    raise
-                await trio.sleep(1)
-            else:
-                return refs | {ref.chunk_id: ref for ref in stored}
+        stored = await retry(
+            lambda: self._uploader.pack(list(chunks.values())),
+            pause_s=1,
+            deadline=trio.current_time() + SPACE_S,
+            when=lambda error: isinstance(error, NoSpace),
+        )
+        return refs | {ref.chunk_id: ref for ref in stored}
 
     def _moved(self, extent: Extent, ref: ChunkRef | None) -> Extent:
         if extent.kind is ExtentKind.HOLE:

@@ -37,7 +37,6 @@ from cfs.core.errors import (
     CfsError,
     Condemned,
     Corrupt,
-    DeadlineExceeded,
     NoSpace,
     NotFound,
     Refused,
@@ -74,6 +73,7 @@ from cfs.fs.root.sites.state import SiteState
 from cfs.fs.root.storage.segments.locator import Locator
 from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.periodic import run_periodically
+from cfs.net.retry import retry
 from cfs.net.tasks import open_tasks
 from cfs.net.workers import Worker
 
@@ -695,18 +695,14 @@ class Follower:
 
     async def _with_retries(self, act: Callable[[], Awaitable[T]]) -> T:
         """Run one replication step, retrying for a while if the primary is unreachable."""
-        limit = trio.current_time() + RETRY_TIMEOUT_S
-        while True:
-            try:
-                done = await act()
-            except (Retryable, DeadlineExceeded) as error:
-                if trio.current_time() > limit:
-                    raise
-                self._report(str(error))
-                await trio.sleep(RETRY_S)
-            else:
-                self._report("")
-                return done
+        done = await retry(
+            act,
+            pause_s=RETRY_S,
+            deadline=trio.current_time() + RETRY_TIMEOUT_S,
+            on_error=lambda error: self._report(str(error)),
+        )
+        self._report("")
+        return done
 
     async def _mirror(self, point: RecoveryPoint) -> None:
         await self._replica.propose(

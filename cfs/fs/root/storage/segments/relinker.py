@@ -45,7 +45,7 @@ from cfs.core.api.methods import (
     RequestT,
 )
 from cfs.core.api.store import ChunkRef
-from cfs.core.errors import Condemned, Corrupt, DeadlineExceeded, NotFound, Retryable, Unavailable
+from cfs.core.errors import Condemned, Corrupt, NotFound, Unavailable
 from cfs.core.ids import SegmentId, ShardId, group_of
 from cfs.core.kv import Writer
 from cfs.core.meta import queries
@@ -65,6 +65,7 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import CONCURRENT_QUERIES, Shards
 from cfs.fs.root.storage.segments.relocator import DataPath, Relocator
 from cfs.net.ports import Calls
+from cfs.net.retry import retry
 from cfs.net.tasks import open_tasks, run_all
 
 _LOG = structlog.get_logger()
@@ -88,7 +89,9 @@ SWITCHES_AT_ONCE = 4
 CALL_TIMEOUT_S = 10.0
 RETURN_S = 10.0
 """How long a metadata restore waits to hear from nodes that were out of service at backup time."""
-TRIES = 4
+RETRY_S = 2.0
+RETRY_TIMEOUT_S = 30.0
+"""How long one call is repeated; it allows for several that time out."""
 REPORT_MS = 24 * 3_600_000
 """How long the status reports permanently lost data."""
 _LAST_INDEX = 65535
@@ -522,13 +525,8 @@ class Relinker:
 
 
 async def _with_retries(call: Callable[[], Awaitable[_T]]) -> _T:
-    """Retry an RPC a few times, so that a transient failure does not restart a long scan."""
-    for attempt in range(TRIES - 1):
-        try:
-            return await call()
-        except (Retryable, DeadlineExceeded):
-            await trio.sleep(2**attempt)
-    return await call()
+    """Retry an RPC, so that a transient failure does not restart a long scan."""
+    return await retry(call, pause_s=RETRY_S, deadline=trio.current_time() + RETRY_TIMEOUT_S)
 
 
 def in_progress(active: Callable[[str], list[JobRecord]]) -> bool:
