@@ -10,6 +10,7 @@ Reaching the cluster
     calls           sends one request to the root leader
     quorum_probe    fails a request early if the cluster has no quorum
     waiting         polls until a transient condition has passed
+    index_calls     queries the file index
     propagation     waits until clients and gateways have a changed setting
 
 Mounts and files
@@ -28,6 +29,7 @@ Nodes
     node_files      safe access by root to an unprivileged node's files
     units           starts, finds and reloads systemd units
     backup_store    opens the destination of a backup
+    backup_options  the shared arguments of `cfs backup`
     repository      opens the destination of `cfs backup`, with its keys
     saved_key       reads a saved master key or its shares
     cache_options   the --cache-dir and --cache-size options
@@ -38,6 +40,8 @@ Parts of `cfs up`
     mount_check     the smoke test of the new mount
     embedded_s3     the S3 gateway inside the mount daemon
     up_metrics      the Prometheus configuration
+    up_gateway      the NFS and SMB gateway
+    up_smb          the SMB share and its user
 
 Help and generated files
     sections        the grouping of commands in --help

@@ -6,6 +6,7 @@ lock_hosts       identifies the NFS clients that hold file locks
 ids              identifier types and their bit layouts
 errors           the exception hierarchy
 levels           feature levels, which let two releases run in one cluster
+times            the rule for stored times that lie in the future
 formats          format versions; distinguishing newer data from corrupt data
 releases         validation of release versions and locations
 session_numbers  generation of unique session ids

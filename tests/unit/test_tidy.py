@@ -2,6 +2,7 @@
 
 import ast
 import graphlib
+import re
 from pathlib import Path
 
 import pytest
@@ -140,3 +141,17 @@ def test_no_machine_path_or_secret_is_committed():
         text = path.read_text()
         assert "/work/" not in text, path
         assert "BEGIN EC PRIVATE KEY" not in text, path
+
+
+def test_a_package_lists_its_modules():
+    summaries = {
+        path.parent: ast.get_docstring(ast.parse(path.read_text()))
+        for path in MODULES
+        if path.stem == "__init__"
+    }
+    unlisted = [
+        ids(path)
+        for path in MODULES
+        if path.stem != "__init__" and not re.search(rf"\b{path.stem}\b", summaries[path.parent])
+    ]
+    assert unlisted == []

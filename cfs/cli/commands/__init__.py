@@ -7,26 +7,33 @@ api_token         admin token
 audit             admin audit
 backup            backup create, list, verify, prune, restore, schedule, status, forget
 bench             bench
+clock             admin clock
 clone             clone
 cluster           cluster init, rotate-ca
 console           console
+cost              admin cost, prices, forecast
 debug             debug bundle
 down              down
 drill             admin drill
 events            admin events
 explain           explain
+index             admin query, top-users, top-dirs, find, stale, index
 jobs              admin jobs, admin job; following a job's progress
 key               key split, combine, rotate, replace-master
 links             admin links
 lost              node lost, tokens
 mount             mount
 mount_helper      mount-helper
+nfs               nfs
 node              node token, join, list, revoke, readmit, recover-admin
 own               node own
+placement_groups  admin groups
 preflight         admin preflight
 quota             quota set, remove, list, check
+readdress         node readdress
 rebuild_meta      node rebuild-meta
 remount           remount
+repair            admin repair
 replace_disk      node replace-disk
 backup_restore    backup restore, backup extract
 release           admin release
@@ -35,16 +42,20 @@ s3                s3 ca, defaults, key
 s3_bucket         s3 bucket
 scrub             admin scrub, fsck, findings
 serve             serve meta, storage, gateway
+shards            admin shards
 site              site, failover, failback
 site_replication  site pause, resume, throttle
+smb               smb
 snapshot          snapshot create, list, delete, schedule, diff, restore
 status            status
 sync              sync
 system_files      install-system-files
+tier              tier
 top               admin top
 trash             trash, undelete
 umount            umount
 up                up
 upgrade           admin upgrade
 warmup            warmup
+webhook           admin webhook
 """

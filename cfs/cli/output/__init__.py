@@ -9,5 +9,8 @@ data_paths  which processes use the native engine
 transports  how many connections use RDMA
 placement   rebalance plans and failure domains
 backups     backup listings and destinations
-totals      cluster-wide sums and human-readable sizes
+gateways    gateways, service addresses and exports
+rows        rows with file names, as a table, CSV or JSON
+tier        the state of the tier
+totals      human-readable sizes
 """

@@ -8,6 +8,10 @@
     entry_checks  whether directory entries still exist (mount -> shard leader)
     audit         entries of the audit log (any node or administrator -> root leader)
     annex         hidden subdirectories for gateway state
+    tier          tiering to an S3 bucket
+    reports       the file index, cost, the forecast and the webhook
+    gateways      gateway heartbeats, service addresses and NFS exports
+    smb           SMB shares and users
     links         the transport of each connection (administrator -> any node)
     backup        full backups and restores
     protection    file attributes (chattr), retention and legal hold

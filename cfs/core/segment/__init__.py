@@ -2,4 +2,5 @@
 
 container  chunks in a segment, self-describing
 record     a fragment in a volume log
+stub       the stand-in for a fragment whose segment is in the tier
 """

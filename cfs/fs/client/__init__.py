@@ -13,6 +13,7 @@ loans           lends the extents of open files to the native engine
 bursts          lets the native engine append to a file's fsync journal
 ranges          fallocate, lseek and copy_file_range
 locking         flock and byte-range locks
+host_locks      the locks that a gateway takes for its clients
 retention       retention, legal holds and chattr flags
 snapshots       dispatches requests for snapshots and the trash
 snapshot_view   reads and caches snapshot metadata

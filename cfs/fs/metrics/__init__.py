@@ -10,5 +10,6 @@ reports     metrics of the file index, costs and the forecast
 panels      the contents of the Grafana dashboards
 grafana     renders the dashboards as JSON
 alerts      an alert rule for each kind of problem
+nfs         the metrics of a gateway's NFS service
 manual      generates `docs/metrics.md`
 """

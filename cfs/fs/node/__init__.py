@@ -9,6 +9,8 @@ Assembly
     client_node    a client, and `open_files` for Python programs
     gateway_node   a gateway process, and its S3 service
     nfs_service    the NFS service of a gateway
+    smb_service    the SMB service of a gateway
+    buckets        a storage node's access to S3 services
     links          the RDMA setting, and the transport that each connection uses
     capabilities   drops the capabilities that a gateway does not need
     site_link      the connection to the peer site

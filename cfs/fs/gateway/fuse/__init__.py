@@ -15,5 +15,6 @@ permissions    decides which requests are checked again after the kernel's check
 seal           makes the directory below a mount immutable
 user_table     the mount's entry in /run/mount/utab, for umount(8) and systemd
 warmup         loads files into the disk cache for `cfs warmup`
+orders         the former location of `ControlRequest`
 working_directories  finds the working directories on a mount
 """
