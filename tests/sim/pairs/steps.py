@@ -5,6 +5,7 @@ A step returns whether it took effect. It does nothing if its preconditions do n
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 import posixpath
@@ -452,7 +453,8 @@ async def _fail_over(rig: Rig) -> bool:
     except CfsError as error:
         rig.trace.line(f"no failover: {error}")
         rig.require(rig.is_held or any(ledger.damaged.values()), f"no failover: {error}")
-        await old.command("site_failover", site=old.name)  # makes sure that it accepts writes
+        with contextlib.suppress(Refused):  # restored metadata may not know the other site
+            await old.command("site_failover", site=old.name)  # makes sure that it accepts writes
         return False
     rig.primary, rig.secondary = new, old
     ledger.intact[new.name] |= ledger.intact[old.name] - ledger.damaged[new.name]
