@@ -78,6 +78,7 @@ def secondary_forgets_evicted_chunks() -> None:
         return []
 
     Chunks._reuse, Chunks._salvage = reuse_nothing, _returning(None)  # type: ignore[method-assign]
+    MissingData.keep_previous = _returning(None)  # type: ignore[method-assign]
 
 
 @bug("a secondary forgets what it lacks", "second site", "damaged tier", pairs=True)
