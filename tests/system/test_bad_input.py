@@ -394,21 +394,12 @@ def test_a_disk_of_another_cluster_is_refused(cluster, tmp_path):
         node = tmp_path / "node"
         token = token_for(tmp_path / "admin", "storage")
         address = ("--host", "127.0.0.1", "--port", free_port())
-        cfs(
-            "node",
-            "join",
-            "--token",
-            token,
-            "--dir",
-            node,
-            "--name",
-            "thief",
-            *address,
-            "--disk",
-            disk,
-        )
-        assert_refused("serve", "storage", "--dir", node, code=1, message=str(disk))
+        join = ("node", "join", "--token", token, "--dir", node, "--name", "thief", *address)
+        assert_refused(*join, "--disk", disk, code=1, message="in use by another process")
         stop(cluster, "storage3")
+        assert_refused(*join, "--disk", disk, code=1, message="holds data of cluster")
+        cfs(*join, "--disk", tmp_path / "mounted later")
+        (tmp_path / "mounted later").symlink_to(disk)
         assert_refused("serve", "storage", "--dir", node, code=1, message="belongs to node")
     finally:
         meta.kill()

@@ -336,7 +336,7 @@ def test_an_operator_restores_a_file_while_a_viewer_sees_a_node_die(cluster, api
         for view in reversed(OPEN_VIEWS):
             show(viewer, view)
             assert viewer.locator("main button").count() == 0
-        assert viewer.locator("nav a").count() == len(OPEN_VIEWS)
+        assert viewer.locator("nav a").count() == len(OPEN_VIEWS) + 1  # and the manual
         cluster.kill("storage1")
         killed = time.monotonic()
         viewer.locator(".problems li", has_text="storage1").get_by_text("start it").first.wait_for()
