@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from cfs.fs.gateway.fuse.kernel import keeper
 from cfs.fs.gateway.fuse.mount_table import resolved
 from cfs.fs.node import processes
 
@@ -79,6 +78,8 @@ def keeper_of(mountpoint: Path, directory: Path | None = None) -> int | None:
 
 def was_revived(daemon: Daemon) -> bool:
     """Return whether a keeper has started this daemon in place of a dead one."""
+    from cfs.fs.gateway.fuse.kernel import keeper  # noqa: PLC0415 - nodes never load FUSE
+
     return keeper.VARIABLE in processes.environment_of(daemon.pid)
 
 

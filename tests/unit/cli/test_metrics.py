@@ -17,6 +17,7 @@ from cfs.fs.node.processes import ProcessError
 from cfs.net.counters import Counters
 from cfs.net.system import SystemEntropy
 from cfs.net.usage import Usage
+from cfs.net.workers import Workers
 
 
 def process(listen):
@@ -27,6 +28,7 @@ def process(listen):
         view=SimpleNamespace(epoch=3),
         counters=Counters(),
         usage=Usage(),
+        workers=Workers("client"),
         entropy=SystemEntropy(),
     )
 

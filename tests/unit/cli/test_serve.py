@@ -38,6 +38,7 @@ def test_a_disk_error_is_reported_in_one_line(tmp_path: Path, monkeypatch, code:
         raise ExceptionGroup("nursery", [ExceptionGroup("nursery", [inner])])
 
     monkeypatch.setattr(serve, "_require", lambda *_: None)
+    monkeypatch.setattr(serve, "_apply_address", lambda *_: None)
     monkeypatch.setattr(serve, "run_until_signal", fail)
     for role in (serve.storage, serve.meta):
         with pytest.raises(ProcessError) as caught:

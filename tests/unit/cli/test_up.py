@@ -35,7 +35,8 @@ def test_a_port_is_found_even_if_all_ports_are_ephemeral(tmp_path, monkeypatch):
     ("wishes", "expected"),
     [
         ((None, None, None), []),
-        ((Profile(2, 1), 8, 128), []),
+        ((Profile(2, 1), 8, 128, 6), []),
+        ((None, None, None, 3), ["the cluster keeps its feature level 6"]),
         ((Profile(4, 2), None, None), ["the profile stays 2+1; change it with"]),
         (
             (None, 16, 1024),
@@ -44,7 +45,9 @@ def test_a_port_is_found_even_if_all_ports_are_ephemeral(tmp_path, monkeypatch):
     ],
 )
 def test_options_that_an_existing_cluster_cannot_apply_cause_warnings(wishes, expected):
-    cluster_map = SimpleNamespace(profile=Profile(2, 1), shard_count=8, placement=[()] * 128)
+    cluster_map = SimpleNamespace(
+        profile=Profile(2, 1), shard_count=8, placement=[()] * 128, level=6
+    )
     warnings = up.unapplied_options(cluster_map, *wishes)
     assert len(warnings) == len(expected)
     assert all(line.startswith(begin) for line, begin in zip(warnings, expected, strict=True))
