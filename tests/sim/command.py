@@ -133,6 +133,7 @@ def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
         return 1
     for name in names:
         bug = BUGS[name]
+        deleter = bug.pairs and bug.focus[0] in DELETERS and bug.focus[-1] in DOUBTS
         jobs = (
             Options(
                 seed=seed,
@@ -143,7 +144,8 @@ def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
                 work_s=bug.work_s,
                 length_s=bug.length_s,
                 sites=bug.sites,
-                pairs=bug.pairs,
+                pairs=bug.pairs and not deleter,
+                deleter=deleter,
             )
             for seed in range(1, seeds_max + 1)
         )
@@ -158,7 +160,8 @@ def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
             if report.violations and not finding:
                 finding = f"seed {report.seed}: {report.violations[0].splitlines()[0][:110]}"
                 break
-        if finding and bug.pairs and fails(Options(seed=report.seed, focus=bug.focus, pairs=True)):
+        plain = Options(seed=report.seed, focus=bug.focus, pairs=not deleter, deleter=deleter)
+        if finding and bug.pairs and fails(plain):
             print(f"{finding} also fails without {name}: fix that first")
             return 1
         missed += not finding

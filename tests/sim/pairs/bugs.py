@@ -1,6 +1,7 @@
 """Deliberate bugs that runs of feature pairs must detect. Each takes one safeguard out.
 
-`python -m tests.sim --bugs NAME` draws seeds with the features that the bug names.
+`python -m tests.sim --bugs NAME` draws seeds with the features that the bug names. A bug
+that needs a rare order of steps names a deleter and a doubt instead.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ def reencrypted_data_not_kept() -> None:
 # --- a replica gets worse
 
 
-@bug("a secondary forgets its evicted chunks", "second site", "damaged tier", pairs=True)
+@bug("a secondary forgets its evicted chunks", "replication", "damaged", pairs=True)
 def secondary_forgets_evicted_chunks() -> None:
     async def reuse_nothing(*_: Any) -> list[Any]:
         return []

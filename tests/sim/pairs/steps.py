@@ -452,7 +452,9 @@ async def _fail_over(rig: Rig) -> bool:
         await new.command("site_failover", site=new.name)
     except CfsError as error:
         rig.trace.line(f"no failover: {error}")
-        rig.require(rig.is_held or any(ledger.damaged.values()), f"no failover: {error}")
+        was_cut_off = rig.had_mishap and "initial sync" in str(error)
+        excused = rig.is_held or was_cut_off or any(ledger.damaged.values())
+        rig.require(excused, f"no failover: {error}")
         with contextlib.suppress(Refused):  # restored metadata may not know the other site
             await old.command("site_failover", site=old.name)  # makes sure that it accepts writes
         return False

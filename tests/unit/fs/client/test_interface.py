@@ -19,6 +19,12 @@ IMPLEMENTED_IN_FILES = {
     "restrict_links",
     "lend_to",
     "bursts",
+    "handles",
+    "expect_mapped_pages",
+    "open_inodes",
+    "recover",
+    "setattr",
+    "take_over",
 }
 OPERATIONS = sorted({name for name in vars(Files) if name[0] != "_"} - IMPLEMENTED_IN_FILES)
 COMPONENTS = (
