@@ -155,7 +155,8 @@ def test_a_killed_client_leaves_a_prefix(cluster, writers, number):
 def test_everything_killed_leaves_a_prefix(cluster, writers, number):
     rng = random.Random(10_000 + number)
     nodes = [n for n in cluster.nodes() if cluster.pid(n)]
-    pids = [cluster.pid(n) for n in nodes]
+    keepers = [keeper_pid(mount) for mount in (cluster.mount, *(w.mount for w in writers))]
+    pids = keepers + [cluster.pid(n) for n in nodes]
     begin_together(writers, 50_000 + number, rng, pids)
     for writer in writers:
         writer.wait()

@@ -24,7 +24,7 @@ def test_a_page_has_only_names_of_a_version_that_the_caller_may_read(monkeypatch
             await files.mkdir(ino, name, 0o755)
         assert await comparisons.page(files, 1, ino, b"", None) == ([b"here"], b"here")
         assert await comparisons.page(files, 1, ino, b"here", None) == ([b"there"], b"")
-        with pytest.raises(FsError, match="user 1000 may not"):
+        with pytest.raises(FsError, match="user 1000 has no permission"):
             await comparisons.page(files, 1, ino, b"", Caller(uid=1000, gid=1000))
 
     run(scenario, seeds=1)

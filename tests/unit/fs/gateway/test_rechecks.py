@@ -37,7 +37,7 @@ def test_a_create_that_loses_a_race_opens_only_what_its_caller_may() -> None:
         fh, _ = await other.create_file(ROOT_INO, b"f", 0o600, os.O_WRONLY, uid=7)
         await other.write(fh, 0, b"secret")
         flags = os.O_RDWR | os.O_TRUNC
-        with pytest.raises(FsError, match="may not"):
+        with pytest.raises(FsError, match="has no permission"):
             await permissions.create_file(Origin(8, 8), (ROOT_INO, b"f"), 0o644, flags, 0)
         assert await other.read_file("/f") == b"secret"
         await permissions.create_file(Origin(7, 7), (ROOT_INO, b"f"), 0o644, flags, 0)

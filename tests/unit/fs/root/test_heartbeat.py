@@ -20,6 +20,7 @@ class View:
     map = SimpleNamespace(nodes=())
     epoch = 3
     kept_level = 1
+    own_move = None
     time = TrustedClock(SystemClock())
     unreached: ClassVar = {}
 
