@@ -88,7 +88,7 @@ class Identity(NamedTuple):
 
 def load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
     """Load a certificate and its key, both in `pem`, into a TLS context."""
-    memory = _memory_file()
+    memory = memory_file(b"identity")
     try:  # ssl reads keys from files only; this one has no name on any disk
         os.write(memory, pem)
         context.load_cert_chain(f"/proc/self/fd/{memory}")
@@ -96,9 +96,9 @@ def load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
         os.close(memory)
 
 
-def _memory_file() -> int:
+def memory_file(name: bytes) -> int:
     """Call memfd_create(2), which `os` lacks in the Python builds of conda-forge and uv."""
-    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"identity", _MFD_CLOEXEC)
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(name, _MFD_CLOEXEC)
     if descriptor < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))

@@ -1,4 +1,4 @@
-"""What containers need from a mount: overlays, and bind mounts that confine control requests."""
+"""A mount serves containers: overlays, and bind mounts that confine control requests."""
 
 import json
 import os

@@ -91,7 +91,7 @@ def test_a_silent_cluster_gets_everything_once_it_answers(cluster, client, stopp
     assert (cluster.mount / f"of {client[0].parent.name}" / "file").read_text() == "written late"
 
 
-def end_for_good(client, number):
+def end_permanently(client, number):
     """Signal a mount's keeper and its daemon, so that no other daemon takes over."""
     point, directory = client
     for pid in (keeper_pid(point), processes.running(directory)):
@@ -107,7 +107,7 @@ def test_no_writes_reach_the_directory_below_a_dead_mount(client, number):
         assert writer.stdout.readline() == b"up\n"
         until((point / "3").exists, seconds=30, what="nothing is written")
         run("sync", point / "3")  # a killed client may lose what was not synced
-        end_for_good(client, number)
+        end_permanently(client, number)
         assert writer.wait(30) in {errno.ENOTCONN, errno.ECONNABORTED}
     until(lambda: processes.running(directory) is None, seconds=30, what="the daemon stays")
     assert "not connected" in run("touch", point / "later", check=False).stderr
@@ -115,7 +115,7 @@ def test_no_writes_reach_the_directory_below_a_dead_mount(client, number):
     names = {entry.name for entry in point.iterdir()}
     assert "3" in names
     assert "later" not in names
-    end_for_good(client, number)
+    end_permanently(client, number)
     done = cfs("umount", point, check=False)
     if number == signal.SIGTERM:
         assert done.returncode == 0, done  # it had stored everything

@@ -15,8 +15,8 @@ PAGES = [
     *sorted((TOP / "examples").glob("*")),
 ]
 MONTH = "(?:January|February|March|April|May|June|July|August|September|October|November|December)"
-DIARY = {
-    "date": rf"\b(?:19|20)\d\d-[01]\d(?:-[0-3]\d)?\b|\b{MONTH} (?:\d\d?, )?20\d\d\b",
+DIARY = {  # the "Version" of an S3 policy is no date
+    "date": rf"(?<!on.: .)\b(?:19|20)\d\d-[01]\d(?:-[0-3]\d)?\b|\b{MONTH} (?:\d\d?, )?20\d\d\b",
     "commit": r"\b(?=[0-9a-f]*[a-f])(?=[0-9a-f]*\d)[0-9a-f]{7,40}\b",
     "issue": r"(?<![\w&(/])#\d+\b|\b(?:[Ii]ssue|[Pp]ull request|[Dd]ecision|PR) #?\d+\b",
 }

@@ -71,6 +71,8 @@ LITERAL = re.compile(
 )
 """Matches a version constant that a module defines as a literal."""
 ELSEWHERE = {
+    "cfs.fs.client.recovery_log": "test_recovery",
+    "cfs.fs.membership.moves": "test_address_moves",
     "cfs.fs.node.time_note": "test_trusted_time",
     "cfs.fs.meta.state.tracker": "test_recovery_point",
     "cfs.fs.backup.manifest": "test_repository",

@@ -36,7 +36,13 @@ FROZEN_NAMES = re.compile(
 
 They occur in stored formats, JSON output, log events and the Python API.
 """
-FROZEN_MESSAGES = {"cfs/core/meta/access.py", "cfs/core/meta/acl.py", "cfs/core/root/events.py"}
+FROZEN_MESSAGES = {
+    "cfs/core/meta/access.py",
+    "cfs/core/meta/acl.py",
+    "cfs/core/root/events.py",
+    "cfs/core/root/event_texts.py",
+    "tests/unit/core/root/test_event_texts.py",
+}
 """Modules whose messages are replicated state: every release must produce the same bytes."""
 
 

@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from cfs.fs.root.backups import checks
+from cfs.fs.root.cluster import hold
 from cfs.fs.root.cluster.health import conditions
-from cfs.fs.root.storage.segments import relinker
+from cfs.fs.root.storage.segments import relinker, retained
 from cfs.fs.store import engine, stats
 
 TOP = Path(__file__).parents[2]
@@ -78,6 +80,8 @@ def test_the_troubleshooting_page_lists_exactly_the_status_messages():
     messages, documented = list(status_messages()), list(documented_messages())
     assert len(messages) > 40
     assert [s for s in messages if not any(pattern.search(s) for _, pattern in documented)] == []
+    for module in (checks, hold, retained):  # these assemble their messages from parts
+        messages += texts(ast.parse(inspect.getsource(module)))
     assert [q for q, pattern in documented if not any(pattern.search(s) for s in messages)] == []
 
 

@@ -156,7 +156,10 @@ def extract(
         counts = ", ".join(f"{count} {kind}" for kind, count in sorted(result.not_set.items()))
         typer.echo(f"not set: {counts}; that needs root, or another file system")
     if result.left_out:
-        raise Corrupt(f"{target} lacks the entries of backup {chosen} that are listed as left out")
+        raise Corrupt(
+            f"{target} lacks the entries of backup {chosen} that are listed as left out; "
+            "extract those from another backup"
+        )
 
 
 class _Hold:

@@ -440,7 +440,7 @@ def _fetch_workers(directory: Path) -> tuple[admin.WorkerRow, ...]:
         return call_admin(directory, admin.WorkerList()).workers
     except Malformed:
         raise Refused(
-            "the root leader runs an older release, which lists its workers in cfs status --json"
+            "the root leader runs an older release; find its workers in cfs status --json"
         ) from None
 
 

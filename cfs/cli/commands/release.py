@@ -11,9 +11,9 @@ from cfs.core.api import admin
 def release(*, directory: Directory = ADMIN, as_json: Json = False) -> None:
     """Resume replication and deletions after a metadata restore.
 
-    After cfs admin restore or cfs node recover-meta, the cluster deletes nothing by itself, because
-    the second site, the backups and the storage nodes may have newer data. Save what you need from
-    them first.
+    After cfs admin restore or cfs node recover-meta, the cluster deletes nothing automatically,
+    because the second site, the backups and the storage nodes may have newer data. Save what you
+    need from them first.
 
     Warning: the secondary is then rolled back to the restored state, and newer data is freed. Never
     run this in a copy of a cluster that still uses the same tier or backup destination.

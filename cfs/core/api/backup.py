@@ -62,7 +62,7 @@ class Target(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Expected(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """What the cluster knows about a destination, to be compared with what is there."""
+    """The cluster's record of a destination, to be compared with its contents."""
 
     newest: int = 0
     """The number of the last backup that the cluster has completed there."""

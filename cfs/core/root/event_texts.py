@@ -40,7 +40,7 @@ class Event(NamedTuple):
 
     @property
     def sentence(self) -> str:
-        """What is stored for the event below level 6."""
+        """The stored text of the event below level 6."""
         return (self.wording.frozen or self.wording.text).format(*self.arguments)
 
 

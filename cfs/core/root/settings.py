@@ -30,7 +30,7 @@ _RATE_MAX = 1 << 40
 
 
 class Unit(enum.StrEnum):
-    """What a setting measures, which decides how it is parsed and shown."""
+    """The kind of value of a setting, which decides how it is parsed and shown."""
 
     SECONDS = "seconds"
     DAYS = "days"

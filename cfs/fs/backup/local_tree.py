@@ -86,7 +86,7 @@ class LocalTree:
         self._try("hard links", lambda: os.link(name, b"%x" % ino, follow_symlinks=False, **fds))
 
     def link(self, name: bytes, ino: int) -> bool:
-        """Give a remembered file another name; False if there is none, or it has too many."""
+        """Add a hard link to a remembered file; False if there is none, or it has too many."""
         fds = {"src_dir_fd": self._links, "dst_dir_fd": self._here}
         try:
             os.link(b"%x" % ino, _checked(name), follow_symlinks=False, **fds)
@@ -104,7 +104,7 @@ class LocalTree:
         self._set(b"/proc/self/fd/%d/%s" % (self._here, _checked(name)), inode, xattrs)
 
     def finish(self, top: Inode | None, xattrs: Mapping[bytes, bytes]) -> None:
-        """Give the top directory the attributes of `top`, or else its own, and sync everything."""
+        """Apply the attributes of `top`, or else its own, to the top directory, and sync."""
         with os.scandir(self._links) as entries:
             for entry in entries:
                 os.unlink(entry.name, dir_fd=self._links)

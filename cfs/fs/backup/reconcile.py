@@ -20,7 +20,7 @@ from cfs.fs.backup.store import OWNER, PACKS, TREES, Damaged, Store, gather, id_
 from cfs.fs.backup.tree import END, Tree, is_leaf, node_id
 
 Findings = dict[int, str]
-"""What is wrong with backups, by their numbers."""
+"""The faults of backups, by their numbers."""
 _NODE = -1
 """Stands for the size of a tree node, which no backup records."""
 

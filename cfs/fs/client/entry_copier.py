@@ -183,7 +183,7 @@ class EntryCopier:
         return identity(source) == identity(target) and bucket_settings.is_public(record)
 
     async def settings(self, directory: int) -> dict[bytes, bytes]:
-        """Return a directory's S3 bucket settings, whoever the caller is."""
+        """Return a directory's S3 bucket settings, for any caller."""
         files = self._files
         names = sorted(await files.listxattr(directory))
         return {

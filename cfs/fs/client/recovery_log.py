@@ -28,6 +28,7 @@ import msgspec
 
 from cfs.core.formats import Format
 from cfs.fs.client.inodes.inode import Owner, OwnerLocks
+from cfs.net.identity import memory_file
 
 _FORMAT = Format("the recovery log of a mount", "the mount is disconnected; mount it again")
 HALF_BYTES = 512 << 20
@@ -90,7 +91,7 @@ class Record(NamedTuple):
 
 def create() -> int:
     """Return the descriptor of a new, empty recovery log. Raises OSError."""
-    descriptor = os.memfd_create("cfs-recovery-log")
+    descriptor = memory_file(b"cfs-recovery-log")
     try:
         os.ftruncate(descriptor, _BYTES)
     except OSError:

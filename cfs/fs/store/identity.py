@@ -77,7 +77,7 @@ def read_disk_id(directory: Directory, *, name: str, cluster_id: bytes, node_id:
 
 
 def read_identity(directory: Directory, name: str) -> Identity | None:
-    """Return a directory's identity, whoever owns it. Raises Refused, Newer, OSError."""
+    """Return a directory's identity, for any owner. Raises Refused, Newer, OSError."""
     return _find(directory, name)[0]
 
 

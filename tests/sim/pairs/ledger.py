@@ -36,7 +36,7 @@ class Version(NamedTuple):
 
 @dataclasses.dataclass
 class Promises:
-    """What the file system must contain at one time."""
+    """The required contents of the file system at one time."""
 
     live: Tree = dataclasses.field(default_factory=dict)
     snapshots: dict[str, Tree] = dataclasses.field(default_factory=dict)
@@ -64,7 +64,7 @@ class Ledger:
     def __init__(self, seed: str) -> None:
         self.promises = Promises()
         self.stranded = Promises()
-        """What a metadata restore has rolled back, until the administrator gives it up."""
+        """The data that a metadata restore has rolled back, until the hold is released."""
         self.intact: dict[str, set[int]] = defaultdict(set)
         """The promised blocks that each place had at the last look."""
         self.damaged: dict[str, set[int]] = defaultdict(set)

@@ -200,7 +200,7 @@ async def restore_metadata(rig: Rig) -> bool:
 
 
 async def release(rig: Rig) -> bool:
-    """Give up what the restore has rolled back, and let the deleters continue."""
+    """Abandon the data that the restore has rolled back, and let the deleters continue."""
     if not rig.is_held:
         return False
     await rig.check()

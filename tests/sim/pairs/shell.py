@@ -89,7 +89,7 @@ def parser(group: str) -> Any:
 
 
 def install(seed: str) -> None:
-    """Give code that bypasses `Ports` the simulated clocks, entropy, threads and buckets."""
+    """Simulate clocks, entropy, threads and buckets for code that bypasses `Ports`."""
     Path(CREDENTIALS).write_text("[default]\naws_access_key_id=a\naws_secret_access_key=b\n")
     Path(ADMIN, "identity").mkdir(parents=True)
     Path(ADMIN, FILE_NAME).touch()

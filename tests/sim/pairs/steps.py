@@ -1,4 +1,4 @@
-"""What users and administrators do. Each step keeps the ledger up to date.
+"""The steps of users and administrators. Each step keeps the ledger up to date.
 
 A step returns whether it took effect. It does nothing if its preconditions do not hold.
 """
@@ -441,7 +441,7 @@ async def force_failover_and_fail_back(rig: Rig) -> bool:
 
 
 class StaysFailedOver(Exception):
-    """The sites have swapped roles for good, so the steps of the first site cannot continue."""
+    """The sites have swapped roles permanently, so the first site's steps cannot continue."""
 
 
 async def _fail_over(rig: Rig) -> bool:

@@ -1,7 +1,7 @@
 """Reads file data for the kernel's page cache, so that no page outlives its lease.
 
 A mapping uses cached pages without asking the daemon. A page must therefore be read under a lease,
-whose recall invalidates it, or be certain to meet an invalidation that is already under way. A
+whose recall invalidates it, or be certain to meet an invalidation that is already running. A
 shard withholds the lease while another client waits to write, so such a read is repeated briefly.
 It cannot wait longer, because the recall may be waiting for the very page that it holds locked.
 """

@@ -44,7 +44,7 @@ _FORMAT = Format("the state of a restore", "nothing is restored", levels=(levels
 
 
 class Phase(enum.StrEnum):
-    """What an unfinished restore is doing."""
+    """The phase of an unfinished restore."""
 
     LOADING = "loading"
     FAILED = "failed"

@@ -32,7 +32,7 @@ Run = Callable[[], Awaitable[object]]
 
 
 class Scope(enum.Enum):
-    """Where a worker runs. It is cancelled when that ends, and started anew when it returns."""
+    """Where a worker runs. It is cancelled when that ends, and started again when it returns."""
 
     NODE = enum.auto()
     """In every metadata process, whether it leads or not."""
@@ -43,7 +43,7 @@ class Scope(enum.Enum):
     PRIMARY = enum.auto()
     """On the root leader of a site that accepts writes."""
     SECONDARY = enum.auto()
-    """On the root leader of a site that follows another."""
+    """On the root leader of a secondary site."""
 
 
 class Duty(NamedTuple):
@@ -56,7 +56,7 @@ class Duty(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Feature:
-    """What one feature contributes to a metadata node."""
+    """The contributions of one feature to a metadata node."""
 
     tables: Sequence[StoredTable[Any]] = ()
     commands: Table = field(default_factory=dict)

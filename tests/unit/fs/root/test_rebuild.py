@@ -15,6 +15,7 @@ from cfs.core.errors import Refused, Unavailable
 from cfs.core.root import commands
 from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState
+from cfs.fs.root.cluster.settings import SettingCommands
 from cfs.fs.root.runtime.jobs.jobs import JobContext
 from cfs.fs.root.runtime.jobs.pace import ClusterPace
 from cfs.fs.root.runtime.jobs.runner import Jobs
@@ -59,6 +60,7 @@ class Rig:
         plans = Plans(**parts)
         self.jobs = Redundancy(**parts, fragments=self.fragments, plans=plans, store_of=None)
         self.commands = NodeCommands(self.replica, self.jobs, plans, None).table
+        self.commands = {**self.commands, **SettingCommands(self.replica).table}
 
     async def _unreferred(self, _segments):
         return []

@@ -77,7 +77,8 @@ def test_expired_snapshots_stay_until_the_release(tmp_path):
             begin = commands.BeginSnapshot(name=name, scope=1, path="/", schedule=tag, now_ms=5)
             epoch = await leader.propose(begin)
             await leader.propose(commands.SettleSnapshot(epoch=epoch, ready=True))
-        worker = Snapshots(replica=leader, shards=AsyncMock(), worker=Mock())
+        binding = Mock(deleted=AsyncMock(return_value=set()))
+        worker = Snapshots(replica=leader, shards=AsyncMock(), worker=Mock(), binding=binding)
         for left in (["old", "new"], ["new"]):
             await worker._maintain(local=False)
             assert [snapshot.name for snapshot in snapshots.ready(leader.state)] == left

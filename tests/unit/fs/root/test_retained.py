@@ -1,4 +1,4 @@
-"""What a background rewrite replaces stays until a later metadata backup is complete."""
+"""Data that a background rewrite replaces stays until a later metadata backup is complete."""
 
 import pytest
 import trio

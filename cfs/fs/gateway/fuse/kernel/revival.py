@@ -142,7 +142,7 @@ class KeeperLink:
         return True
 
     def hold(self, log: RecoveryLog, state: Callable[[], State], device: int) -> None:
-        """Have the connection held from now on; call after `start_log`, once INIT is negotiated."""
+        """Pass the connection to the keeper; call after `start_log`, once INIT is negotiated."""
 
         def hold() -> None:
             current = state()
@@ -170,7 +170,7 @@ class KeeperLink:
                 log.checkpoint(msgspec.msgpack.encode(state()))
 
     def inherit(self, log: RecoveryLog, taken: InheritedMount) -> None:
-        """Have a connection held as soon as a live daemon has handed it over."""
+        """Pass a connection to the keeper as soon as a live daemon has handed it over."""
         if self.start_log(log, taken.state):
             self.hold(log, lambda: taken.state, taken.device)
 
@@ -180,7 +180,7 @@ class KeeperLink:
         self._send(keeper.PAUSE)
 
     def resume(self) -> None:
-        """Have the connection held again after a failed handover."""
+        """Return the connection to the keeper after a failed handover."""
         if self._paused and self._hold is not None:
             self._paused = False
             self._hold()

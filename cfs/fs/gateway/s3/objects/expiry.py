@@ -129,7 +129,7 @@ class Expiry:
             removed += await self._remove(bucket, rule, now_ms)
         return removed
 
-    async def _check_in_force(self, bucket: Bucket, rule: ExpiryRule) -> None:
+    async def _check_in_effect(self, bucket: Bucket, rule: ExpiryRule) -> None:
         """Raise Refused, which ends a rule's sweep, if the rule may no longer delete."""
         if self._files.client.router.cluster_map().held:
             raise Refused("deletions are held after a restore of the metadata")
@@ -169,7 +169,7 @@ class Expiry:
             age_ms = now_ms - arrival_ns(attr, metadata, bucket.name, key) // 1_000_000
             if (rule.days and age_ms < rule.days * DAY_MS) or not _matches(attr, metadata, rule):
                 raise _NotExpired
-            await self._check_in_force(bucket, rule)
+            await self._check_in_effect(bucket, rule)
 
         removed = 0
         async for page in self._pages(bucket, rule):
@@ -196,7 +196,7 @@ class Expiry:
         async def check(file: ObjectFile) -> None:  # a version that became current again is kept
             if not file.older:
                 raise _NotExpired
-            await self._check_in_force(bucket, rule)
+            await self._check_in_effect(bucket, rule)
 
         file = await self._tree.lookup(bucket, key)
         versions = await self._versions.of(bucket, key, file.attr.ino if file else 0)
@@ -237,7 +237,7 @@ class Expiry:
             prefix = rule.prefix.encode()
             if upload.key.startswith(prefix) and age_ms >= rule.uploads_days * DAY_MS:
                 with _skipping():
-                    await self._check_in_force(bucket, rule)
+                    await self._check_in_effect(bucket, rule)
                     await self._uploads.abort(bucket, upload)
                     aborted += 1
         return aborted

@@ -243,7 +243,7 @@ class Routes:
         return attr
 
     async def _give(self, attr: Attr, model: Attr, writer: Principal) -> Attr:
-        """Give a new directory to the owner of `model`, where the writer keeps the same access."""
+        """Transfer a new directory to the owner of `model`, if the writer keeps its access."""
         files = self.files
         attr = await files.setattr(attr.ino, uid=model.uid, gid=model.gid)
         if writer.caller is None:

@@ -350,7 +350,7 @@ def failing_workers(workers: Iterable[WorkerStatus]) -> tuple[Problem, ...]:
             kinds.WORKER_FAILING,
             f"worker {name} on {join_names(w.node for w in failing)} has been failing for "
             f"{format_duration(failing[0].failing_s)} ({failing[0].last_error}): correct the "
-            "cause, and it resumes by itself",
+            "cause, and it resumes automatically",
         )
         for name, failing in by_name.items()
     )

@@ -42,7 +42,7 @@ _FORMAT = Format(
 
 
 class Kept(msgspec.Struct, frozen=True, kw_only=True):
-    """What garbage collection must leave, each with the generation in which it was replaced."""
+    """The segments that garbage collection must leave, with the generations that replaced them."""
 
     generation: int = 0
     wanted: bool = False

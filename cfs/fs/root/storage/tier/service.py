@@ -136,7 +136,7 @@ class Tiering:
         )
 
     def queue_deletion(self, segments: Iterable[bytes]) -> None:
-        """Have the objects of segments deleted that garbage collection has freed."""
+        """Delete the objects of the segments that garbage collection has freed."""
         for segment in segments if self._has_tier else ():
             self._audit.collected.add(segment)
 

@@ -22,7 +22,7 @@ def test_a_new_key_is_found_while_unknown_keys_cause_reloads() -> None:
         async with trio.open_nursery() as nursery:
             for _ in range(50):
                 nursery.start_soon(table.refresh)
-            await trio.sleep(0.1)  # a reload is under way, and has read the old table
+            await trio.sleep(0.1)  # a reload is in progress, and has read the old table
             stored.append(Access(keys=(ANN,)))
             await table.refresh()
             assert table.key(ANN.access) == ANN
