@@ -24,7 +24,7 @@ def stored(version, **fields):
         records.INODE.encode(record, 1),
         codec.encode(response, 1),
         root.encode(root.Counters()),
-        root.encode(root.SettingsRecord()),
+        root.encode(version.module("cfs.core.root.settings").SettingsRecord()),
     ]
 
 
