@@ -103,6 +103,8 @@ backup status
 backup hold BESIDE/files
 backup extract BESIDE/files BESIDE/extracted --path /tree/large
 admin release
+admin clock
+admin repair --dry-run
 admin forget-backup
 nfs export list
 nfs unlock 192.0.2.7
@@ -204,6 +206,8 @@ UNRECORDED = {
     "cfs gateway forget",
     "cfs key replace-master",
     "cfs node out",
+    "cfs node readdress",
+    "cfs s3 key import",
     "cfs site pause",
     "cfs site resume",
     "cfs site throttle",
