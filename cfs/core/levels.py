@@ -41,6 +41,7 @@ TABLE = {
     4: "file attributes (chattr), and the other features that docs/upgrade.md lists for this level",
     5: "growth: more placement groups, shards and metadata processes; trash and listing indexes",
     6: "recovery holds, locks that outlive a stall, and the other features in docs/upgrade.md",
+    7: "storage classes, maintenance, and the other features in docs/upgrade.md",
 }
 STALLS = 6
 """From this level, a silent client loses only the leases that others need, and keeps its locks."""

@@ -19,7 +19,7 @@ from tests.system.warm import Warm
 
 OLDEST = "b74563b"
 """The oldest commit whose clusters every later version must be able to upgrade."""
-PREVIOUS = "ad30bd1f"
+PREVIOUS = "fb1796fc"
 """The last commit at the previous feature level, beside whose nodes this version must run."""
 ROOT = Path(__file__).parents[2]
 

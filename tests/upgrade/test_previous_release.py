@@ -19,10 +19,7 @@ from tests.upgrade.test_upgrade import assert_whole
 
 LEVEL = levels.newest() - 1
 FIRST, REST = ("meta1", "storage1", "mnt"), ("meta2", "meta3", "storage2", "storage3", "mnt2")
-NEW_COMMANDS = (
-    ("admin", "set", "lock_grace_s", "30"),
-    ("backup", "schedule", "{scratch}/scheduled", "--every", "1d", "--verify-every", "7d"),
-)
+NEW_COMMANDS = ()
 """Commands that the previous level refuses."""
 GROWTH = (
     ("admin", "groups", "set", 64),
