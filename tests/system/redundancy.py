@@ -80,6 +80,7 @@ class Load(threading.Thread):
         self.root = root
         self.digests = {}
         self.error = None
+        self.steps = 0
         self._rng = random.Random(seed)
         self._pause_s = pause_s
         self._ended = threading.Event()
@@ -89,6 +90,7 @@ class Load(threading.Thread):
             self.root.mkdir(exist_ok=True)
             while not self._ended.wait(self._pause_s):
                 self._step()
+                self.steps += 1
         except Exception as error:  # noqa: BLE001 - reported by `end`
             self.error = error
 

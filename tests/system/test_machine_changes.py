@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from cfs.fs.node import processes
 from tests.system.cluster import cfs, until
 from tests.system.conftest import running
+from tests.system.under_load import kill, start, under_load
 
 DATA = random.Random(1).randbytes(3 << 20)
 SMALL = ("--shards", 1, "--groups", 8)
@@ -15,11 +15,6 @@ SMALL = ("--shards", 1, "--groups", 8)
 
 def addresses(cluster):
     return {node["name"]: node["address"].split(":")[0] for node in cluster.status()["nodes"]}
-
-
-def start(cluster, role, name):
-    directory = cluster.state / name
-    processes.start(["serve", role, "--dir", str(directory)], directory, directory / "output.log")
 
 
 def wait_for_health(cluster):
@@ -35,7 +30,7 @@ def test_nodes_move_singly_and_all_at_once_under_a_running_mount(tmp_path, metas
         cluster.kill("storage1")
         file = cluster.state / "storage1/cfs.toml"
         file.write_text(file.read_text().replace('"127.0.0.1"', '"127.0.0.2"  # moved'))
-        start(cluster, "storage", "storage1")
+        start(cluster, "storage1")
         until(lambda: addresses(cluster)["storage1"] == "127.0.0.2", seconds=60, what="announced")
 
         for name in names:
@@ -44,8 +39,7 @@ def test_nodes_move_singly_and_all_at_once_under_a_running_mount(tmp_path, metas
         for _ in range(2):  # a repetition does not undo it
             cfs("node", "readdress", *exchange)
         assert '"127.0.0.1"  # moved' in file.read_text()
-        for name in names:
-            start(cluster, name.rstrip("123"), name)
+        start(cluster, *names)
         expected = dict.fromkeys(names, "127.0.0.2") | {"storage1": "127.0.0.1"}
         until(lambda: addresses(cluster) == expected, seconds=90, what="all announced")
         wait_for_health(cluster)
@@ -72,8 +66,7 @@ def test_two_reinstalled_machines_adopt_their_disks(tmp_path):
             host, port = before[old]["address"].split(":")
             place = ("--dir", cluster.state / new, "--host", host, "--port", port)
             cfs("node", "join", "--token", token, "--name", new, "--disk", disk, *place)
-        for name in ("storage1", "storage7"):
-            start(cluster, "storage", name)
+        start(cluster, "storage1", "storage7")
         wait_for_health(cluster)
         assert sorted(addresses(cluster)) == ["meta1", "storage1", "storage3", "storage7"]
         cluster.kill("storage3")
@@ -81,3 +74,15 @@ def test_two_reinstalled_machines_adopt_their_disks(tmp_path):
             assert (second / "file").read_bytes() == DATA
         stolen = cfs("status", "--dir", tmp_path / "storage1", check=False)
         assert "revoked" in stolen.stderr
+
+
+@pytest.mark.acceptance
+def test_a_node_moves_under_load_and_is_killed_halfway(tmp_path):
+    with running(tmp_path, *SMALL, "--meta", 1) as cluster, under_load(cluster) as load:
+        kill(cluster, "storage1")
+        file = cluster.state / "storage1/cfs.toml"
+        file.write_text(file.read_text().replace('"127.0.0.1"', '"127.0.0.2"'))
+        start(cluster, "storage1")
+        load.crash("storage1")
+        until(lambda: addresses(cluster)["storage1"] == "127.0.0.2", seconds=60, what="announced")
+        wait_for_health(cluster)
