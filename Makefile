@@ -17,7 +17,7 @@ SECONDS_EACH ?= 60
 # Else each pytest spends seven seconds on compiling what the one before it compiled.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: up down sites setup packages test check bench acceptance guests crash chaos soak clean man offers lock
+.PHONY: up down sites setup packages test check bench bench-sharing acceptance guests crash chaos soak clean man offers lock
 
 setup: packages $(VENV)/.installed engine
 
@@ -131,6 +131,10 @@ deploy-check:
 
 bench: setup
 	$(BIN)/python -m bench.run --state $(STATE) --mount $(MOUNT) $(BENCH_OPTIONS)
+
+bench-sharing: setup
+	$(BIN)/python -m bench.sharing --state $(STATE) --mounts 2 $(BENCH_OPTIONS)
+	$(BIN)/python -m bench.sharing --state $(STATE) --mounts 8 $(BENCH_OPTIONS) --peers ''
 
 include tools/targets.mk
 

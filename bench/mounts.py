@@ -22,6 +22,7 @@ from cfs.fs.node import processes
 
 COMMAND_S = 90
 CFS = [sys.executable, "-m", "cfs.cli.main"]
+UNMOUNT_S = 20
 
 
 class SystemFailedError(Exception):
@@ -74,8 +75,13 @@ def package_version(name):
 
 
 def unmount(mountpoint):
-    if os.path.ismount(mountpoint):
-        run("umount", mountpoint)
+    """Unmount a FUSE file system if it is mounted, and disconnect it if it is busy or hangs."""
+    if f" {Path(mountpoint).absolute()} " not in Path("/proc/self/mounts").read_text():
+        return
+    try:
+        run("umount", "--no-canonicalize", mountpoint, timeout_s=UNMOUNT_S)
+    except (SystemFailedError, subprocess.TimeoutExpired):
+        run("umount", "--no-canonicalize", "--force", "--lazy", mountpoint, check=False)
 
 
 class Local:
@@ -150,6 +156,7 @@ class Cfs:
 
     key = "cfs"
     label = "CFS"
+    command = CFS
     options = ()
     fsync = (
         "the bytes synced on k+m storage nodes (or, inline, in the metadata log) and the metadata "
@@ -168,34 +175,39 @@ class Cfs:
         if not os.path.ismount(self._mount):
             self.state = self._own
             words = ("--state", self.state, "--mount", self._mount, "--no-trial", *self.options)
-            run(*CFS, "up", "--newest-level", *words, timeout_s=150)
+            run(*self.command, "up", "--newest-level", *words, timeout_s=150)
         return self._mount
 
     def warmed_up(self, path):
         """Load a file into the disk cache of a new mount; return its path there, and the pid."""
         mount = self.another("-cache", "--cache-dir", self._cache)
-        run(*CFS, "warmup", mount / path, timeout_s=600)
+        run(*self.command, "warmup", mount / path, timeout_s=600)
         return mount / path, self.pids()[mount.name]
 
     def another(self, number, *options):
         name = f"bench{number}"
         home, mount = self.state / name, self._mount.absolute().with_name(name)
         if not home.exists():
-            token = run(*CFS, "node", "token", "--dir", self.state / "admin", "--role", "client")
+            token = run(
+                *self.command, "node", "token", "--dir", self.state / "admin", "--role", "client"
+            )
             words = ("--dir", home, "--name", name, "--token", token.strip())
-            run(*CFS, "node", "join", *words)
+            run(*self.command, "node", "join", *words)
         mount.mkdir(exist_ok=True)
-        run(*CFS, "mount", "--dir", home, *options, mount)
+        run(*self.command, "mount", "--dir", home, *options, mount)
         self._more.append(mount)
         return mount
 
     def stop(self):
         while self._more:
-            run(*CFS, "umount", self._more[-1])
+            try:
+                run(*self.command, "umount", self._more[-1], timeout_s=UNMOUNT_S)
+            except (SystemFailedError, subprocess.TimeoutExpired):
+                run(*self.command, "umount", "--force", self._more[-1])
             self._more.pop().rmdir()
         shutil.rmtree(self._cache, ignore_errors=True)
         if self.state == self._own:
-            run(*CFS, "down", "--state", self.state, timeout_s=180)
+            run(*self.command, "down", "--state", self.state, timeout_s=180)
             shutil.rmtree(self._own, ignore_errors=True)
             self.state = self._given
 
@@ -221,6 +233,19 @@ class OneMaster(Cfs):
     label = "CFS, 1 metadata node"
     fsync = "as CFS, but for the metadata on its one node"
     options = ("--meta", "1")
+
+
+class Checkout(Cfs):
+    """A fresh CFS cluster that runs the software of another checkout, after its `make setup`."""
+
+    def __init__(self, state, mount, tree):
+        tree = Path(tree).absolute()
+        self.key, self.label = f"cfs-{tree.name}", f"CFS {tree.name}"
+        self.command = [tree / ".venv" / "bin" / "python", "-P", "-m", "cfs.cli.main"]
+        super().__init__(state, mount)
+
+    def version(self):
+        return run(*self.command, "--version").strip()
 
 
 def pids_of(*names):

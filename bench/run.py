@@ -43,11 +43,17 @@ def systems_of(options):
         systems += [Local(own / "local"), PassthroughMount(own / "pass")]
     for peer in options.peers:
         if peer == "moosefs":
-            systems += [OneMaster(options.state, own / "mnt1"), moosefs.MooseFs(own / "moosefs")]
-        else:
-            kind = "replica" if peer == "gluster-replica" else "disperse"
-            systems.append(gluster.Gluster(own / "gluster", kind))
+            systems.append(OneMaster(options.state, own / "mnt1"))
+        systems.append(peer_system(peer, own))
     return systems
+
+
+def peer_system(peer, directory):
+    """Return one of `PEERS`, with its state below a directory."""
+    if peer == "moosefs":
+        return moosefs.MooseFs(directory / "moosefs")
+    kind = "replica" if peer == "gluster-replica" else "disperse"
+    return gluster.Gluster(directory / "gluster", kind)
 
 
 def fsbench(directory, options, pid):

@@ -18,6 +18,7 @@ Mounts and files
     serving         the life cycle of a mount daemon
     mounted         translates local paths to CFS paths
     mount_control   sends control requests to a mount daemon
+    bench_mount     syncs a mount for `cfs bench`, and reads its counters
     copy_job        starts the job of a clone or snapshot restore
     trees           compares two directory trees
     mount_calls     the system calls of `cfs trash` and `cfs undelete`

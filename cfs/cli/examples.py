@@ -109,6 +109,8 @@ cfs admin webhook remove
 cfs bench /cfs
 # Measure a local disk with four threads, for comparison
 cfs bench /var/tmp --jobs 4
+# Measure two mounts that use the same files
+cfs bench /cfs/scratch --shared-with /mnt/second/scratch
 # Sign in to the web console
 cfs console --open
 # Make a link for a colleague, valid for one shift

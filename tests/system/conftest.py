@@ -17,6 +17,7 @@ elif not Path("/dev/fuse").exists():
 TOGETHER = (
     "bindings",
     "containers",
+    "contention",
     "data_interface",
     "locks",
     "moved_directories",

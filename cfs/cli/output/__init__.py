@@ -11,6 +11,7 @@ placement   rebalance plans and failure domains
 backups     backup listings and destinations
 gateways    gateways, service addresses and exports
 rows        rows with file names, as a table, CSV or JSON
+sharing     the results of the sharing workloads of `cfs bench`
 tier        the state of the tier
 totals      human-readable sizes
 """

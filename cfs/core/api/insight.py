@@ -79,6 +79,17 @@ class ExportStateReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     """Whether the metadata export is full rather than incremental."""
 
 
+class Traffic(msgspec.Struct, frozen=True, kw_only=True):
+    """The counters that a mount reports to `cfs bench`; they only grow."""
+
+    requests: dict[str, int]
+    """The RPCs that the client has sent to metadata shards, by method, except lease renewals."""
+    recalls: int
+    """The recall messages that it has received."""
+    commits: int | None
+    """The Raft entries of all shards, from any client; None if a leader runs an older release."""
+
+
 class GetUsage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask a node for its recent request statistics."""
 

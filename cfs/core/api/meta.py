@@ -529,3 +529,5 @@ class StatFsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The recent loss reports of clients, by client name."""
     newest_ms: int = 0
     """The later of the shard's clock and the time of its newest trash entry."""
+    at: int = 0
+    """The index of the shard's last applied Raft entry; 0 from an older release."""

@@ -73,6 +73,7 @@ class Client:
 
     io_errors = 0
     """The requests of programs that the mount has failed with EIO or ETIMEDOUT."""
+    recalls_received = 0
 
     def __init__(
         self,

@@ -157,6 +157,7 @@ class Files:
     async def on_recall(self, context: Any, request: meta.Recall, payload: Any) -> meta.Empty:
         """Handle a lease recall; register this for `client.recall` with the connection pool."""
         del context, payload
+        self.client.recalls_received += 1
         return await self._recalls.handle(request)
 
     def trust_left_s(self, ino: int) -> float:

@@ -379,6 +379,7 @@ class MetaService:
                 inline_bytes=totals.inline_bytes,
                 losses=self._losses.recent(),
                 newest_ms=max(totals.hlc, trash.newest_ns(leader.group.state)) // 1_000_000,
+                at=leader.group.applied,
             )
 
         return leader.serve_read(now)

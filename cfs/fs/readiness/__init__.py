@@ -7,4 +7,7 @@ outage_drill   crashes nodes under load
 restore_drill  restores a backup into a scratch directory and reads its data
 site_drill     fails over to the secondary site and back
 benchmark      the workloads of `cfs bench`
+participants   runs and times the processes of a workload on several mounts
+sharing_workloads  the workloads of `cfs bench --shared-with PATH`
+sharing        measures their rate, fairness and metadata traffic
 """

@@ -86,6 +86,18 @@ def run(directory: Path, options: Options, sync: Callable[[], None]) -> Iterator
             stopped.set()
 
 
+class KeyStream:
+    """Endless random data that is fast to generate at any offset: an AES-CTR key stream."""
+
+    def __init__(self) -> None:
+        self._key = algorithms.AES(os.urandom(16))
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Return a range of the data; `offset` is a multiple of 16."""
+        counter = (offset // _AES_BLOCK_BYTES).to_bytes(_AES_BLOCK_BYTES, "big")
+        return Cipher(self._key, modes.CTR(counter)).encryptor().update(bytes(length))
+
+
 class _Job:
     """One benchmark thread's files and workloads."""
 
@@ -94,7 +106,7 @@ class _Job:
         self._directory = directory
         self._options = options
         self._stopped = stopped
-        self._key = algorithms.AES(os.urandom(16))
+        self._data = KeyStream().read
         self._large = directory / "large"
         self._size = options.blocks * BLOCK_BYTES
         directory.mkdir()
@@ -165,11 +177,6 @@ class _Job:
             raise Corrupt(
                 f"{self._large} returned wrong data at offset {offset}: check the hardware"
             )
-
-    def _data(self, offset: int, length: int) -> bytes:
-        """Return a range of the benchmark's large file: a fast, seekable AES-CTR key stream."""
-        counter = (offset // _AES_BLOCK_BYTES).to_bytes(_AES_BLOCK_BYTES, "big")
-        return Cipher(self._key, modes.CTR(counter)).encryptor().update(bytes(length))
 
     def _count(self, count: int, seconds: float = float("inf")) -> Iterator[int]:
         deadline = time.perf_counter() + seconds

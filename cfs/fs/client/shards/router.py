@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
@@ -32,6 +33,8 @@ class Router:
         self._view = view
         self._limits = limits
         self._logged_stale = False
+        self.sent: Counter[str] = Counter()
+        """The number of RPCs sent, by method."""
         self._leaders = Leaders(
             self._call, self.voters, attempt_s=limits.attempt_s, refresh=self._refresh
         )
@@ -76,6 +79,7 @@ class Router:
         self, node: int, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float
     ) -> ReplyT:
         """Call a specific node, without retries."""
+        self.sent[method] += 1
         reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         return reply
 
@@ -86,11 +90,13 @@ class Router:
 
         See `EagerCalls`.
         """
+        self.sent[method] += 1
         self._calls.start_call(node, method, request, on_reply, timeout_s=self._limits.attempt_s)
 
     async def _call(
         self, node: int, method: Method[RequestT, ReplyT], request: RequestT, timeout_s: float
     ) -> ReplyT:
+        self.sent[method] += 1
         try:
             reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
         except Revoked as error:  # permanent, so do not retry

@@ -33,6 +33,8 @@ class ControlRequest(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     sync: bool = False
+    traffic: bool = False
+    """With `sync`, asks for the mount's `Traffic`; an older release only syncs."""
     compare: int = 0
     """Another version of the directory, by inode number: asks where the two differ."""
     comparison: int = 0

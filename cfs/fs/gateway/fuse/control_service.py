@@ -32,6 +32,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.meta.entries import DOTS
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import identity, inode_of
+from cfs.fs.client.traffic import read_traffic
 from cfs.fs.client.tree_copy import copy_file
 from cfs.fs.gateway.fuse import comparisons, mount_table
 from cfs.fs.gateway.fuse.callers import Capability, read_thread
@@ -132,7 +133,7 @@ class ControlService:
             return await _compare(files, directory, request, caller)
         if request.sync:
             await files.sync()
-            return {}
+            return {"traffic": await read_traffic(files.client)} if request.traffic else {}
         return await (self._job if request.job else self._copy)(sender, request)
 
     async def _job(self, sender: _Sender, request: ControlRequest) -> dict[str, Any]:
