@@ -134,7 +134,7 @@ bench: setup
 
 bench-sharing: setup
 	$(BIN)/python -m bench.sharing --state $(STATE) --mounts 2 $(BENCH_OPTIONS)
-	$(BIN)/python -m bench.sharing --state $(STATE) --mounts 8 $(BENCH_OPTIONS) --peers ''
+	$(BIN)/python -m bench.sharing --state $(STATE) --mounts 8 --systems cfs $(BENCH_OPTIONS)
 
 include tools/targets.mk
 

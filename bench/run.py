@@ -28,6 +28,7 @@ from bench.mounts import Cfs, Local, OneMaster, PassthroughMount, SystemFailedEr
 from bench.probe import probe
 from bench.profile import FSBENCH, profile
 from bench.programs import Programs, mount_pid
+from bench.usage import memory_mb
 
 TREE = Path(__file__).parents[1]
 BEGIN, END = "<!-- bench: begin -->", "<!-- bench: end -->"
@@ -75,6 +76,7 @@ def run_once(system, options):
         os.sync()
         before = probe(own)
         pid = mount_pid(system)
+        memory = {"idle": memory_mb(pid)} if pid else {}
         with ThreadPoolExecutor(len(directories)) as clients:
             runs = list(clients.map(lambda mount: fsbench(mount, options, pid), directories))
         rates, cpu = tables.added(runs), {}
@@ -85,6 +87,8 @@ def run_once(system, options):
             )
             more, cpu = programs.measure(rows)
             rates, cpu = rates | more, runs[0]["cpu"] | cpu
+        if pid:
+            memory |= {"after the rows": memory_mb(pid), "peak resident": memory_mb(pid, "VmHWM")}
         after = probe(own)
     finally:
         system.stop()
@@ -98,6 +102,7 @@ def run_once(system, options):
         ),
         "rates": rates,
         "cpu": cpu,
+        "memory": memory,
         "before": before,
         "after": after,
     }

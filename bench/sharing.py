@@ -1,7 +1,7 @@
 """Benchmarks several mounts that use the same files, on CFS, GlusterFS and MooseFS.
 
     python -m bench.sharing [--mounts 2] [--rounds 3] [--seconds 3] [--only ROW,ROW]
-                            [--peers gluster-replica,moosefs] [--baseline CHECKOUT]
+                            [--systems cfs,gluster-replica,moosefs,CHECKOUT]
 
 The workloads are those of `cfs bench --shared-with`. Each system is started for its run and stopped
 after it. A row that hangs ends that run, and the other results are kept: they are written to
@@ -35,14 +35,12 @@ FILE_MIB = 96
 DATASET_FILES = 1000
 
 
-def systems_of(options):
-    """Return the file systems to compare."""
-    own = options.state / "bench"
-    return [
-        Cfs(options.state, own / "mnt"),
-        *(Checkout(options.state, own / "mnt", tree) for tree in options.baseline),
-        *(peer_system(peer, own) for peer in options.peers),
-    ]
+def system_of(name, state):
+    """Return a file system to compare: this checkout, a peer, or another checkout by its path."""
+    own = state / "bench"
+    if name in PEERS:
+        return peer_system(name, own)
+    return Cfs(state, own / "mnt") if name == "cfs" else Checkout(state, own / "mnt", name)
 
 
 def measure(row, directories, options):
@@ -121,23 +119,29 @@ def parse():
     parser.add_argument("--scale", type=float, default=1, help="of the file and the data set")
     parser.add_argument("--timeout", type=float, default=120, help="seconds until a row has hung")
     parser.add_argument("--only", default=",".join(WORKLOADS), help="comma-separated rows")
-    installed = {"gluster-replica": gluster.installed(), "moosefs": moosefs.installed()}
-    default = ",".join(peer for peer in installed if installed[peer])
-    parser.add_argument("--peers", default=default, help=f"of {', '.join(PEERS)}")
+    installed = {
+        "cfs": True,
+        "gluster-replica": gluster.installed(),
+        "moosefs": moosefs.installed(),
+    }
     parser.add_argument(
-        "--baseline", type=Path, action="append", default=[], help="a checkout after `make setup`"
+        "--systems",
+        default=",".join(name for name in installed if installed[name]),
+        help=f"of cfs, {', '.join(PEERS)}, and the paths of other checkouts",
     )
     parser.add_argument("--runs", type=Path, nargs="+", help="only format these JSON files")
     options = parser.parse_args()
     options.state = options.state.resolve()
     options.record = options.state / "bench" / f"sharing-{options.mounts}.json"
     options.only = options.only.split(",")
-    options.peers = [peer for peer in options.peers.split(",") if peer]
+    options.systems = options.systems.split(",")
     if options.mounts < 2:
         parser.error("--mounts must be at least 2")
-    for names, valid in ((options.only, WORKLOADS), (options.peers, PEERS)):
-        if unknown := set(names) - set(valid):
-            parser.error(f"unknown: {', '.join(sorted(unknown))}; known: {', '.join(valid)}")
+    if unknown := set(options.only) - set(WORKLOADS):
+        parser.error(f"unknown: {', '.join(sorted(unknown))}; known: {', '.join(WORKLOADS)}")
+    for name in set(options.systems) - {"cfs", *PEERS}:
+        if not Path(name, ".venv").is_dir():
+            parser.error(f"{name} is neither a known system nor a checkout after `make setup`")
     return options
 
 
@@ -148,12 +152,13 @@ def main():
         complete = True
     else:
         options.record.parent.mkdir(parents=True, exist_ok=True)
-        records, complete = run_rounds(systems_of(options), options)
+        systems = [system_of(name, options.state) for name in options.systems]
+        records, complete = run_rounds(systems, options)
         for name in ("gluster", "moosefs"):
             shutil.rmtree(options.state / "bench" / name, ignore_errors=True)
     print(f"{machine()}\n\n{sharing_tables.report(records)}")
     ours = [record["outcome"] for record in records if record["system"] == Cfs.label]
-    sys.exit(not complete or set(ours) != {"ok"})
+    sys.exit(not complete or any(outcome != "ok" for outcome in ours))
 
 
 if __name__ == "__main__":
