@@ -2,6 +2,7 @@ import contextlib
 import os
 import shutil
 import signal
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
@@ -112,3 +113,27 @@ def stopped(cluster):
 
     yield stop, resume
     resume()
+
+
+@pytest.fixture
+def strand(stopped):
+    """A function that suspends the metadata nodes, and leaves a write unstored in its mount.
+
+    `prepare` obtains the leases that `write` needs. If they have lapsed again, as on a busy
+    machine, the write waits for the cluster; both steps are then repeated.
+    """
+    stop, resume = stopped
+
+    def attempt(prepare, write):
+        for _ in range(10):
+            prepare()
+            stop()
+            with ThreadPoolExecutor() as pool:
+                writing = pool.submit(write)
+                if wait([writing], timeout=2).done:
+                    return writing.result()
+                resume()
+                writing.result()
+        raise AssertionError("every write waited for the suspended cluster")
+
+    return attempt

@@ -186,17 +186,27 @@ def test_programs_that_lost_nothing_notice_nothing(mount, opened, tmp_path):
     assert int(status.split("RssAnon:")[1].split()[0]) < 8 << 10, "KiB in the keeper"
 
 
-def test_lost_changes_are_reported_once(cluster, mount, opened, stopped):
-    here, (stop, resume) = mount.point, stopped
+def test_lost_changes_are_reported_once(cluster, mount, opened, stopped, strand):
+    here, (_, resume) = mount.point, stopped
     (here / "dir").mkdir()
     kept, held = opened(here / "dir/kept", b"kept"), opened(here / "dir/held", b"old")
-    os.close(os.dup(opened(here / "dir/closed", b"old")))
+    closed = opened(here / "dir/closed", b"old")
+    os.close(os.dup(closed))
     large = random.Random(1).randbytes(100_000)
-    stop()
-    os.pwrite(held, large, 0)
-    with (here / "dir/closed").open("r+b") as file:
-        file.write(large)
-    assert os.pread(held, 3, 0) == large[:3]
+
+    def prepare():
+        for fd in (held, closed):
+            os.ftruncate(fd, 0)
+            os.pwrite(fd, b"old", 0)
+            os.fsync(fd)
+
+    def write():
+        os.pwrite(held, large, 0)
+        with (here / "dir/closed").open("r+b") as file:
+            file.write(large)
+        assert os.pread(held, 3, 0) == large[:3]
+
+    strand(prepare, write)
     pid = mount.kill()
     resume()
     mount.await_successor(pid)

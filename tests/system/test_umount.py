@@ -35,16 +35,21 @@ def client(cluster, tmp_path, request):
 
 
 @contextlib.contextmanager
-def unmounting(client, stop, *args):
+def unmounting(client, strand, *args):
     """Start an unmount while writes are stuck on a suspended cluster; yield its future."""
     point, _ = client
     workdir = point / f"of {point.parent.name}"
     workdir.mkdir()
-    with (workdir / "file").open("w") as file:
+    with (workdir / "file").open("wb", buffering=0) as file:
+
+        def prepare():
+            os.pwrite(file.fileno(), b"x", 0)
+            file.truncate(0)
+            os.fsync(file.fileno())
+            os.statvfs(workdir)  # caches the free space for the following write
+
         cfs("sync", workdir)
-        os.statvfs(workdir)  # caches the free space for the following write
-        stop()
-        file.write("written late")
+        strand(prepare, lambda: os.pwrite(file.fileno(), b"written late", 0))
     with ThreadPoolExecutor() as pool:
         future = pool.submit(cfs, *args, check=False)
         until(lambda: device_of(str(point)) is None, seconds=30, what=f"{point} is still mounted")
@@ -52,12 +57,12 @@ def unmounting(client, stop, *args):
 
 
 @pytest.mark.parametrize("command", ["umount", "down"])
-def test_lost_unstored_data_is_reported(client, stopped, command):
+def test_lost_unstored_data_is_reported(client, stopped, strand, command):
     point, directory = client
-    stop, resume = stopped
+    _, resume = stopped
     pid = processes.running(directory)
     args = {"umount": (point,), "down": ("--state", directory.parent, "--json")}
-    with unmounting(client, stop, command, *args[command]) as future:
+    with unmounting(client, strand, command, *args[command]) as future:
         os.kill(pid, signal.SIGTERM)  # SIGTERM must not discard unstored data
         os.kill(pid, signal.SIGKILL)
         done = future.result(30)
@@ -69,10 +74,10 @@ def test_lost_unstored_data_is_reported(client, stopped, command):
         offers.check_answers("cfs down", done.stdout)
 
 
-def test_forced_unmount_names_lost_files(client, stopped):
+def test_forced_unmount_names_lost_files(client, stopped, strand):
     point, directory = client
-    stop, resume = stopped
-    with unmounting(client, stop, "umount", "--force", point) as future:
+    _, resume = stopped
+    with unmounting(client, strand, "umount", "--force", point) as future:
         done = future.result(60)
         resume()
     assert done.returncode == 1, done
@@ -80,9 +85,9 @@ def test_forced_unmount_names_lost_files(client, stopped):
     assert processes.running(directory) is None
 
 
-def test_a_silent_cluster_gets_everything_once_it_answers(cluster, client, stopped):
-    stop, resume = stopped
-    with unmounting(client, stop, "umount", client[0]) as future:
+def test_a_silent_cluster_gets_everything_once_it_answers(cluster, client, stopped, strand):
+    _, resume = stopped
+    with unmounting(client, strand, "umount", client[0]) as future:
         assert not future.done()
         os.kill(processes.running(client[1]), signal.SIGTERM)  # as at a shutdown
         resume()
