@@ -183,12 +183,17 @@ class Failover:
                     f"{name}: merge them with cfs failback, or discard them with "
                     "--accept-loss"
                 )
-            record = SiteRecord(role=SiteRole.WRITES, peer="", term=current.term)
-            await self._site_state.change(current, record)
+            # First, because the next request of a site with a valid certificate registers it again.
+            with suppress(NotFound):  # the site has no current certificate
+                await self._administer(admin.Revoke(name=wanted, role=Role.SITE.value))
+            async with self._site_state.role_lock:
+                current = self._site_state.record  # replication may have advanced meanwhile
+                if current is None or current.role != SiteRole.WRITES:
+                    raise Refused(f"the role of {name} has just changed: see cfs site list")
+                record = SiteRecord(role=SiteRole.WRITES, peer="", term=current.term)
+                await self._site_state.change(current, record)
             await self._links_forget()
-        with suppress(NotFound):  # the site has no current certificate
-            await self._administer(admin.Revoke(name=current.peer, role=Role.SITE.value))
-        return admin.SiteRemoved(name=name, peer=current.peer)
+        return admin.SiteRemoved(name=name, peer=wanted)
 
     async def _take(self, _context: Context, request: ResumePrimary, _payload: Any) -> Empty:
         """Promote this site at the other site's request."""

@@ -20,6 +20,7 @@ from cfs.core.root.records import get_counters
 from cfs.core.root.replication import is_paused, read_replication
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
 from cfs.core.times import past_ms
+from cfs.fs.root.cluster.keys.admission import is_revoked
 from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
@@ -86,7 +87,7 @@ class Source:
     ) -> site.RecoveryPoint:
         await self._replica.read()
         current = self._site_state.record
-        peer = context.peer.name
+        peer = self._admit(context)
         if current is not None and current.peer != peer:
             raise Refused(f"{current.peer} is the other site already: run cfs site forget first")
         if current is None or current.role == SiteRole.WRITES:
@@ -114,6 +115,13 @@ class Source:
         if self._replica.cluster().shard_count != shard_count:
             raise Unavailable("shards were added while the recovery point was marked: try again")
         return self._described(number, now_ms)
+
+    def _admit(self, context: Context) -> str:
+        """Return the calling site's name, unless it was forgotten while its request waited."""
+        peer = context.peer
+        if is_revoked(self._replica.state, peer.serial):
+            raise Refused(f"{self._replica.cluster().name} has forgotten {peer.name}")
+        return peer.name
 
     def _require_released(self, what: str) -> None:
         """Keep a restored primary from rolling back the secondary, which has newer files."""
@@ -187,9 +195,9 @@ class Source:
     ) -> site.RecoveryPoint:
         await self._replica.read()
         self._require_released("a handover by")
-        peer = context.peer.name
         number, now_ms = self._next(), self._replica.now_ms()
         async with self._site_state.role_lock:
+            peer = self._admit(context)
             current = self._site_state.record
             term = current.term if current is not None else 1
             if request.term <= term:

@@ -21,7 +21,7 @@ import trio.testing
 
 from cfs.core.api import admin
 from cfs.core.api.site import Demote
-from cfs.core.errors import CfsError, Refused, Unavailable
+from cfs.core.errors import CfsError, Refused, Retryable, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import records, restore_hold
@@ -99,8 +99,8 @@ class Site:
             follower=self.follower,
             connect=self.connect,
             site_state=site_state,
-            forget=None,
-            administer=None,
+            forget=trio.lowlevel.checkpoint,
+            administer=self.revoke,
             conflicts=conflicts,
             remember_settings=self.remember_settings,
         )  # type: ignore[arg-type]
@@ -130,6 +130,12 @@ class Site:
 
     async def remember_settings(self, _term: int) -> None:
         await self.faults.step(lambda: None)
+
+    async def revoke(self, request: admin.Revoke) -> None:
+        record = records.CertificateRecord(
+            serial=1, role=request.role, name=request.name, node_id=0, expires_ms=0, revoked=True
+        )
+        await self.faults.step(lambda: records.put_certificate(self.state, record))
 
     # --- the replica
 
@@ -178,7 +184,7 @@ class Site:
         yield SimpleNamespace(call=self.call)
 
     async def call(self, method: str, request: Any, **_: Any) -> Any:
-        context: Any = SimpleNamespace(peer=SimpleNamespace(name=self.name))
+        context: Any = SimpleNamespace(peer=SimpleNamespace(name=self.name, serial=1))
         await self.faults.step(lambda: None)
         handlers = {**self.other.source.handlers, **self.other.failover.handlers}
         answer = await handlers[method](context, request, None)
@@ -322,6 +328,29 @@ def test_an_interrupted_failover_can_be_finished_or_undone(
             if not await interrupted(at):
                 assert at > 10
                 return
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize("delay", range(12))
+def test_a_request_in_flight_does_not_bring_a_forgotten_site_back(delay) -> None:
+    async def forget(site):
+        for _ in range(delay):
+            await trio.lowlevel.checkpoint()
+        handler = site.failover.table[admin.SiteForget]
+        try:
+            await handler(admin.SiteForget(site="b"), "")
+        except Retryable:  # the caller sends the request again
+            await handler(admin.SiteForget(site="b"), "")
+
+    async def main() -> None:
+        a, b = await pair(Faults())
+        a.write("new")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(forget, a)
+            for _ in range(5):
+                await b.poll()
+        assert a.site_state.record is None
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
@@ -508,7 +537,7 @@ def test_a_failover_gets_a_higher_term_than_an_earlier_undone_one() -> None:
 
 
 def _by(site: Site) -> Any:
-    return SimpleNamespace(peer=SimpleNamespace(name=site.name))
+    return SimpleNamespace(peer=SimpleNamespace(name=site.name, serial=1))
 
 
 async def _down(*_: Any, **__: Any) -> Any:
