@@ -13,20 +13,14 @@ import pytest
 
 from tests.crash.model import Refused
 from tests.crash.table import Case, Op, fixed, sequences
+from tests.unit.seeds import commit_seed
 
 SEED = int(os.environ.get("CFS_CRASH_SEED", "7"))
 
 
 def seed():
     """Return the configured random seed, or one derived from the git commit hash if it is 0."""
-    result = subprocess.run(
-        ["git", "rev-parse", "HEAD"],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    return SEED or int(result.stdout[:8] or "1", 16)
+    return SEED or commit_seed()
 
 
 def crash(*arguments, finds=False):

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.test_sim import first_seed, sim
+from tests.sim.test_sim import sim
+from tests.unit.seeds import commit_seed
 
 SAMPLE = ("deduplication", "tier removal", "replication", "prune")
 
@@ -47,7 +48,7 @@ def test_every_deleter_under_every_doubt():
 
 @pytest.mark.acceptance
 def test_fresh_seeds_cover_every_pair():
-    first = first_seed()
+    first = commit_seed()
     output = require_success("--pairs", "--seeds", f"{first}..{first + 499}")
     assert re.search(r"^(\d+) of \1 pairs", output, re.MULTILINE), output
 

@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.unit.seeds import commit_seed
+
 MINUTES = float(os.environ.get("CFS_SIM_MINUTES", "1"))
 SAMPLE_BUGS = (
     "readers_not_recalled",
@@ -37,18 +39,6 @@ def sim(*arguments):
     return done.returncode, done.stdout[-40_000:] + done.stderr[-4000:]
 
 
-def first_seed():
-    """Return a seed derived from the commit hash."""
-    result = subprocess.run(
-        ["git", "rev-parse", "HEAD"],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    return int(result.stdout[:8] or "1", 16)
-
-
 def failed_seeds(output):
     """Parse the failed seeds from the simulator's output; None if it did not finish."""
     match = re.search(r"^failed: (none|\[.*\]); traces that differ: 0$", output, re.MULTILINE)
@@ -59,7 +49,7 @@ def failed_seeds(output):
 
 @pytest.mark.acceptance
 def test_seeds():
-    first = first_seed()
+    first = commit_seed()
     batches = (
         ("--kept", "--jobs", "2"),
         ("--seeds", f"{first}..{first + 10_000}", "--minutes", str(MINUTES), "--jobs", "2"),
@@ -81,7 +71,7 @@ def test_seeds():
 
 
 def test_a_few_fresh_seeds():
-    first = first_seed()
+    first = commit_seed()
     code, output = sim("--seeds", f"{first}..{first + 7}", "--jobs", "2")
     seeds = failed_seeds(output)
     assert seeds is not None, (code, output)
@@ -97,7 +87,7 @@ def test_same_seed_same_trace():
 
 
 def test_two_sites():
-    first = first_seed() % 1_000_000
+    first = commit_seed() % 1_000_000
     code, output = sim("--sites", "--seeds", f"{first}..{first + 3}", "--jobs", "2")
     seeds = failed_seeds(output)
     assert seeds is not None, (code, output)

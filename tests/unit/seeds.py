@@ -6,7 +6,17 @@ from typing import Any
 
 import pytest
 
+from tools.shell import BuildError, git
+
 FAST = 3
+
+
+def commit_seed() -> int:
+    """Return a seed derived from the commit hash, or 1 outside a git checkout."""
+    try:
+        return int(git("rev-parse", "HEAD")[:8], 16)
+    except BuildError:
+        return 1
 
 
 def seeds(count: int) -> list[Any]:
