@@ -4,7 +4,7 @@ on:
   workflow_dispatch:
     inputs:
       tag:
-        description: The release to install, such as v1.4.0
+        description: The release for new machines, such as v1.4.0. It upgrades no installed machine
         required: true
       environment:
         description: The environment that names the inventory and the release key

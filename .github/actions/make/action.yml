@@ -19,6 +19,13 @@ runs:
           .venv
           ~/.cache/cfs/runtime
         key: bookworm-${{ runner.arch }}-${{ inputs.target }}-${{ hashFiles('*.lock', 'tests/*/*.lock', 'deploy/*.lock') }}
+    - name: Cache the crates and the engine's build
+      uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
+      with:
+        path: |
+          ~/.cargo/registry
+          engine/target
+        key: cargo-bookworm-${{ runner.arch }}-${{ inputs.target }}-${{ hashFiles('engine/Cargo.lock') }}
     - name: Restore the measurements of earlier runs
       uses: actions/cache/restore@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
       with:
