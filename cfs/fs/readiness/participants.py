@@ -57,22 +57,22 @@ def run_together(participants: Sequence[Participant]) -> list[Timing]:
     """Run the participants to their end. Raises the WrongResultError or OSError of any of them."""
     context = multiprocessing.get_context("fork")
     start = context.Barrier(len(participants))
-    processes, pipes = [], []
+    processes, receivers = [], []
     try:
         for participant in participants:
             receiver, sender = context.Pipe(duplex=False)
-            pipes.append(receiver)
+            receivers.append(receiver)
             with sender:
                 process = context.Process(target=_main, args=(participant, start, sender))
                 process.start()
             processes.append(process)
-        return [_receive(pipe) for pipe in pipes]
+        return [_receive(pipe) for pipe in receivers]
     finally:
         for process in processes:
             process.kill()
         for process in processes:
             process.join()
-        for pipe in pipes:
+        for pipe in receivers:
             pipe.close()
 
 
