@@ -305,6 +305,10 @@ cfs node join --token-file - --dir /var/lib/cfs --name b --host b.example --disk
 cfs node join --token-file token.txt --dir /var/lib/cfs/client --name laptop
 # Show the members and when their certificates expire
 cfs node list
+# Prepare the machine b for an outage of up to two hours
+cfs node maintenance b --for 2h
+# End its maintenance early
+cfs node maintenance b --end
 # Respond to the theft of a client machine
 cfs node lost b-client
 # Transfer a node's files to the user cfs

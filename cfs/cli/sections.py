@@ -33,6 +33,7 @@ SECTIONS = {
             "set",
             "readdress",
             "processes",
+            "maintenance",
             "drain",
             "out",
             "remove",

@@ -54,6 +54,8 @@ class AddressLeases:
         self.gateways: dict[str, Seen] = {}
         self.settled_at = now + TAKEOVER_S
         """The time by which all IP address leases from earlier Raft leaders have expired."""
+        self.avoided: frozenset[str] = frozenset()
+        """The gateways in maintenance, which serve an address only if no other can."""
         self._leases: dict[str, _Lease] = {}
 
     def heartbeat(
@@ -115,6 +117,8 @@ class AddressLeases:
         return not lease.withdrawn
 
     def _should_move(self, now: float, holder: str, address: str) -> bool:
+        if holder in self.avoided:
+            return self._best(now, address, 0.0) not in (None, *self.avoided)
         if any(
             lease.withdrawn and now < lease.until + TAKEOVER_S for lease in self._leases.values()
         ):
@@ -131,7 +135,7 @@ class AddressLeases:
         )
         return min(candidates, key=lambda name: (self._rank(now, name), name), default=None)
 
-    def _rank(self, now: float, name: str, extra: int = 0) -> tuple[int, int]:
-        """Order gateways: those with more protocols first, then those with fewer addresses."""
+    def _rank(self, now: float, name: str, extra: int = 0) -> tuple[bool, int, int]:
+        """Order gateways: not in maintenance, then more protocols, then fewer addresses."""
         load = sum(x.holder == name and now < x.until for x in self._leases.values())
-        return -len(self.gateways[name].heartbeat.services), load + extra
+        return name in self.avoided, -len(self.gateways[name].heartbeat.services), load + extra

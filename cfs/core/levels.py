@@ -71,6 +71,8 @@ TRUSTED_TIME = 6
 """From this level, commands carry a separate time by which retention and audit entries expire."""
 ADOPTION = 6
 """The feature level from which a joining storage node can adopt the disks of a lost one."""
+MAINTENANCE = 7
+"""The feature level for maintenance windows, and for draining single disks."""
 UNPRIVILEGED_ROOT = 6
 """From this level, a caller can be user 0 without privileges."""
 ENTRY_CHECKS = 6

@@ -160,6 +160,12 @@ groups:
         annotations:
           summary: "A node is out, and its data has not been rebuilt elsewhere yet"
           description: "start it, or replace it; cfs status shows the details"
+      - alert: CfsMaintenance
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="maintenance"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="maintenance"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        labels: {severity: info}
+        annotations:
+          summary: "A machine is in maintenance, so its data is not rebuilt while it is down"
+          description: "when it is back, run cfs node maintenance NAME --end; cfs status shows the details"
       - alert: CfsNodeUnheard
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="node_unheard"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="node_unheard"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 5m

@@ -205,6 +205,7 @@ UNRECORDED = {
     "cfs backup schedule",
     "cfs gateway forget",
     "cfs key replace-master",
+    "cfs node maintenance",
     "cfs node out",
     "cfs node readdress",
     "cfs s3 key import",

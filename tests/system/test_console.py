@@ -38,12 +38,13 @@ HOSTILE = {
 """File names, and how the page shows them."""
 LEAST_ROLE = {
     "viewer": {
-        "GET": "status performance jobs site settings forecast backups session",
+        "GET": "status performance jobs nodes/maintenance site settings forecast backups session",
         "POST": "session session/revoke",
     },
     "operator": {
         "GET": "events shares snapshots snapshots/files trash usage cost",
         "POST": "jobs jobs/control nodes/drain nodes/undrain site/pause site/resume "
+        "nodes/maintenance nodes/maintenance/end "
         "gateways/forget snapshots snapshots/restore trash/restore",
     },
     "administrator": {

@@ -22,6 +22,7 @@ jobs              admin jobs, admin job; following a job's progress
 key               key split, combine, rotate, replace-master
 links             admin links
 lost              node lost, tokens
+maintenance       node maintenance
 mount             mount
 mount_helper      mount-helper
 nfs               nfs

@@ -13,6 +13,7 @@ from rich.table import Table
 
 from cfs.cli import joining, units
 from cfs.cli.calls import call_admin, call_root
+from cfs.cli.commands.maintenance import maintenance
 from cfs.cli.commands.own import own
 from cfs.cli.commands.readdress import readdress
 from cfs.cli.commands.rebuild_meta import rebuild_meta
@@ -49,6 +50,7 @@ app = typer.Typer(
 
 app.command("replace-disk")(replace_disk)
 app.command("readdress")(readdress)
+app.command("maintenance")(maintenance)
 app.command("own")(own)
 app.command("rebuild-meta")(rebuild_meta)
 app.command("recover-meta")(recover_meta)

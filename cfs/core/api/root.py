@@ -253,7 +253,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     ahead_ms: int = 0
     """The offset of the caller's clock from most nodes' clocks; negative if it is behind."""
     avoid_leaders: tuple[int, ...] = ()
-    """The nodes that should not lead a Raft group, because they are being upgraded."""
+    """The nodes that should not lead a Raft group, during an upgrade or maintenance."""
     time: ClusterTime | None = None
     """None from a release that reports only `ahead_ms`."""
     lock_grace_s: float = LOCK_GRACE_S

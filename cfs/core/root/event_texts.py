@@ -117,6 +117,8 @@ FINDING = _derived("finding", "scrub", "{} {}: {}")
 # --- noted by the root leader
 
 LEADER = Wording("leader", "leader", "{} leads the root group")
+MAINTENANCE_STARTED = Wording("maintenance_started", "node", "{} is in maintenance for {}, by {}")
+MAINTENANCE_ENDED = Wording("maintenance_ended", "node", "the maintenance of {} has ended")
 BACKUP_RESTORED = Wording("backup_restored", "backup", "{} was restored")
 RESTORE_ABORTED = Wording("restore_aborted", "backup", "the restore of {} was aborted")
 REPLICATION_BEGUN = Wording("replication_begun", "site", "replication from {} to {} begins")

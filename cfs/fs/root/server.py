@@ -17,6 +17,7 @@ from cfs.fs.root.backups.features import Backups
 from cfs.fs.root.cluster.features import Cluster
 from cfs.fs.root.cluster.health.detector import Detector, Limits
 from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.cluster.maintenance.windows import Windows
 from cfs.fs.root.namespace.features import Namespace
 from cfs.fs.root.namespace.shard_growth import Lock
 from cfs.fs.root.namespace.tree_jobs import Connect
@@ -80,9 +81,12 @@ class RootServer:
         )
         self.replica, self.vault, self.jobs = runtime.replica, runtime.vault, runtime.jobs
         self.admin, self.handlers, self.workers = runtime.admin, runtime.handlers, workers
-        access = Access(runtime)
+        windows = Windows(runtime.replica, runtime.vault)
+        access = Access(runtime, in_maintenance=windows.gateways)
         self.status = self._status(runtime, access, outgrown)
-        cluster = Cluster(runtime, detector, self.status)
+        cluster = Cluster(
+            runtime, detector, self.status, windows=windows, gateways=access.gateways.status
+        )
         self.namespace = Namespace(runtime, self.status, connect=connect, locks=self._shard_locks)
         self.storage = Storage(
             runtime,
@@ -157,7 +161,7 @@ class RootServer:
             repairer=self.storage.stripes.repairer,
             number=number,
             session_key=runtime.node_directory.session_key(),
-            avoid_leaders=cluster.rollouts.avoid_leaders,
+            avoid_leaders=cluster.avoid_leaders,
         )
         return Feature(commands=service.table, handlers=service.handlers)
 

@@ -67,3 +67,16 @@ def test_many_addresses_move_within_one_round_of_heartbeats():
     assert site.run("a", 10) == [6]
     assert site.run("abc", 3) == [6, 0, 0]
     assert site.run("bc", 7) == [3, 3]
+
+
+def test_a_gateway_in_maintenance_serves_only_if_no_other_can():
+    site = Site()
+    assert site.run("abc", 60) == [2, 2, 2]
+    site.leader = AddressLeases(site.now)  # the root leader was on the same machine
+    site.leader.avoided = frozenset("a")
+    assert site.run("abc", 5) == [0, 3, 3]
+    assert site.run("abc", 60) == [0, 3, 3]
+    assert site.run("a", 8) == [6]
+    assert site.run("abc", 4) == [0, 3, 3]
+    site.leader.avoided = frozenset()
+    assert site.run("abc", 90) == [2, 2, 2]

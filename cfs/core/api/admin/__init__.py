@@ -10,6 +10,7 @@
     gateways     gateways, their service addresses and their domains
     jobs         background jobs
     keys         the rotation of the CA and the volume key
+    maintenance  the planned outage of a machine
     members      join tokens and certificates
     nfs          NFS exports
     nodes        metadata and storage nodes
@@ -52,6 +53,7 @@ from cfs.core.api.admin.diagnostics import *
 from cfs.core.api.admin.gateways import *
 from cfs.core.api.admin.jobs import *
 from cfs.core.api.admin.keys import *
+from cfs.core.api.admin.maintenance import *
 from cfs.core.api.admin.members import *
 from cfs.core.api.admin.nfs import *
 from cfs.core.api.admin.nodes import *

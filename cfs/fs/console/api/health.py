@@ -40,6 +40,7 @@ _WITHOUT_FILE_NAMES = frozenset(
         kinds.CERTIFICATE_ENDING,
         kinds.NODE_DOWN,
         kinds.NODE_OUT,
+        kinds.MAINTENANCE,
         kinds.NODE_UNHEARD,
         kinds.NODE_NOT_STARTED,
         kinds.NODE_UNREACHABLE,

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cfs.core.api import admin
 from cfs.core.api.gateways import Export
 from cfs.core.api.site import FAILOVER_TIMEOUT_S
-from cfs.fs.console.routing import Call, Input, Name, Number, Routes, shell
+from cfs.fs.console.routing import Call, Input, Name, Number, Routes, duration, shell
 
 routes = Routes()
 _JOB_SPECS = {"scrub": {"deep": False, "repair": True}, "fsck": {"repair": False}, "rebalance": {}}
@@ -33,6 +33,13 @@ class Member(Input, frozen=True, kw_only=True):
     """A node or gateway."""
 
     name: Name
+
+
+class Outage(Input, frozen=True, kw_only=True):
+    """A machine, by the name of one of its members, and how long it may be away."""
+
+    name: Name
+    duration_s: Number
 
 
 class Failover(Input, frozen=True, kw_only=True):
@@ -107,6 +114,31 @@ async def undrain_node(call: Call, request: Member) -> admin.NodeName:
 async def remove_node(call: Call, request: Member) -> admin.NodeName:
     """Remove a drained or failed node, and revoke its certificates."""
     return await call.command(admin.NodeRemove(node=request.name))
+
+
+@routes.query("/nodes/maintenance", "viewer")
+async def list_maintenance(call: Call, _request: Input) -> admin.MaintenanceWindows:
+    """List the machines in maintenance, and what each has yet to hand over."""
+    return await call.command(admin.MaintenanceList())
+
+
+@routes.action(
+    "/nodes/maintenance",
+    "operator",
+    lambda r: shell(f"node maintenance --for {duration(r.duration_s)}", r.name, detach=True),
+)
+async def start_maintenance(call: Call, request: Outage) -> admin.MaintenanceWindow:
+    """Prepare a machine for a planned outage."""
+    command = admin.MaintenanceStart(node=request.name, duration_s=request.duration_s)
+    return await call.command(command)
+
+
+@routes.action(
+    "/nodes/maintenance/end", "operator", lambda r: shell("node maintenance", r.name, end=True)
+)
+async def end_maintenance(call: Call, request: Member) -> admin.MaintenanceEnded:
+    """End a machine's maintenance early."""
+    return await call.command(admin.MaintenanceEnd(node=request.name))
 
 
 @routes.query("/site", "viewer")

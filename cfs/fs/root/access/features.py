@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from cfs.fs.root.access.api_tokens import TOKENS, ApiTokenCommands
 from cfs.fs.root.access.gateways import REGISTRY, Gateways
 from cfs.fs.root.access.nfs import EXPORTS, NfsCommands
@@ -15,12 +17,12 @@ from cfs.fs.root.runtime.runtime import Runtime
 class Access:
     """The access features on one metadata node."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, in_maintenance: Callable[[], frozenset[str]]) -> None:
         replica, vault, entropy = runtime.replica, runtime.vault, runtime.entropy
         s3 = S3Commands(replica=replica, vault=vault, clock=runtime.time, entropy=entropy)
         nfs = NfsCommands(replica=replica, vault=vault, paths=runtime.paths, entropy=entropy)
         smb = SmbCommands(replica, vault)
-        self.gateways = gateways = Gateways(replica, vault)
+        self.gateways = gateways = Gateways(replica, vault, in_maintenance)
         tokens = ApiTokenCommands(replica, vault, entropy)
         self.features = (
             Feature(tables=[TOKENS], commands=tokens.table, notes=tokens.problems),

@@ -7,7 +7,7 @@ removed by a planned stop, so that a later leader also reports one that has died
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from ipaddress import IPv4Address
 from typing import Annotated, Any
 
@@ -61,7 +61,10 @@ REGISTRY = StoredTable("gateways", Registry, _FORMAT, feature="gateway failover"
 class Gateways:
     """Handles gateway heartbeats and the `cfs gateway` commands."""
 
-    def __init__(self, replica: RootReplica, vault: Vault) -> None:
+    def __init__(
+        self, replica: RootReplica, vault: Vault, in_maintenance: Callable[[], frozenset[str]]
+    ) -> None:
+        self._in_maintenance = in_maintenance
         self._replica = replica
         self._registry = Stored(REGISTRY, replica, vault)
         self._term = -1
@@ -114,8 +117,9 @@ class Gateways:
             await self._registry.update(
                 lambda r: replace(r, names=_with(r.names, name, GATEWAYS_MAX))
             )
-        addresses = self._registry.get().addresses
-        return self._leases().heartbeat(trio.current_time(), name, request, addresses)
+        addresses, leases = self._registry.get().addresses, self._leases()
+        leases.avoided = self._in_maintenance()
+        return leases.heartbeat(trio.current_time(), name, request, addresses)
 
     async def _add_address(self, request: admin.GatewayAddressAdd, _by: str) -> admin.Done:
         address = _unicast(request.address)

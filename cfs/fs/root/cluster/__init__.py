@@ -12,4 +12,5 @@ upgrade   raises the cluster's feature level
 health/   failure detection and `cfs status`
 keys/     join tokens, certificates, and the rotation of keys
 rollout/  canary upgrades
+maintenance/  planned outages of single machines
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from cfs.core.api.methods import RAFT_DISCARD
@@ -9,12 +10,14 @@ from cfs.fs.root.cluster.audit import AuditLog
 from cfs.fs.root.cluster.clock import ClusterClock
 from cfs.fs.root.cluster.genesis import announce_leader, create_cluster
 from cfs.fs.root.cluster.health.detector import Detector
-from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.cluster.health.status import GatewayStates, StatusBuilder
 from cfs.fs.root.cluster.health.watcher import NodeWatcher
 from cfs.fs.root.cluster.hold import RestoreHold
 from cfs.fs.root.cluster.keys.enrolment import EnrolmentCommands
 from cfs.fs.root.cluster.keys.master import MasterKey
 from cfs.fs.root.cluster.keys.rotation import RotationCommands
+from cfs.fs.root.cluster.maintenance.service import Maintenance
+from cfs.fs.root.cluster.maintenance.windows import Windows
 from cfs.fs.root.cluster.members import Members
 from cfs.fs.root.cluster.nodes import NodeRecordCommands
 from cfs.fs.root.cluster.rollout.service import Rollouts
@@ -29,8 +32,17 @@ from cfs.net.workers import Worker
 class Cluster:
     """The cluster's own features on one metadata node."""
 
-    def __init__(self, runtime: Runtime, detector: Detector, status: StatusBuilder) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        detector: Detector,
+        status: StatusBuilder,
+        *,
+        windows: Windows,
+        gateways: Callable[[], GatewayStates],
+    ) -> None:
         replica = runtime.replica
+        self._windows = windows
         reconciler = Worker("members")
         self.members = Members(
             node_id=runtime.member.node_id, host=runtime.host, view=runtime.view, worker=reconciler
@@ -39,8 +51,12 @@ class Cluster:
         upgrade = Upgrade(replica, status.nodes, self.rollouts.in_progress)
         audit, hold = AuditLog(replica), RestoreHold(replica)
         clock = ClusterClock(replica, runtime.time)
+        maintenance = Maintenance(
+            replica, windows, status, gateways=gateways, upgrading=self.rollouts.in_progress
+        )
         self.features = (
-            _health(runtime, detector, status),
+            _health(runtime, detector, status, windows),
+            maintenance.feature,
             Feature(
                 commands=NodeRecordCommands(replica).table,
                 handlers=handles(RAFT_DISCARD, self.members.on_discard),
@@ -61,9 +77,15 @@ class Cluster:
             ),
         )
 
+    def avoid_leaders(self) -> tuple[int, ...]:
+        """Return the nodes that should not lead a Raft group, because they may stop soon."""
+        return (*self.rollouts.avoid_leaders(), *sorted(self._windows.nodes()))
 
-def _health(runtime: Runtime, detector: Detector, status: StatusBuilder) -> Feature:
-    watcher = NodeWatcher(runtime.replica, detector)
+
+def _health(
+    runtime: Runtime, detector: Detector, status: StatusBuilder, windows: Windows
+) -> Feature:
+    watcher = NodeWatcher(runtime.replica, detector, windows.nodes)
     return Feature(
         commands=status.table,
         on_elected=[

@@ -8,7 +8,7 @@ for the group's leader to contact it. A group that this node leads changes one s
    the same step, because the group would not survive the loss of a machine with two of four votes.
 3. Once all wanted voters vote, the others leave. A leaving leader first transfers leadership.
 4. Leadership moves to the preferred voter, if that voter is up and has caught up. Nodes that
-   are being upgraded give up their leaderships and receive none.
+   are being upgraded or in maintenance give up their leaderships and receive none.
 
 The voters of a shard that is being added create its group with themselves as the membership.
 A node is removed from a group's membership before its replica is deleted.

@@ -19,6 +19,7 @@ from cfs.core.root import records
 from cfs.fs.bucket.port import Account
 from cfs.fs.root.access import api_tokens, gateways, nfs, s3, smb
 from cfs.fs.root.backups import catalog, checks, restores
+from cfs.fs.root.cluster.maintenance import windows
 from cfs.fs.root.reports import stored
 from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
@@ -57,6 +58,11 @@ VALUES = {
     ),
     "backups": catalog.Contents(destinations=[DESTINATION], manifest_keys={"m": b"k"}),
     "backup-checks": [checks.Checked(target=DESTINATION.target, damaged={2: "f"}, verified_ms=3)],
+    "maintenance": [
+        windows.Window(
+            machine="c", nodes=(1, 2), gateways=("g",), started_ms=3, until_ms=4, started_by="a"
+        )
+    ],
     "restore": restores.Attempt(fence=2, phase=restores.Phase.FAILED),
     "kept-segments": retained.Kept(generation=2, wanted=True, segments={b"s": 1}, everything=2),
     "reports": stored.Settings(prices=reports.Prices(disk_tb_month=1.5), webhook_url="u"),
@@ -76,6 +82,7 @@ TABLES = {
         checks.CHECKS,
         restores.ATTEMPT,
         retained.KEPT,
+        windows.WINDOWS,
         stored.SETTINGS,
         stored.HISTORY,
         stored.NOTIFIED,
@@ -86,7 +93,7 @@ TABLES = {
 class SlowReplica:
     """A leader whose proposals take a second, and are applied even if the proposer gives up."""
 
-    def __init__(self, level=6):
+    def __init__(self, level=7):
         self.state, self.level, self.log = MemoryStore(), level, []
 
     def require(self):

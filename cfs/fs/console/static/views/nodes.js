@@ -1,11 +1,34 @@
 // Nodes and their disks, by failure domain.
 
-import { action } from "../actions.js";
+import { action, field } from "../actions.js";
+import { get } from "../api.js";
 import { h } from "../dom.js";
-import { duration, size } from "../format.js";
+import { count, dateTime, duration, size } from "../format.js";
 import { badge, facts, fullness, note, toneOf } from "../widgets.js";
 
 export const title = "Nodes and disks";
+export const everyS = 2;
+export const optionalData = true;
+export const load = () => get("/nodes/maintenance");
+
+const maintenance = ({ name, state }, outage) =>
+  outage
+    ? action("End maintenance", {
+      title: `End the maintenance of ${outage.machine}?`, path: "/nodes/maintenance/end",
+      body: { name }, text: "If it is still down, its data is rebuilt on other machines.",
+    })
+    : state !== "out" && action("Maintenance", {
+      title: `Put the machine of ${name} into maintenance?`, path: "/nodes/maintenance",
+      text: "Other machines take over its work, and its data is not rebuilt while it is down.",
+      fields: () => field("Hours", "hours", { type: "number", min: 0.1, max: 168, step: "any", value: 2 }),
+      body: ({ hours }) => ({ name, duration_s: Math.round(hours * 3600) }),
+      done: ({ machine }) => `${machine} is in maintenance`,
+    });
+
+function outageNote({ until_ms, leads, addresses }) {
+  const left = [...(leads ? [count(leads, "Raft group")] : []), ...addresses].join(", ");
+  return note(`In maintenance until ${dateTime(until_ms)} · ${left ? `Handing over ${left}` : "Can be stopped"}`);
+}
 
 const actions = ({ name, state }) => [
   state === "in" && action("Drain", {
@@ -27,7 +50,8 @@ const disk = ({ name, size: total, free, usable }) =>
   h("div.disk", h("span", { title: name }, name),
     usable ? h("span", `${size(free)} free`) : badge("failed"), fullness(1 - free / total));
 
-function nodeCard(node) {
+function nodeCard(node, windows) {
+  const outage = windows.find(({ nodes }) => nodes.includes(node.name));
   const silence = node.seen_ms_ago === null
     ? "No heartbeat"
     : ["down", "out"].includes(node.state) && `Silent for ${duration(node.seen_ms_ago / 1000)}`;
@@ -37,11 +61,13 @@ function nodeCard(node) {
     note(`${role} · ${node.address}`),
     node.version && facts({ Stored: size(node.stored), Memory: size(node.memory), Version: node.version }),
     node.replicas > 0 && note(`Leads ${node.leads} of ${node.replicas} Raft groups`),
+    outage && outageNote(outage),
     node.disks.map(disk),
-    h("footer", silence ? h("span.error", silence) : note(`Domain ${node.domain}`), actions(node)));
+    h("footer", silence ? h("span.error", silence) : note(`Domain ${node.domain}`),
+      maintenance(node, outage), actions(node)));
 }
 
-export function render({ status }) {
+export function render({ status, data }) {
   const domains = Map.groupBy(status.nodes, (node) => node.domain);
   const groupOf = ({ domain }) =>
     domain.split("/").slice(0, -1).join(" / ") ||
@@ -52,6 +78,6 @@ export function render({ status }) {
     const online = nodes.filter((node) => ["in", "draining"].includes(node.state)).length;
     return h("section.domain",
       h("header", h("h2", name), note(`${online} of ${nodes.length} online`)),
-      h("div.cards", nodes.map(nodeCard)));
+      h("div.cards", nodes.map((node) => nodeCard(node, data?.windows ?? []))));
   }));
 }

@@ -6,6 +6,7 @@ a full timeout before it marks any node down. Time during which the leader itsel
 
 A node that is DOWN becomes OUT after the grace period, unless
 
+* it is in maintenance,
 * that would leave fewer failure domains (storage) or nodes (metadata) than the cluster needs, or
 * more than `share_max` of its role is missing, which suggests a network fault.
 
@@ -69,6 +70,8 @@ class Detector:
         self._missing: dict[int, float] = {}
         self.beats: dict[int, Beat] = {}
         self.progress = Progress()
+        self.in_maintenance: frozenset[int] = frozenset()
+        """The nodes whose absence is planned: neither rebuilt, nor a sign of a network fault."""
 
     def configure(self, *, grace_s: float, share_max: float) -> None:
         """Set after how long, and up to what share, down nodes are taken out of data placement."""
@@ -163,10 +166,11 @@ class Detector:
         outs: list[StateChange] = []
         down = {r.node.node_id for r in nodes if r.node.state == NodeState.DOWN}
         self._missing = {n: self._missing.get(n, now) for n in sorted(down)}
+        unplanned = down - self.in_maintenance
         for role in (Role.META, Role.STORAGE):
             members = [r.node for r in nodes if r.node.role == role and not r.node.parent]
             members = [n for n in members if n.state not in (NodeState.OUT, NodeState.JOINING)]
-            missing = [n for n in members if n.state == NodeState.DOWN]
+            missing = [n for n in members if n.node_id in unplanned]
             alive = [n for n in members if n.state != NodeState.DOWN]
             if len(missing) > max(1, int(self._limits.share_max * len(members))):
                 continue

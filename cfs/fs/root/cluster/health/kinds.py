@@ -122,6 +122,13 @@ NODE_OUT = Kind(
     fact="a node is out, and its data has not been rebuilt elsewhere yet",
     action="start it, or replace it",
 )
+MAINTENANCE = Kind(
+    name="maintenance",
+    severity=INFO,
+    after_s=0,
+    fact="a machine is in maintenance, so its data is not rebuilt while it is down",
+    action="when it is back, run cfs node maintenance NAME --end",
+)
 NODE_UNHEARD = Kind(
     name="node_unheard",
     severity=WARNING,

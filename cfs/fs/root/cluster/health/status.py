@@ -92,6 +92,11 @@ class StatusBuilder:
         self.observed = replication_lag.Observed()
         """The in-memory replication state, which the site's workers update."""
 
+    @property
+    def map(self) -> ClusterMap:
+        """The current cluster map."""
+        return self._view.map
+
     async def build(self) -> root.Status:
         """Build the cluster status, waiting at most `CALL_TIMEOUT_S` for a shard leader."""
         await self._fetch_totals()

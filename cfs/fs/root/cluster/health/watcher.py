@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 
 import structlog
@@ -23,10 +24,13 @@ POLL_S = 0.5
 class NodeWatcher:
     """Marks nodes down, out and in again, on the root leader."""
 
-    def __init__(self, replica: RootReplica, detector: Detector) -> None:
+    def __init__(
+        self, replica: RootReplica, detector: Detector, in_maintenance: Callable[[], frozenset[int]]
+    ) -> None:
         self.worker = Worker("nodes")
         self._replica = replica
         self._detector = detector
+        self._in_maintenance = in_maintenance
 
     async def begin(self) -> None:
         """Forget the heartbeats of earlier terms, before any worker reads them."""
@@ -43,6 +47,7 @@ class NodeWatcher:
         domains_needed = self._replica.cluster().profile.total
         settings = read_settings(self._replica.state)
         self._detector.configure(grace_s=settings.grace_s, share_max=settings.share_max)
+        self._detector.in_maintenance = self._in_maintenance()
         changes = self._detector.poll(trio.current_time(), self._replica.nodes(), domains_needed)
         for change in changes:
             _LOG.info("node_state", node=change.node_id, old=change.old, new=change.new)

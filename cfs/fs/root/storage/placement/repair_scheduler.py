@@ -162,8 +162,9 @@ class RepairScheduler:
                 await self.start("repair", {"node": node.name})
             return
         since = self._missing.setdefault(node.node_id, now)
-        grace_s = read_settings(self._replica.state).grace_s
-        if disks and (lacks_fragments(record, stats) or now - since >= grace_s):
+        overdue = now - since >= read_settings(self._replica.state).grace_s
+        overdue = overdue and node.node_id not in self._detector.in_maintenance
+        if disks and (lacks_fragments(record, stats) or overdue):
             await self.start("repair", {"node": node.name})
 
     def store_of(self, node_id: int) -> StoreStat | None:

@@ -1,0 +1,104 @@
+"""Finds the members that share a machine, and checks that the cluster can do without them.
+
+The cluster has no record of machines. Nodes share one if they have the same address, or the names
+that `cfs node join` derives from one machine name. A gateway has no address, only such a name.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from cfs.core.api.cluster import ClusterMap, Node, NodeState
+from cfs.core.api.root import NodeStatus
+from cfs.core.errors import NotFound, Refused
+from cfs.fs.root.cluster.health import survival
+from cfs.fs.root.cluster.health.conditions import group_name, join_names
+
+_ROLE_SUFFIX = re.compile(r"-(?:disk|gateway)$")
+_VOTING = ("leader", "follower", "candidate")
+_SERVING = (NodeState.IN, NodeState.DRAINING)
+
+
+class Machine(NamedTuple):
+    """A machine's name, its nodes, and the names that its gateways have or would have."""
+
+    name: str
+    nodes: tuple[Node, ...]
+    gateways: tuple[str, ...]
+
+
+def find_machine(name: str, nodes: Iterable[Node], gateways: Collection[str]) -> Machine:
+    """Find a machine by its own name or that of a member. Raises NotFound."""
+    members = [node for node in nodes if not node.parent]
+    named = [node for node in members if machine_name(node.name) == machine_name(name)]
+    places = {_place(node) for node in named if node.state != NodeState.OUT}
+    found = [node for node in members if node in named or _place(node) in places]
+    names = {machine_name(member) for member in (name, *(node.name for node in found))}
+    running = {gateway for gateway in gateways if machine_name(gateway) in names}
+    if not found and not running:
+        raise NotFound(f"there is no machine, node or gateway {name!r}; see cfs node list")
+    # A gateway that is stopped leaves the list, and may return during the maintenance.
+    possible = running | {f"{machine}-gateway" for machine in names}
+    return Machine(machine_name(name), tuple(found), tuple(sorted(possible)))
+
+
+def machine_name(member: str) -> str:
+    """Return the name with which a member's machine has joined."""
+    return _ROLE_SUFFIX.sub("", member) or member
+
+
+def check_dispensable(
+    name: str,
+    cluster_map: ClusterMap,
+    statuses: Sequence[NodeStatus],
+    *,
+    leaving: Collection[int],
+    absent: Collection[int],
+) -> None:
+    """Raise Refused unless all files stay readable and writable without the `leaving` nodes.
+
+    `absent` are the nodes that are in maintenance already, or that lack some of their data.
+    """
+    others = {*absent, *(n.node_id for n in statuses if n.state not in _SERVING)} - {*leaving}
+    failed = others | {*leaving}
+    voting = {
+        (node.node_id, replica.group)
+        for node in statuses
+        if node.heartbeat is not None and node.node_id not in failed
+        for replica in node.heartbeat.groups
+        if replica.role in _VOTING
+    }
+    stalled = [
+        group.group
+        for group in cluster_map.groups
+        if 2 * sum((voter, group.group) in voting for voter in group.voters) <= len(group.voters)
+    ]
+    if stalled:
+        outcome = f"{group_name(stalled[0])} would have no quorum"
+    elif (survival.data_survives(cluster_map, failed) or 0) < 0:
+        outcome = "some data would be unreadable"
+    elif not survival.tolerates(cluster_map, failed):
+        outcome = "too few storage nodes would be left for writes"
+    else:
+        return
+    needed = {member for members in cluster_map.placement for member in members}
+    needed |= {voter for group in cluster_map.groups for voter in group.voters}
+    missing = join_names(n.name for n in cluster_map.nodes if n.node_id in others & needed)
+    advice = (
+        f"wait until {missing} can serve again, and end any other maintenance (see cfs status)"
+        if missing
+        else "add nodes, or wait until cfs status shows health ok"
+    )
+    raise Refused(f"without {name}, {outcome}: {advice}")
+
+
+def _place(node: Node) -> tuple[str, str]:
+    """Identify a node's machine. On loopback, each failure domain stands for a machine."""
+    try:
+        is_local = ipaddress.ip_address(node.host).is_loopback
+    except ValueError:
+        is_local = node.host == "localhost"
+    return node.host, node.domain if is_local else ""
