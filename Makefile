@@ -12,6 +12,7 @@ BESIDE := tests/contract tests/crash tests/model tests/scenario tests/sim tests/
 THEN := $(patsubst %,tests/system/test_%.py,backup damaged_meta fsck keys posix profile quota \
   rebalance repair restores scrub snapshots trash)
 PYTEST := $(BIN)/pytest -m "not acceptance" --durations=10
+PARTS ?=
 SCENARIOS ?=
 SECONDS_EACH ?= 60
 # Else each pytest spends seven seconds on compiling what the one before it compiled.
@@ -80,11 +81,12 @@ test: setup docs $(VENV)/clients/.installed actionlint
 	exit $$((mounts | others))
 
 # Every test that `make test` leaves out, and all system and upgrade tests at full size: hours.
-acceptance: release-tools seaweedfs $(VENV)/clients/.installed
+# It resumes after an interruption. Select parts with: make acceptance PARTS="upgrade sites"
+acceptance: release-tools seaweedfs actionlint $(VENV)/clients/.installed
 	@sh packaging/packages.sh test
 	@sh packaging/packages.sh guests
-	export CFS_FULL_SIZE=1; $(BIN)/pytest -m acceptance $(BESIDE); others=$$?; \
-	$(BIN)/pytest tests $(addprefix --ignore=,$(BESIDE)); exit $$((others | $$?))
+	@sh packaging/packages.sh acceptance
+	$(BIN)/python -m tools.acceptance $(PARTS)
 
 # The systemd units, fstab and upgrades under real systemd, in containers: see tests/README.md.
 guests: setup

@@ -1,6 +1,7 @@
 #!/bin/sh
-# Install the Debian packages that CFS needs. `test` adds the test tools, and `guests` the container
-# tools for tests/guests. Prints nothing if all are installed. Uses sudo when not root.
+# Install the Debian packages that CFS needs. `test` adds the test tools, `guests` the container
+# tools for tests/guests, and `acceptance` the large programs of the acceptance tests. Prints
+# nothing if all are installed. Uses sudo when not root.
 set -eu
 packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 # The engine needs Rust 1.85, which Debian 12 packages under other names than later releases.
@@ -14,6 +15,7 @@ fi
 [ "${1:-}" = guests ] && packages="$packages git iproute2 mmdebstrap nftables systemd-container"
 case "${1:-}" in dist | guests | test) packages="$packages git openssl patchelf" ;; esac
 [ "${1:-}" = lintian ] && packages=lintian
+[ "${1:-}" = acceptance ] && packages="podman postgresql runc stress-ng"
 [ "${1:-}" = test ] && packages="$packages chromium cpio"
 samba="samba samba-vfs-modules libnss-wrapper smbclient"
 [ "${1:-}" = test ] && packages="$packages $samba libnfs13 libnfs-utils"
@@ -46,7 +48,7 @@ services=""
 for package in $need; do
   case $package in
     samba) services="$services smbd nmbd samba-ad-dc" ;;
-    rpcbind | nfs-ganesha) services="$services $package" ;;
+    rpcbind | nfs-ganesha | postgresql) services="$services $package" ;;
     user-mode-linux) services="$services uml-utilities" ;;
     nfs-common) services="$services nfs-client.target" ;;
   esac
