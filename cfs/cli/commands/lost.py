@@ -21,54 +21,26 @@ from cfs.cli.location import OneAdministrator
 from cfs.cli.output.report import Json
 from cfs.core.api import admin
 from cfs.core.api.cluster import Role
+from cfs.core.api.secret_holders import SECRETS, VOLUME_KEYS
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.membership.directory import NodeDirectory
 
 ROUNDS_MAX = 10
 """Maximum revocation rounds; a certificate may be renewed while it is being revoked."""
 _MAKES_MEMBERS = (Role.ADMIN, Role.META)
-_READ = (
-    "anyone with its keys and access to the storage can still read existing data: "
-    "re-encrypt it with cfs key rotate --reseal"
-)
-_KEYS = (
-    "its directory contains every key, and gives full access until you run, in this "
-    "order: cfs cluster rotate-ca, cfs key replace-master, cfs key rotate --reseal"
-)
 _MEMBERS = "check 'cfs node list' for unknown members, and revoke them"
-_S3 = "replace the S3 keys that it had access to"
-_SMB = "if you use SMB, change all passwords, because it had their hashes: cfs smb user add"
-_HTTPS = (
-    "its HTTPS certificates stay valid until they expire: if browsers or S3 clients trust the "
-    "cluster's CA, run cfs cluster rotate-ca and replace the CA there"
-)
-_TIER = "if you use a tier, replace its access key with cfs tier set, and revoke the old one"
-_EXTERNAL = "replace the webhook URL and the credentials of scheduled backups, if you use them"
-REMAINS = {
-    Role.CLIENT: (_READ,),
-    Role.READER: (_READ,),
-    Role.GATEWAY: (_READ, _S3, _SMB, _HTTPS),
+_FIRST = {
     Role.STORAGE: (
         "its disks hold ciphertext only; their data is rebuilt on other nodes (cfs status)",
-        _TIER,
     ),
-    Role.ADMIN: (
-        _MEMBERS,
-        "if one of them is a metadata node, run cfs node lost for it too",
-        _READ,
-        _HTTPS,
-    ),
-    Role.META: (
-        "cfs node remove {name}",
-        _KEYS,
-        _MEMBERS,
-        _S3,
-        _SMB,
-        _TIER,
-        _EXTERNAL,
-    ),
+    Role.ADMIN: (_MEMBERS, "if one of them is a metadata node, run cfs node lost for it too"),
+    Role.META: ("cfs node remove {name}", _MEMBERS),
 }
-
+REMAINS = {
+    role: (*_FIRST.get(role, ()), *(each.remedy for each in SECRETS if each.is_held_by(role)))
+    for role in Role
+}
+"""The steps that remain for the administrator, by the role of the lost member."""
 
 _SUFFIX = re.compile(r"-(disk|client|reader|gateway|admin)$")
 """The role suffixes that `cfs node join` appends to a machine's name."""
@@ -145,7 +117,7 @@ def _steps(directory: Path, name: str, role: Role) -> Iterator[str]:
         yield f"{len(open_tokens)} unused tokens are revoked"
         if count := _revoke_api_tokens(directory):
             yield f"{count} API tokens and console sessions are revoked"
-    if role != Role.STORAGE:
+    if VOLUME_KEYS.is_held_by(role):
         version = call_admin(directory, admin.KeyRotate()).version
         yield f"volume key {version} encrypts all new data"
 

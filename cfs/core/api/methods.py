@@ -49,6 +49,13 @@ from cfs.core.api import (
 )
 from cfs.core.api.cluster import Role
 from cfs.core.api.locking import LockGraph, LockGraphReply
+from cfs.core.api.secret_holders import (
+    HTTPS_CERTIFICATES,
+    MASTER_KEY,
+    SMB_SECRETS,
+    TIER_KEY,
+    VOLUME_KEYS,
+)
 from cfs.core.formats import Format
 
 _FORMAT = Format(
@@ -191,12 +198,12 @@ _scrubbers = frozenset({_META, _STORAGE, _ADMIN})
 ROOT_MAP = _row(1, "root.map", root.GetMap, root.GetMapReply, _ANY | {Role.ENROL})
 ROOT_SESSION = _row(2, "root.session", root.NewSession, root.NewSessionReply, _readers_and_metas)
 ROOT_KEYS = _row(
-    3, "root.keys", root.GetVolumeKeys, root.GetVolumeKeysReply, _readers_and_metas | _SITE
+    3, "root.keys", root.GetVolumeKeys, root.GetVolumeKeysReply, VOLUME_KEYS.receivers | _metas
 )
 ROOT_ENROL = _row(
     4, "root.enrol", root.Enrol, root.EnrolReply, frozenset({Role.ENROL}), idempotent=False
 )
-ROOT_SMB = _row(210, "root.smb", smb.Poll, smb.PollReply, frozenset({Role.GATEWAY}))
+ROOT_SMB = _row(210, "root.smb", smb.Poll, smb.PollReply, SMB_SECRETS.receivers - _SITE)
 ROOT_RENEW = _row(5, "root.renew", root.RenewCertificate, root.EnrolReply, _ANY)
 ROOT_HEARTBEAT = _row(6, "root.heartbeat", root.Heartbeat, root.HeartbeatReply, _NODES)
 ROOT_STATUS = _row(7, "root.status", root.GetStatus, root.Status, _ANY)
@@ -212,10 +219,12 @@ ROOT_TAKE = _row(11, "root.take", trees.CloneTree, root.AdminReply, _USERS)
 ROOT_JOB = _row(12, "root.job", trees.GetJob, root.AdminReply, _USERS)
 ROOT_JOB_CONTROL = _row(13, "root.job_control", trees.ControlJob, root.AdminReply, _USERS)
 ROOT_WEB = _row(
-    14, "root.web", root.MakeWebCertificate, root.WebCertificate, frozenset({Role.GATEWAY, _ADMIN})
+    14, "root.web", root.MakeWebCertificate, root.WebCertificate, HTTPS_CERTIFICATES.receivers
 )
 RAFT_DISCARD = _row(195, "raft.discard", DiscardReplica, _E, _metas)
-ROOT_MASTER = _row(15, "root.master", root.MasterKeys, root.MasterKeys, _metas)
+ROOT_MASTER = _row(
+    15, "root.master", root.MasterKeys, root.MasterKeys, MASTER_KEY.receivers | _metas
+)
 
 # metadata
 META_MUTATE = _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _readers_and_metas)
@@ -295,7 +304,7 @@ NODE_USAGE = _row(79, "node.usage", insight.GetUsage, insight.UsageReply, _metas
 NODE_CRASH = _row(225, "node.crash", drills.Crash, _E, _admins)
 
 # tiering
-ROOT_TIER = _row(145, "root.tier", _E, tier.TierConfig, frozenset({_STORAGE}))
+ROOT_TIER = _row(145, "root.tier", _E, tier.TierConfig, TIER_KEY.receivers)
 STORE_TIER_READ = _row(146, "store.tier_read", tier.ReadTiered, _E, _ANY)
 STORE_TIER_POLL = _row(147, "store.tier_poll", tier.AtRevision, tier.Polled, _metas)
 STORE_TIER_FENCE = _row(148, "store.tier_fence", tier.AtRevision, _E, _metas)

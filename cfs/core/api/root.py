@@ -81,7 +81,7 @@ class GetVolumeKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     nfs: bool = False
     """Whether to include the NFS exports; not available to read-only clients."""
     smb: bool = False
-    """Whether to include the SMB shares and users; available only to the other site."""
+    """Whether to include the SMB shares and users; available to gateways and the other site."""
 
 
 class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -35,6 +35,7 @@ from cfs.core.api.methods import (
     ROOT_STATUS,
     ROOT_WEB,
 )
+from cfs.core.api.secret_holders import S3_KEYS, SMB_SECRETS
 from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply
 from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
 from cfs.core.levels import GATEWAY_DOMAINS
@@ -167,9 +168,9 @@ class RootService:
         self, context: Context, request: root.GetVolumeKeys, _payload: Any
     ) -> root.GetVolumeKeysReply:
         state = await self._replica.read()
-        wants_access = request.access and context.peer.role != Role.READER
+        wants_access = request.access and S3_KEYS.is_held_by(context.peer.role)
         access = read_access(self._vault, state) if wants_access else None
-        wants_smb = request.smb and context.peer.role == Role.SITE
+        wants_smb = request.smb and SMB_SECRETS.is_held_by(context.peer.role)
         wants_nfs = request.nfs and context.peer.role != Role.READER
         return root.GetVolumeKeysReply(
             keys=self._vault.volume_keys(state),

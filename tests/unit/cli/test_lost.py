@@ -1,12 +1,16 @@
-"""`cfs node lost` names a remedy for the secrets that outlive a revocation."""
+"""`cfs node lost` and the manual name the secrets that outlive a revocation."""
+
+from pathlib import Path
 
 import pytest
 
 from cfs.cli.commands.lost import REMAINS
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import BY_NAME
+from cfs.core.api.secret_holders import SECRETS
 
 REMEDIES = {
+    "root.keys": "cfs key rotate --reseal",
     "root.smb": "cfs smb user add",
     "root.tier": "cfs tier set",
     "root.web": "cfs cluster rotate-ca",
@@ -17,3 +21,14 @@ REMEDIES = {
 def test_every_role_that_can_obtain_a_secret_is_told_to_replace_it(method):
     for role in {Role.META, *BY_NAME[method].callers}:
         assert any(REMEDIES[method] in step for step in REMAINS[role]), role
+
+
+def test_a_lost_client_exposes_the_s3_keys_and_a_reader_does_not():
+    told = {role for role in Role if any("S3 keys" in step for step in REMAINS[role])}
+    assert told == {Role.META, Role.ADMIN, Role.CLIENT, Role.GATEWAY, Role.SITE}
+
+
+def test_the_manual_has_the_table_of_secrets():
+    rows = [f"| {s.name} | {', '.join(sorted(s.receivers)) or 'none'} |\n" for s in SECRETS]
+    page = (Path(__file__).parents[3] / "docs/security.md").read_text()
+    assert f"|---|---|\n{''.join(rows)}\n" in page
