@@ -25,10 +25,13 @@ def _row(name: str, setting: Setting) -> str:
         _amount(value, setting.unit)
         for value in (getattr(SettingsRecord(), name), setting.low, setting.high)
     )
+    limits = f"{low} to {high}"
+    if setting.choices:
+        default, limits = "`auto`", " or ".join(map(str, setting.choices))
     sentences = [f"{setting.meaning[0].upper()}{setting.meaning[1:]}.", setting.detail]
     if (level := level_of(name)) > levels.OLDEST:
         sentences.append(f"Needs [feature level](upgrade.md#feature-levels) {level}.")
-    return f"| `{name}` | {default} | {low} to {high} | {' '.join(filter(None, sentences))} |\n"
+    return f"| `{name}` | {default} | {limits} | {' '.join(filter(None, sentences))} |\n"
 
 
 def _amount(value: float, unit: Unit) -> str:

@@ -270,7 +270,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Metadata groups have too few replicas, and none are being added"
-          description: "check that three metadata nodes are running; cfs status shows the details"
+          description: "check that three metadata nodes are running, or five if meta_replicas is 5; cfs status shows the details"
       - alert: CfsReplicasBuilding
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="replicas_building"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="replicas_building"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1h

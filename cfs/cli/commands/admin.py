@@ -196,6 +196,8 @@ def _settings_text(reply: admin.Settings) -> str:
         setting = SETTINGS.get(name)
         is_rate = setting is not None and setting.unit == Unit.RATE
         shown = f"{size(int(value))}/s" if is_rate and value else f"{value:g}"
+        if setting is not None and setting.choices and not value:
+            shown = "auto"
         lines.append(f"{name:16} {shown:>12}   {setting.meaning if setting else ''}")
         if name in reply.scaled:
             lines[-1] += f", for each node; {size(reply.scaled[name])}/s in all (auto)"

@@ -97,6 +97,7 @@ def as_plain(cluster: Status) -> dict[str, Any]:
         "health": cluster.health,
         "problems": list(cluster.problems),
         "survives": {"storage_nodes": cluster.survives, "metadata_nodes": cluster.meta_survives},
+        "weaker": cluster.weaker,
         "profile": f"{cluster.map.profile.data}+{cluster.map.profile.parity}",
         "shards": cluster.map.shard_count,
         "root_leader": cluster.leader,

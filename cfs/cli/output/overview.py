@@ -142,7 +142,8 @@ def _survives(status: Status) -> Text | None:
         return Text("more storage nodes are offline than the redundancy covers", style="red")
     return Text(
         f"can lose {_count(status.survives, 'storage node')} and "
-        f"{_count(status.meta_survives, 'metadata node')} now",
+        f"{_count(status.meta_survives, 'metadata node')} now"
+        + (f"; {status.weaker} is the weaker" if status.weaker else ""),
         style="" if status.survives else "yellow",
     )
 

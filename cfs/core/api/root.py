@@ -320,6 +320,13 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The name of each problem's kind; empty if the leader runs an older release."""
     tier: TierSummary | None = None
 
+    @property
+    def weaker(self) -> str:
+        """`data` or `metadata`, whichever survives fewer failures; empty if equal or unknown."""
+        if self.survives is None or self.meta_survives in (None, self.survives):
+            return ""
+        return "data" if self.survives < (self.meta_survives or 0) else "metadata"
+
 
 class Admin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """An operator's command to the cluster leader; see `cfs.core.api.admin`."""

@@ -1,6 +1,7 @@
 """Assigns each Raft group's replicas and preferred leader to metadata nodes.
 
-Three replicas (five of the root group when five nodes exist), fewer while there are fewer nodes;
+A group has as many replicas as the setting `meta_replicas` says, and fewer while there are fewer
+nodes. Without the setting it has three, and the root group five when five nodes exist. They are
 spread over failure domains (`domains`), the largest units first, as far as there are enough.
 `voters[0]` is the preferred leader. A node that may stay, stays: replicas move only off nodes that
 are gone or share a unit without need, onto nodes that hold more than one replica less than another.
@@ -18,7 +19,10 @@ from cfs.core.ids import ROOT_GROUP
 from cfs.core.place.domains import Domains
 
 REPLICAS = 3
-ROOT_REPLICAS_MAX = 5
+"""The fewest replicas that survive the loss of a node."""
+REPLICAS_MAX = 5
+AUTO = 0
+"""The value of `meta_replicas` until an administrator sets it."""
 
 
 class Host(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,7 +32,9 @@ class Host(msgspec.Struct, frozen=True, kw_only=True):
     domain: str
 
 
-def plan(groups: Sequence[ShardPlacement], hosts: Sequence[Host]) -> list[ShardPlacement]:
+def plan(
+    groups: Sequence[ShardPlacement], hosts: Sequence[Host], wanted_count: int = AUTO
+) -> list[ShardPlacement]:
     """Return the Raft groups whose voters should change, with the preferred leader first.
 
     Nodes not among `hosts` lose their replicas. With no hosts nothing changes.
@@ -37,7 +43,7 @@ def plan(groups: Sequence[ShardPlacement], hosts: Sequence[Host]) -> list[ShardP
         return []
     paths = {h.node_id: h.domain for h in hosts}
     voters = {g.group: [v for v in g.voters if v in paths] for g in groups}
-    sizes = {group: size_of(group, len(hosts)) for group in voters}
+    sizes = {group: size_of(group, len(hosts), wanted_count) for group in voters}
     by_size = {size: Domains(paths, paths, size) for size in set(sizes.values())}
     domains = {group: by_size[size] for group, size in sizes.items()}
     load = {h.node_id: 0 for h in sorted(hosts, key=lambda h: h.node_id)}
@@ -60,11 +66,11 @@ def plan(groups: Sequence[ShardPlacement], hosts: Sequence[Host]) -> list[ShardP
     return changed
 
 
-def size_of(group: int, host_count: int) -> int:
+def size_of(group: int, host_count: int, wanted_count: int = AUTO) -> int:
     """Return the number of replicas that a Raft group should have."""
-    if group == ROOT_GROUP and host_count >= ROOT_REPLICAS_MAX:
-        return ROOT_REPLICAS_MAX
-    return min(REPLICAS, host_count)
+    if wanted_count == AUTO and group == ROOT_GROUP and host_count >= REPLICAS_MAX:
+        return REPLICAS_MAX
+    return min(wanted_count or REPLICAS, host_count)
 
 
 def _crowding(domains: Domains, node: int, members: Sequence[int]) -> int:
@@ -81,7 +87,9 @@ def _resize(members: list[int], size: int, load: dict[int, int], domains: Domain
         members.append(node)
         load[node] += 1
     while len(members) > size:
-        node = max(members, key=lambda n: (_crowding(domains, n, members), load[n], n))
+        node = max(
+            members, key=lambda n: (_crowding(domains, n, members), n != members[0], load[n], n)
+        )
         members.remove(node)
         load[node] -= 1
 

@@ -51,6 +51,8 @@ class Setting(msgspec.Struct, frozen=True):
     """Further sentences for the manual, in Markdown."""
     scales: bool = False
     """Whether the default of this rate grows with the cluster; see `cfs.core.root.rates`."""
+    choices: tuple[int, ...] = ()
+    """If not empty, the only values besides 0, which stands for `auto`."""
 
 
 class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -172,6 +174,19 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
         ),
         Since(6),
     ] = LOCK_GRACE_S
+    meta_replicas: Annotated[
+        int,
+        Setting(
+            Unit.COUNT,
+            0,
+            5,
+            "replicas of the root group and of each shard",
+            "`auto` keeps three, and five of the root group if there are five metadata nodes; see "
+            "[metadata replicas](metadata-replicas.md).",
+            choices=(3, 5),
+        ),
+        Since(7),
+    ] = 0
 
 
 records.add_kind(SettingsRecord)
@@ -210,8 +225,11 @@ def set_setting(kv: Writer, command: Set) -> int:
     setting = SETTINGS.get(name)
     if setting is None:
         raise NotFound(f"there is no setting {name!r}; choose from {', '.join(SETTINGS)}")
-    if command.automatic and not setting.scales:
+    if command.automatic and not (setting.scales or setting.choices):
         raise Refused(f"{name} cannot be auto; only {', '.join(SCALING_RATES)} can")
+    if setting.choices and command.value not in (0, *setting.choices):
+        choices = ", ".join(map(str, setting.choices))
+        raise Refused(f"{name} cannot be {command.value:g}; use {choices} or auto")
     if not setting.low <= command.value <= setting.high:
         raise Refused(f"{name} must be between {setting.low:g} and {setting.high:g}")
     value = type(getattr(settings, name))(command.value)

@@ -18,6 +18,7 @@ from cfs.core.api.root import Status
 from cfs.core.errors import CfsError
 from cfs.core.kv import Reader
 from cfs.core.place.domains import SEPARATOR
+from cfs.core.place.replicas import REPLICAS_MAX
 from cfs.core.root import records
 from cfs.core.root.machine import read_secret, read_volume_keys
 from cfs.core.root.map import read_map
@@ -115,7 +116,14 @@ def _quorum(facts: Facts) -> Verdict:
             "run three metadata nodes: start those that are down, or add machines with "
             "cfs node token --role meta",
         )
-    return Verdict(Result.PASS, f"every Raft group can lose {left} of its metadata nodes")
+    detail = f"every Raft group can lose {left} of its metadata nodes"
+    if status.weaker:
+        data = max(0, status.survives or 0)
+        detail += f", and the data {data} of its storage nodes: {status.weaker} is the weaker"
+    if status.weaker != "metadata" or left >= REPLICAS_MAX // 2:
+        return Verdict(Result.PASS, detail)
+    fix = "run five metadata nodes, and then cfs admin set meta_replicas 5"
+    return Verdict(Result.WARN, detail, fix)
 
 
 def _domains(facts: Facts) -> Verdict:

@@ -96,7 +96,7 @@ def test_no_value_is_truncated(width: int, name: str) -> None:
     assert any(name in line and " in " in f"{line} " for line in lines)
     assert PROBLEM in flat
     assert f"worker {MARKUP} on m" in flat
-    assert "can lose 1 storage node and no metadata node now" in flat
+    assert "can lose 1 storage node and no metadata node now; metadata is the weaker" in flat
     assert "a disk is full" in flat
     assert not re.search(r"1\.2(?! TiB)|(56|9)\.0(?! MiB)", text)
 
@@ -138,8 +138,10 @@ def test_without_a_terminal_every_node_and_problem_has_one_line(
 def test_json_has_the_survivable_losses_or_null_from_an_older_leader() -> None:
     cluster = status("s1")
     assert as_plain(cluster)["survives"] == {"storage_nodes": 1, "metadata_nodes": 0}
+    assert as_plain(cluster)["weaker"] == "metadata"
     older = msgspec.structs.replace(cluster, survives=None, meta_survives=None)
     assert as_plain(older)["survives"] == {"storage_nodes": None, "metadata_nodes": None}
+    assert as_plain(older)["weaker"] == ""
     assert not any("can lose" in line for line in printed(older, 80))
 
 

@@ -35,7 +35,7 @@ class SettingsGet(Request[Settings], frozen=True, kw_only=True):
 
 
 class SettingAuto(Request[Settings], frozen=True, kw_only=True):
-    """Restore the default of a rate, which grows with the cluster. Raises NotFound, Refused."""
+    """Let a setting follow the size of the cluster again. Raises NotFound, Refused."""
 
     RULES = Rules("set_auto", level=levels.DISTRIBUTED_JOBS, feature="the value auto")
 

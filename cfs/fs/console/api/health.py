@@ -116,6 +116,10 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the primary site if this one is read-only."""
     storage_survives: int | None
     metadata_survives: int | None
+    weaker: str
+    """`data` or `metadata`, whichever survives fewer failures; empty if they are equal."""
+    metadata_replicas: int
+    """The fewest replicas that the root group or a shard has been assigned."""
     problems: list[Problem]
     bytes: dict[str, int]
     nodes: list[Node]
@@ -147,6 +151,8 @@ async def get_status(call: Call, _request: Input) -> Status:
         primary=status.map.follows,
         storage_survives=status.survives,
         metadata_survives=status.meta_survives,
+        weaker=status.weaker,
+        metadata_replicas=min((len(group.voters) for group in status.map.groups), default=0),
         problems=sorted(problems, key=lambda problem: list(Severity).index(problem.severity)),
         bytes=totals(status),
         nodes=[_node(node, domain, status.leader) for node, domain in with_domains(status)],

@@ -6,7 +6,8 @@ for the group's leader to contact it. A group that this node leads changes one s
 1. New members become learners.
 2. Learners that have caught up become voters. One that shares a machine with a voter replaces it in
    the same step, because the group would not survive the loss of a machine with two of four votes.
-3. Once all wanted voters vote, the others leave. A leaving leader first transfers leadership.
+3. Once all wanted voters vote, and a majority of them is up and has caught up, the others leave. A
+   leaving leader first transfers leadership.
 4. Leadership moves to the preferred voter, if that voter is up and has caught up. Nodes that
    are being upgraded or in maintenance give up their leaderships and receive none.
 
@@ -92,6 +93,9 @@ def next_step(
     if not set(wanted.voters) <= set(voters):
         return None  # no voter leaves until every new one has caught up
     if set(voters) != set(wanted.voters) or set(learners) != set(wanted.learners):
+        present = ((caught_up & up) | {me}).intersection(wanted.voters)
+        if me in wanted.voters and len(voters) > len(wanted.voters) >= 2 * len(present):
+            return None  # the smaller group would have no quorum, and the change cannot be undone
         if me not in wanted.voters:
             successor = next((v for v in wanted.voters if v in caught_up and v in up), 0)
             return Step(transfer=successor) if successor else None

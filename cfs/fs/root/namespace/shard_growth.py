@@ -43,6 +43,7 @@ from cfs.core.place import replicas
 from cfs.core.root import quotas, rounds, sites, snapshots
 from cfs.core.root.quotas import QuotaPhase
 from cfs.core.root.records import JobState, Phase, get_counters
+from cfs.core.root.settings import read_settings
 from cfs.core.root.shards import ActivateShards, AddShards, fingerprint, placed_count
 from cfs.fs.root.runtime.all_shards import CONCURRENCY
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
@@ -162,11 +163,13 @@ class ShardGrowth:
         metas = [r.node for r in self._replica.nodes() if r.node.is_meta_node]
         nodes = [node for node in metas if node.state == NodeState.IN]
         down = [node for node in metas if node.state == NodeState.DOWN]
+        wanted_count = read_settings(state).meta_replicas
         nodes += down[: max(0, replicas.REPLICAS - len(nodes))]
         if not nodes:
             raise Unavailable("no metadata node is in service; see cfs status")
         hosts = [replicas.Host(node_id=node.node_id, domain=node.domain) for node in nodes]
-        placed, epoch = tuple(replicas.plan(groups, hosts)), get_counters(state).placement_epoch
+        placed = tuple(replicas.plan(groups, hosts, wanted_count))
+        epoch = get_counters(state).placement_epoch
         await self._replica.propose(AddShards(placement_epoch=epoch, groups=placed))
 
     async def _copy_deleted(self, new: range) -> int:

@@ -89,3 +89,15 @@ def test_replicas_are_in_as_many_zones_then_racks_as_there_are(
 
 def test_no_hosts_change_nothing() -> None:
     assert replicas.plan(_start(3), []) == []
+
+
+@given(st.integers(5, 12), st.integers(1, 40))
+@settings(max_examples=40, deadline=None, derandomize=True)
+def test_the_count_applies_to_every_group(host_count: int, group_count: int) -> None:
+    hosts, groups = _hosts(host_count), _start(group_count)
+    for count in (3, 5, 3):
+        groups = _apply(groups, replicas.plan(groups, hosts, count))
+        assert {len(set(group.voters)) for group in groups} == {count}
+        load = [sum(h.node_id in g.voters for g in groups) for h in hosts]
+        assert max(load) - min(load) <= 1
+        assert replicas.plan(groups, hosts, count) == []

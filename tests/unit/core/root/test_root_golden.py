@@ -43,6 +43,14 @@ GOLDEN = [
         "01939201020394010204c3",
     ),
     (
+        SettingsRecord(meta_replicas=5),
+        (
+            "019fcb4082c00000000000cb3fd5c28f5c28f5c3ce06400000ce03200000cb3fe999999999999acb3fed70a3d7"
+            "0a3d71cb3fb999999999999ace01400000cb402e000000000000cb4076d00000000000001490cb404680000000"
+            "000005"
+        ),
+    ),
+    (
         SettingsRecord(),
         (
             "0198cb4082c00000000000cb3fd5c28f5c28f5c3ce06400000ce03200000cb3fe999999999999acb3fed70a3d7"

@@ -48,7 +48,7 @@ def test_a_setting_is_parsed_limited_and_stored(name):
         set_setting(state, Set(name=name, value=allowed))
         assert getattr(read_settings(state), name) == allowed
     for refused in (setting.low - 1, setting.high + 1, float("nan")):
-        with pytest.raises(Refused, match=f"{name} must be between"):
+        with pytest.raises(Refused, match=f"{name} (must be between|cannot be)"):
             set_setting(state, Set(name=name, value=refused))
 
 

@@ -97,6 +97,22 @@ def cluster(*, hosts="abc", domains="abc", last_heartbeat=None, site=None, **cha
     )
 
 
+@pytest.mark.parametrize(
+    ("data", "result", "end"),
+    [
+        (0, "pass", ": data is the weaker"),
+        (1, "pass", "1 of its metadata nodes"),
+        (2, "warn", ": metadata is the weaker"),
+    ],
+)
+def test_the_weaker_of_data_and_metadata_is_named(data, result, end):
+    facts = cluster()
+    status = replace(facts.status, survives=data, meta_survives=1)
+    verdict = evaluate(dataclasses.replace(facts, status=status), ("keys", "backup"))["quorum"]
+    assert verdict.result == result
+    assert verdict.detail.endswith(end)
+
+
 def findings(facts):
     verdicts = evaluate(facts, skipped=("keys", "backup"))
     assert all(bool(v.fix) == (v.result in ("warn", "fail")) for v in verdicts.values())

@@ -35,6 +35,14 @@ def test_no_voter_leaves_before_the_new_one_votes() -> None:
     assert _next(1, config, (1, 2, 4), {1, 2, 4}) == Step(voters=(1, 2, 4))
 
 
+def test_a_group_does_not_shrink_to_voters_without_a_quorum() -> None:
+    config, wanted = Config(voters=(1, 2, 3, 4, 5)), ShardPlacement(group=1, voters=(1, 2, 3))
+    assert _next(1, config, wanted.voters, {1, 4, 5}) is None
+    everyone, up = frozenset(config.voters), frozenset({1, 4, 5})
+    assert next_step(me=1, config=config, wanted=wanted, caught_up=everyone, up=up) is None
+    assert _next(1, config, wanted.voters, {1, 3, 4}) == Step(voters=(1, 2, 3))
+
+
 def test_a_leader_that_leaves_hands_over() -> None:
     config = Config(voters=(1, 2, 3, 4))
     assert _next(1, config, (2, 3, 4), {1, 3}) == Step(transfer=3)

@@ -5,6 +5,7 @@ import { get } from "../api.js";
 import { h } from "../dom.js";
 import { count, dateTime, duration, size } from "../format.js";
 import { badge, facts, fullness, note, toneOf } from "../widgets.js";
+import { replicasCard } from "./replicas.js";
 
 export const title = "Nodes and disks";
 export const everyS = 2;
@@ -74,10 +75,10 @@ export function render({ status, data }) {
     (domains.get(domain).length > 1 ? domain : "One node per failure domain");
   const groups = [...Map.groupBy(status.nodes, groupOf)];
   groups.sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
-  return h("div.columns", groups.map(([name, nodes]) => {
+  return [replicasCard(status), h("div.columns", groups.map(([name, nodes]) => {
     const online = nodes.filter((node) => ["in", "draining"].includes(node.state)).length;
     return h("section.domain",
       h("header", h("h2", name), note(`${online} of ${nodes.length} online`)),
       h("div.cards", nodes.map((node) => nodeCard(node, data?.windows ?? []))));
-  }));
+  }))];
 }

@@ -26,11 +26,12 @@ export function healthOf({ health, problems }) {
     : { tone: "good", label: "Healthy", text: "is healthy" };
 }
 
-function tolerance({ storage_survives: storage, metadata_survives: metadata }) {
+export function tolerance({ storage_survives: storage, metadata_survives: metadata, weaker }) {
   if (storage === null || metadata === null) return "";
   if (storage < 0 || metadata < 0) return "More nodes are offline than the redundancy covers.";
   const some = (value, noun) => (value ? count(value, noun) : `no ${noun}`);
-  return `It can lose ${some(storage, "storage node")} and ${some(metadata, "metadata node")} now.`;
+  const limit = weaker ? ` ${sentence(weaker)} is the weaker.` : "";
+  return `It can lose ${some(storage, "storage node")} and ${some(metadata, "metadata node")} now.${limit}`;
 }
 
 function problem({ severity, message, remedy }) {

@@ -59,6 +59,7 @@ def problems(
     nodes: Sequence[NodeStatus],
     silent_shards: Iterable[int],
     outgrown: Mapping[tuple[str, str], str],
+    meta_replicas: int,
 ) -> tuple[Problem, ...]:
     """Return the problems that the cluster map and the node states show, most severe first.
 
@@ -100,7 +101,7 @@ def problems(
         for n in nodes
         if n.state == NodeState.JOINING and n.node_id not in processes
     ]
-    result += _replica_problems(cluster_map, nodes)
+    result += _replica_problems(cluster_map, nodes) + _few_replicas(cluster_map, meta_replicas)
     result += _storage_problems(cluster_map, nodes)
     return tuple(result)
 
@@ -440,10 +441,25 @@ def _few_metas(cluster_map: ClusterMap) -> tuple[Problem, ...]:
     return (Problem(kinds.METAS_FEW, message),)
 
 
+def _few_replicas(cluster_map: ClusterMap, wanted: int) -> list[Problem]:
+    """Report Raft groups with fewer replicas than the nodes allow, or than `meta_replicas`."""
+    states = [n.state for n in cluster_map.nodes if n.is_meta_node]
+    serving, down = states.count(NodeState.IN), states.count(NodeState.DOWN)
+    if short := sum(len(g.voters) < size_of(g.group, serving, wanted) for g in cluster_map.groups):
+        advice = "start the metadata nodes that are down" if down else "wait while more are added"
+        message = f"{short} Raft groups have too few replicas: {advice}"
+    elif REPLICAS <= serving + down < wanted:
+        message = (
+            f"meta_replicas is {wanted}, but only {serving + down} metadata nodes can hold "
+            f"replicas: start or add metadata nodes, or run cfs admin set meta_replicas {REPLICAS}"
+        )
+    else:
+        return []
+    return [Problem(kinds.REPLICAS_FEW, message)]
+
+
 def _replica_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Problem]:
-    """Report full metadata disks, replicas being built and Raft groups with too few replicas."""
-    metas = sum(n.is_meta_node and n.state == NodeState.IN for n in cluster_map.nodes)
-    short = sum(len(g.voters) < size_of(g.group, metas) for g in cluster_map.groups)
+    """Report full metadata disks, and replicas that are being built."""
     voting = {
         n.node_id: {g.group for g in n.heartbeat.groups if g.role != "learner"}
         for n in nodes
@@ -466,9 +482,6 @@ def _replica_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> l
         for n in nodes
         if n.heartbeat is not None and n.heartbeat.full and n.state in _EXPECTED
     ]
-    if short:
-        message = f"{short} Raft groups have too few replicas: wait while more are added"
-        result.append(Problem(kinds.REPLICAS_FEW, message))
     if building:
         message = f"{building} metadata replicas are being built: wait until they have caught up"
         result.append(Problem(kinds.REPLICAS_BUILDING, message))

@@ -233,7 +233,7 @@ REPLICAS_FEW = Kind(
     severity=WARNING,
     after_s=30 * MINUTE_S,
     fact="metadata groups have too few replicas, and none are being added",
-    action="check that three metadata nodes are running",
+    action="check that three metadata nodes are running, or five if meta_replicas is 5",
 )
 REPLICAS_BUILDING = Kind(
     name="replicas_building",

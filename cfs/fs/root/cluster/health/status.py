@@ -108,7 +108,9 @@ class StatusBuilder:
         node_records = self._replica.nodes()
         unreached = conditions.probe_errors(nodes)
         absent = survival.absences(node_records, nodes, conditions.unreachable_ids(unreached))
-        troubles = conditions.problems(cluster_map, nodes, self._silent, self._outgrown)
+        troubles = conditions.problems(
+            cluster_map, nodes, self._silent, self._outgrown, settings.meta_replicas
+        )
         troubles += survival.endangered(cluster_map, absent) + survival.quorum_at_risk(
             cluster_map, nodes
         )

@@ -136,18 +136,23 @@ def voters_left(cluster_map: ClusterMap, nodes: Sequence[NodeStatus]) -> dict[in
 
     A node that has not yet reported to this leader counts as present. A replica counts as lost
     while it is being built, or while it recovers a lost log tail, since its vote then does not
-    count toward a majority.
+    count toward a majority. A group that is growing needs only a majority of its present voters.
     """
     serving = {n.node_id: n.heartbeat for n in nodes if n.state not in _OFFLINE}
     voting = {
         node_id: None if beat is None else {g.group for g in beat.groups if g.role in _VOTING}
         for node_id, beat in serving.items()
     }
+    loads = [load for beat in serving.values() if beat for load in beat.groups if load.voters]
+    committed = {load.group: set(load.voters) for load in sorted(loads, key=lambda x: x.term)}
     left: dict[int, int] = {}
     for group in cluster_map.groups:
-        present = [voting[v] for v in group.voters if v in voting]
+        voters = set(group.voters)
+        if committed.get(group.group, voters) < voters:
+            voters = committed[group.group]
+        present = [voting[v] for v in voters if v in voting]
         votes = sum(groups is None or group.group in groups for groups in present)
-        left[group.group] = max(0, votes - (len(group.voters) // 2 + 1))
+        left[group.group] = max(0, votes - (len(voters) // 2 + 1))
     return left
 
 

@@ -18,6 +18,7 @@ from cfs.core.place import planner, replicas
 from cfs.core.place.planner import Target
 from cfs.core.root import commands, records
 from cfs.core.root.map import read_map
+from cfs.core.root.settings import read_settings
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Threads
@@ -38,7 +39,8 @@ class Placer:
         self._replica = replica
         self._threads = threads
         self._worker = worker
-        self._planned = 0
+        self._planned: tuple[int, int] | None = None
+        """The placement epoch and the value of `meta_replicas` that need no more changes."""
 
     async def run(self) -> None:
         """Keep the placement up to date until cancelled."""
@@ -47,26 +49,29 @@ class Placer:
             with suppress(Retryable):  # the plan is stale, and the next poll makes a new one
                 await self.poll()
 
-        self._planned = 0
+        self._planned = None
         await run_periodically(
             step, POLL_S, worker=self._worker, failure_event="root_worker_failed"
         )
 
     async def poll(self) -> None:
-        """Recompute placement if nodes, their states or placement changed since the last plan."""
+        """Recompute placement if nodes, placement or the replica count have changed."""
         counters = records.get_counters(self._replica.state)
-        if counters.placement_epoch == self._planned:
+        wanted_count = read_settings(self._replica.state).meta_replicas
+        if (counters.placement_epoch, wanted_count) == self._planned:
             return
         cluster_map = read_map(self._replica.state)
         if cluster_map is None:
             return
         self._worker.state = "planning"
         try:
-            await self._propose(cluster_map, counters)
+            await self._propose(cluster_map, counters, wanted_count)
         finally:
             self._worker.state = "idle"
 
-    async def _propose(self, cluster_map: ClusterMap, counters: records.Counters) -> None:
+    async def _propose(
+        self, cluster_map: ClusterMap, counters: records.Counters, wanted_count: int
+    ) -> None:
         if not counters.written and _may_hold_replicated_data(cluster_map):
             await self._replica.propose(commands.IssueSessions())  # this sets `written`
             return
@@ -78,14 +83,14 @@ class Placer:
             _LOG.info("placement_change", lists=len(lists))
             await self._replica.propose(commands.Place(placement_epoch=epoch, lists=lists))
             epoch = records.get_counters(self._replica.state).placement_epoch
-        groups = await self._threads.run(plan_groups, cluster_map)
+        groups = await self._threads.run(plan_groups, cluster_map, wanted_count)
         # All voters of a new group must create it with the same membership.
         groups = tuple(g for g in groups if not cluster_map.is_pending(g.group))
         if groups:
             _LOG.info("replicas_change", groups=len(groups))
             await self._replica.propose(commands.PlaceGroups(placement_epoch=epoch, groups=groups))
         if not lists and not groups:
-            self._planned = epoch
+            self._planned = epoch, wanted_count
             self._worker.progress = f"as planned at epoch {epoch}"
 
 
@@ -128,7 +133,9 @@ def plan_lists(
     return tuple((group, members) for group, members in grown.items() if group not in moving)
 
 
-def plan_groups(cluster_map: ClusterMap) -> tuple[ShardPlacement, ...]:
+def plan_groups(
+    cluster_map: ClusterMap, wanted_count: int = replicas.AUTO
+) -> tuple[ShardPlacement, ...]:
     """Return the Raft groups whose replicas or preferred leader should change."""
     metas = [n for n in cluster_map.nodes if n.is_meta_node]
     staying = [n for n in metas if n.state in (NodeState.IN, NodeState.DOWN)]
@@ -148,5 +155,5 @@ def plan_groups(cluster_map: ClusterMap) -> tuple[ShardPlacement, ...]:
         ShardPlacement(
             group=g.group, voters=tuple(process_of.get((g.group, n), n) for n in g.voters)
         )
-        for g in replicas.plan(by_node, hosts)
+        for g in replicas.plan(by_node, hosts, wanted_count)
     )

@@ -14,6 +14,7 @@ from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.place import planner
 from cfs.core.place.planner import Moves, Target
 from cfs.core.root.map import read_map
+from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.mover import Mover
@@ -82,8 +83,9 @@ class Plans:
         cluster_map = read_map(self._replica.state)
         assert cluster_map is not None
         nodes = tuple(changed if n.node_id == changed.node_id else n for n in cluster_map.nodes)
+        wanted_count = read_settings(self._replica.state).meta_replicas
         planned = await self._threads.run(
-            plan_groups, msgspec.structs.replace(cluster_map, nodes=nodes)
+            plan_groups, msgspec.structs.replace(cluster_map, nodes=nodes), wanted_count
         )
         before = {g.group: set(g.voters) for g in cluster_map.groups}
         return sum(len(set(g.voters) - before[g.group]) for g in planned)

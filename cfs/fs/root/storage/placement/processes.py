@@ -1,17 +1,18 @@
 """Moves shard replicas between the processes of metadata nodes; runs on the root leader.
 
 `cfs.core.place.processes` plans the moves, and the groups' leaders carry them out (`members`). A
-replica or a process is deleted only after those leaders have reported that it no longer votes.
+replica or a process is deleted only after those leaders have reported that it no longer votes. That
+also applies to a replica whose node was offline while its group moved or shrank.
 """
 
 from __future__ import annotations
 
 import trio
 
-from cfs.core.api.cluster import NodeState, Role, ShardPlacement
+from cfs.core import levels
+from cfs.core.api.cluster import ClusterMap, NodeState, Role, ShardPlacement
 from cfs.core.api.methods import RAFT_DISCARD, DiscardReplica
 from cfs.core.api.root import GroupLoad, Heartbeat
-from cfs.core.ids import ROOT_GROUP
 from cfs.core.place.processes import Observed, plan
 from cfs.core.root import commands, records
 from cfs.core.root.records import NodeRecord
@@ -55,15 +56,17 @@ class ProcessPlacer:
         """Advance the moves between processes by one step."""
         self._replica.sync()
         cluster_map = self._view.map
-        if not any(node.parent for node in cluster_map.nodes):
+        beats = self._recent_heartbeats()
+        has_processes = any(node.parent for node in cluster_map.nodes)
+        can_discard = cluster_map.level >= levels.META_PROCESSES
+        if not has_processes and not (can_discard and _strays(cluster_map, beats)):
             self._since = {}
             return
         groups = cluster_map.groups
         self._since = {group: self._since.get(group, cluster_map.epoch) for group in groups}
         metas = [record for record in self._replica.nodes() if record.node.role == Role.META]
-        beats = self._recent_heartbeats()
         observed = self._observe(metas, beats)
-        if changed := tuple(plan(groups, observed)):
+        if has_processes and (changed := tuple(plan(groups, observed))):
             epoch = records.get_counters(self._replica.state).placement_epoch
             await self._replica.propose(commands.PlaceGroups(placement_epoch=epoch, groups=changed))
         elif drained := self._drained(metas, observed):
@@ -129,16 +132,23 @@ class ProcessPlacer:
     async def _discard_obsolete(self, beats: dict[int, Heartbeat], observed: Observed) -> None:
         """Delete the replicas that missed their removal, as after an abandoned move."""
         cluster_map = self._view.map
-        members = {
-            group.group: group.voters + group.learners
-            for group in cluster_map.groups
-            if group.group != ROOT_GROUP and observed.is_settled(group)
-        }
-        for node in sorted(beats.keys() & observed.node_of.keys()):
-            for load in beats[node].groups:
-                if load.group in members and node not in members[load.group]:
-                    request = DiscardReplica(group=load.group, epoch=cluster_map.epoch)
-                    await self._calls.call(node, RAFT_DISCARD, request, timeout_s=CALL_S)
+        for node, group in _strays(cluster_map, beats):
+            if node in observed.node_of and observed.is_settled(group):
+                request = DiscardReplica(group=group.group, epoch=cluster_map.epoch)
+                await self._calls.call(node, RAFT_DISCARD, request, timeout_s=CALL_S)
+
+
+def _strays(
+    cluster_map: ClusterMap, beats: dict[int, Heartbeat]
+) -> list[tuple[int, ShardPlacement]]:
+    """Return the process and the group of each replica that the cluster map does not list."""
+    groups = {group.group: group for group in cluster_map.groups}
+    return [
+        (node, group)
+        for node, beat in sorted(beats.items())
+        for load in beat.groups
+        if (group := groups.get(load.group)) and node not in group.voters + group.learners
+    ]
 
 
 def _newest_voter(group: ShardPlacement, replicas: dict[int, GroupLoad]) -> GroupLoad | None:

@@ -27,6 +27,7 @@ from cfs.core.root.commands import Replacement
 from cfs.core.root.processes import require_node
 from cfs.core.root.rates import Rate, default_rate
 from cfs.core.root.records import NodeRecord, PlacementRecord
+from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.replica import RootReplica
@@ -221,6 +222,12 @@ class Redundancy:
                     f"without {node.name}, {len(left)} metadata nodes are available, "
                     f"and {REPLICAS} are needed to survive the loss of one{advice}add a "
                     "metadata node first"
+                )
+            if len(left) < (wanted := read_settings(self._replica.state).meta_replicas):
+                raise Refused(
+                    f"without {node.name}, {len(left)} metadata nodes are available, and "
+                    f"meta_replicas is {wanted}{advice}add a metadata node first, or run "
+                    f"cfs admin set meta_replicas {REPLICAS}"
                 )
             return
         lists = self._mover.lists()

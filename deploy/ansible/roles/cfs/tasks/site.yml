@@ -9,6 +9,11 @@
   ansible.builtin.command:
     argv: [cfs, admin, set, "{{ cfs_admin_option }}", "--", "{{ item.key }}", "{{ item.value }}"]
   loop: "{{ cfs_settings | dict2items }}"
+  register: cfs_setting
+  # Five metadata replicas are refused until the nodes that have just joined are in service.
+  until: cfs_setting.rc == 0 or 'in service' not in cfs_setting.stderr
+  retries: 12
+  delay: 5
   changed_when: true
   when: (cfs_current_settings.stdout | from_json).get(item.key) != item.value
 
