@@ -215,6 +215,8 @@ cfs admin set grace_s 1h
 cfs admin settings
 # Watch the load until Ctrl-C
 cfs admin top --watch
+# List the files that clients compete for
+cfs admin top --contended
 # Check that the cluster really uses RDMA
 cfs admin links
 # Raise the feature level after upgrading every machine

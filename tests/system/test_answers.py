@@ -56,6 +56,7 @@ s3 bucket set answers --public
 admin job attach 1
 admin events
 admin top
+admin top --contended
 admin links
 admin settings
 admin upgrade status

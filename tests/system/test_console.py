@@ -42,7 +42,7 @@ LEAST_ROLE = {
         "POST": "session session/revoke",
     },
     "operator": {
-        "GET": "events shares snapshots snapshots/files trash usage cost",
+        "GET": "events shares snapshots snapshots/files trash usage contention cost",
         "POST": "jobs jobs/control nodes/drain nodes/undrain site/pause site/resume "
         "nodes/maintenance nodes/maintenance/end "
         "gateways/forget snapshots snapshots/restore trash/restore",
@@ -54,7 +54,7 @@ LEAST_ROLE = {
     },
 }
 OPEN_VIEWS = ("overview", "nodes", "jobs", "sites", "gateways", "reduction")
-VIEWS = (*OPEN_VIEWS, "usage", "snapshots", "trash", "audit", "tokens")
+VIEWS = (*OPEN_VIEWS, "usage", "contention", "snapshots", "trash", "audit", "tokens")
 
 
 def admin(cluster, *words):

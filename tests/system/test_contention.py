@@ -1,11 +1,17 @@
 """Mounts that use the same files: what `cfs bench` measures, and what `cfs explain` shows."""
 
+import fcntl
 import json
+import os
+import re
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
 from cfs.fs.readiness.sharing_workloads import WORKLOADS
-from tests.system.cluster import cfs
+from tests.system.cluster import cfs, until
+from tests.system.console import chromium, show, sign_in_link, visit
 
 
 @pytest.fixture(scope="module")
@@ -38,3 +44,64 @@ def test_bench_needs_one_directory_on_different_mounts(pair, tmp_path):
         assert done.returncode
         assert message in done.stderr
     assert not list(pair[0].glob("cfs-bench-*"))
+
+
+def admin(cluster, *words):
+    return cfs(*words, "--dir", cluster.state / "admin").stdout
+
+
+def test_explain_shows_the_writer_whose_lease_it_recalls(cluster, pair):
+    with (pair[0] / "written").open("wb", buffering=0) as file:
+        os.fsync(file)
+        file.write(b"dirty")
+        report = json.loads(admin(cluster, "explain", "/written", "--json"))
+    assert ["WRITE lease" in holder["holds"] for holder in report["holders"]] == [True]
+    assert (report["size"], report["handovers"]) == (5, [])
+
+
+@contextmanager
+def contended(cluster, pair, name):
+    """Pass a file between two mounts, and leave the second waiting for a lock of the first."""
+    for turn in range(6):
+        with (pair[turn % 2] / name).open("a") as file:
+            file.write("line\n")
+
+    def is_wanted():
+        report = json.loads(admin(cluster, "explain", f"/{name}", "--json"))
+        return "flock" in [waiter["wants"] for waiter in report["waiters"]]
+
+    with (
+        (pair[1] / name).open() as second,
+        ThreadPoolExecutor(1) as pool,
+        (pair[0] / name).open() as first,
+    ):
+        fcntl.flock(first, fcntl.LOCK_EX)
+        pool.submit(fcntl.flock, second, fcntl.LOCK_EX)
+        until(is_wanted, seconds=60, what="the second mount waits for the lock")
+        yield
+
+
+def test_explain_and_top_show_who_holds_and_wants_a_file(cluster, pair):
+    with contended(cluster, pair, "wanted"):
+        text = admin(cluster, "explain", pair[0] / "wanted")
+        assert "/wanted" in admin(cluster, "admin", "top", "--contended")
+    (holder,) = re.findall(r"held by (.*): .*flock", text)
+    (waiter,) = re.findall(r"wanted by (.*): flock, for \d", text)
+    assert holder != waiter
+    assert int(re.search(r"changed hands (\d+) times in the last minute", text)[1]) >= 5
+
+
+@pytest.mark.acceptance
+def test_the_console_shows_who_holds_and_wants_a_file(cluster, pair):
+    name, link = "<b>wanted", sign_in_link(cluster, "ann", "operator")["link"]
+    phone = {"viewport": {"width": 375, "height": 700}}
+    with chromium() as browser, visit(browser, link, **phone) as page:
+        with contended(cluster, pair, name):
+            show(page, "contention")
+            page.get_by_role("link", name=f"/{name}").click()
+            page.locator('td[data-label="Wants"]', has_text="flock").wait_for()
+            page.locator('td[data-label="Holds"]', has_text="flock").wait_for()
+            assert page.evaluate("() => document.documentElement.scrollWidth") <= 375
+        page.get_by_label("Path").fill("/")
+        page.keyboard.press("Enter")
+        page.get_by_role("link", name="/", exact=True).wait_for()

@@ -1,8 +1,9 @@
-"""`cfs explain PATH`: a file's data placement, redundancy and lease holders."""
+"""`cfs explain PATH`: a file's data placement, redundancy and contention."""
 
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -21,6 +22,7 @@ from cfs.core.api import admin
 from cfs.fs.display.escaping import one_line
 
 WIDTH = 150
+_Client = admin.Holder | admin.Waiter | admin.Handovers
 
 
 def explain(
@@ -31,7 +33,8 @@ def explain(
     """Show where a file's data is stored.
 
     Use this when a file is slow or unreadable. It shows the nodes that hold each fragment, the
-    current redundancy, slow or offline nodes, and the clients that hold leases.
+    current redundancy, slow or offline nodes, the clients that hold or wait for leases and locks,
+    and how often the file or directory changed hands in the last minute.
     """
     details = call_admin(directory, admin.Explain(path=path_inside(path)))
     if as_json:
@@ -61,12 +64,31 @@ def _show(console: Console, path: str, details: admin.Explained) -> None:
     for name, took in (details.slow or {}).items():
         message = "does not respond" if took is None else f"took {took} ms to respond"
         console.print(styled(f"! storage node {name} {message}", "yellow"))
-    for holder in details.holders:
-        silent = f", silent for {holder.silent_s:.1f} s" if holder.silent_s > 2 else ""
-        name = holder.name or f"session {holder.session}"
-        console.print(f"held by {one_line(name)}: {holder.holds}{silent}")
+    _clients(console, details)
     for wait in details.waits:
         console.print(styled(f"! a read may wait: {wait}", "yellow"))
+
+
+def _clients(console: Console, details: admin.Explained) -> None:
+    waiters, handovers = details.waiters or (), details.handovers or ()
+    rows: list[_Client] = [*details.holders, *waiters, *handovers]
+    sessions = Counter(name for name, _ in {(row.name, row.session) for row in rows})
+
+    def client(row: _Client) -> str:
+        if not row.name:
+            return f"session {row.session}"
+        return one_line(row.name) + f" (session {row.session})" * (sessions[row.name] > 1)
+
+    for holder in details.holders:
+        silent = f", silent for {holder.silent_s:.1f} s" if holder.silent_s > 2 else ""
+        console.print(f"held by {client(holder)}: {holder.holds}{silent}")
+    for waiter in waiters:
+        console.print(f"wanted by {client(waiter)}: {waiter.wants}, for {waiter.waited_s:.2f} s")
+    if total := sum(row.leases + row.locks for row in handovers):
+        console.print(f"changed hands {_count(total, 'time')} in the last minute")
+    for row in handovers:
+        counts = f"{_count(row.leases, 'lease')}, {_count(row.locks, 'lock')}"
+        console.print(f"  given up by {client(row)}: {counts}")
 
 
 def _segments(console: Console, rows: Sequence[admin.SegmentRow]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from typing import Annotated, Any
 
 import typer
@@ -27,6 +28,12 @@ SHOWN = 8
 def top(
     directory: Directory = ADMIN,
     watch: Annotated[bool, typer.Option("--watch", help="Refresh until Ctrl-C.")] = False,  # noqa: FBT002
+    contended: Annotated[  # noqa: FBT002
+        bool,
+        typer.Option(
+            "--contended", help="List the files that clients wait for or take from each other."
+        ),
+    ] = False,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Show the busiest clients, directories, users and methods.
@@ -34,19 +41,39 @@ def top(
     Use this to find the source of load. It shows operations, throughput and latency over the last
     few seconds.
     """
+    request: admin.Request[Any] = admin.Contention() if contended else admin.Top()
+    render: Callable[[Any], Group] = _render_contended if contended else _render
     if watch:
         watching.watch(
-            lambda: call_admin(directory, admin.Top()),
-            _render,
+            lambda: call_admin(directory, request),
+            render,
             admin.plain,
             every_s=WATCH_S,
             as_json=as_json,
         )
-    usage = call_admin(directory, admin.Top())
+    reply = call_admin(directory, request)
     if as_json:
-        typer.echo(json.dumps(admin.plain(usage), indent=2))
+        typer.echo(json.dumps(admin.plain(reply), indent=2))
         return
-    Console(wide=WIDTH).print(_render(usage))
+    Console(wide=WIDTH).print(render(reply))
+
+
+def _render_contended(shared: admin.SharedFiles) -> Group:
+    table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
+    table.add_column("path", min_width=30, overflow="fold")
+    for column in ("handovers/min", "holders", "waiting", "longest wait"):
+        table.add_column(column, justify="right")
+    for file in shared.files:
+        waited_s = [waiter.waited_s for waiter in file.waiters]
+        table.add_row(
+            one_line(file.path),
+            str(sum(row.leases + row.locks for row in file.handovers)),
+            str(len(file.holders)),
+            str(len(file.waiters)),
+            f"{max(waited_s):.2f} s" if waited_s else "",
+        )
+    silent = [styled(f"! shard {n} does not respond", "yellow") for n in shared.silent_shards]
+    return Group(table if shared.files else "no file is contended", *silent)
 
 
 def _render(usage: admin.Usage) -> Group:

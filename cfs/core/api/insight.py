@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+CONTENTION_WINDOW_S = 60
+"""The period over which a shard leader counts how often an inode changes hands."""
+
 
 class GetHolders(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask a metadata shard leader for the client sessions that hold leases or locks on an inode."""
@@ -24,11 +27,58 @@ class HolderInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     silent_s: float = -1.0
 
 
+class WaiterInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A client whose request for an inode is in progress, and for how long."""
+
+    session: int
+    name: str
+    wants: str
+    waited_s: float
+
+
+class HandoverInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """How often a client has given up an inode within `CONTENTION_WINDOW_S`."""
+
+    session: int
+    name: str
+    leases: int
+    locks: int
+
+
 class GetHoldersReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A diagnostic reply: who leases, locks or has open an inode, and why a read would wait."""
 
     holders: tuple[HolderInfo, ...]
     waits: tuple[str, ...] = ()
+    waiters: tuple[WaiterInfo, ...] = ()
+    handovers: tuple[HandoverInfo, ...] = ()
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """Orders inodes by the whole seconds of their longest wait, and then by handovers."""
+        waited_s = max((waiter.waited_s for waiter in self.waiters), default=0)
+        return int(waited_s), sum(counts.leases + counts.locks for counts in self.handovers)
+
+
+class GetContended(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Ask a metadata shard leader for its most contended inodes."""
+
+    shard: int
+    limit: int
+
+
+class ContendedInode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """An inode that clients wait for, or take from each other."""
+
+    ino: int
+    is_directory: bool
+    held: GetHoldersReply
+
+
+class Contended(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The most contended inodes of a shard, in the order of `GetHoldersReply.rank`."""
+
+    inodes: tuple[ContendedInode, ...]
 
 
 KEEP_OPEN = -1

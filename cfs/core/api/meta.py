@@ -415,6 +415,8 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     That shard is planning a change for the session, whose leases are not recalled.
     """
+    committed: bool = False
+    """For diagnosis: recall no lease and grant none, and so miss uncommitted changes."""
 
 
 class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -434,7 +436,8 @@ class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 class GetAttr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Read an inode's attributes, optionally requesting a lease on it.
 
-    `lease` may ask for READ and OPEN; `on_behalf` is as in `Lookup`. Raises ENOENT.
+    `lease` may ask for READ and OPEN; `on_behalf` and `committed` are as in `Lookup`.
+    Raises ENOENT.
     """
 
     shard: int
@@ -443,6 +446,7 @@ class GetAttr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     lease: int = 0
     snapshot: int = 0
     on_behalf: int = 0
+    committed: bool = False
 
 
 class GetAttrReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -244,6 +244,7 @@ META_RENEW = _row(31, "meta.renew", meta.Renew, meta.RenewReply, _readers_and_me
 META_HOLDERS = _row(
     32, "meta.holders", insight.GetHolders, insight.GetHoldersReply, _metas | _admins
 )
+META_CONTENDED = _row(228, "meta.contended", insight.GetContended, insight.Contended, _metas)
 META_JOURNAL = _row(35, "meta.journal", journal.JournalRecord, journal.RecordKept, _writers)
 
 # between meta nodes

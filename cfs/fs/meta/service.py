@@ -22,7 +22,7 @@ from cfs.core.api.backup import LoadRecords, ReadRecords
 from cfs.core.api.cluster import Role
 from cfs.core.api.entry_checks import CheckEntries, OutdatedEntries
 from cfs.core.api.gateways import GetReceipt, Receipt
-from cfs.core.api.insight import GetHolders
+from cfs.core.api.insight import GetContended, GetHolders
 from cfs.core.api.layout import Layouts, LayoutsReply
 from cfs.core.api.locking import LOCK_GRACE_S, LockGraph, LockGraphReply
 from cfs.core.api.meta import Lease
@@ -32,6 +32,7 @@ from cfs.core.api.methods import (
     META_CHECK_ENTRIES,
     META_COLLECT,
     META_COMPARE_ENTRIES,
+    META_CONTENDED,
     META_FEED,
     META_FIND_TRASH,
     META_GETATTR,
@@ -91,7 +92,7 @@ from cfs.core.meta import (
 from cfs.core.meta.trash import is_enabled
 from cfs.fs.meta.leases import lock_graph
 from cfs.fs.meta.leases.client_losses import ClientLosses
-from cfs.fs.meta.leases.holders import holders
+from cfs.fs.meta.leases.holders import contended, holders
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.shard import access_times, backups, changes, layouts, snapshot_view, trash, xattrs
@@ -192,6 +193,7 @@ class MetaService:
             **handles(META_RENEW, self._renew),
             **handles(META_INTERNAL, self._internal),
             **handles(META_HOLDERS, self._holders),
+            **handles(META_CONTENDED, self._contended),
             **handles(META_SNAPSHOT, self._snapshot),
             **handles(META_CHANGED, self._changed),
             **handles(META_NAMES, self._names),
@@ -309,6 +311,9 @@ class MetaService:
         session = _session(leader, request.session, context)
 
         def now() -> meta.GetAttrReply:
+            if request.committed:
+                attr = read.attr(leader.group.state, request.ino)
+                return meta.GetAttrReply(at=leader.group.applied, attr=attr, lease=0)
             leader.check_pinnable(request.ino, request.lease)
             leader.check_readable(request.on_behalf or request.session, (request.ino,))
             attr = read.attr(leader.group.state, request.ino)
@@ -465,6 +470,11 @@ class MetaService:
         leader = self.shard_leader(request.shard)
         await leader.group.read_barrier()
         return holders(leader, request.ino)
+
+    async def _contended(self, _context: Context, request: GetContended, _payload: Any) -> Any:
+        leader = self.shard_leader(request.shard)
+        await leader.group.read_barrier()
+        return contended(leader, request.limit)
 
     async def _changed(self, _context: Context, request: GetChanged, _payload: Any) -> Any:
         return changed_inodes.changed(await self._settled_state(request.shard), request)
@@ -626,6 +636,9 @@ def _lookup_now(
     leader: ShardLeader, session: Session | None, request: meta.Lookup
 ) -> meta.LookupReply:
     state = leader.group.state
+    if request.committed:
+        entry = read.lookup(state, request.parent, request.name)
+        return meta.LookupReply(at=leader.group.applied, entry=entry, directory_lease=0, lease=0)
     if lock := leader.locked((request.parent, request.name)):
         raise MustWaitError(lock=lock)
     reader = request.on_behalf or request.session

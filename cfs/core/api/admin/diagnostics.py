@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.api.admin.request import Request, Rules
 
 
@@ -101,6 +102,58 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     silent_s: float
 
 
+class Waiter(msgspec.Struct, frozen=True, kw_only=True):
+    """A client whose request for an inode is in progress, and for how long."""
+
+    session: int
+    name: str
+    wants: str
+    waited_s: float
+
+
+class Handovers(msgspec.Struct, frozen=True, kw_only=True):
+    """How often a client has given up an inode in the last minute."""
+
+    session: int
+    name: str
+    leases: int
+    """The recalls of its lease."""
+    locks: int
+    """How often the next lock after one of its own went to another client."""
+
+
+class SharedFile(msgspec.Struct, frozen=True, kw_only=True):
+    """The clients that hold and want a file or directory, and how often it changes hands."""
+
+    ino: int
+    path: str
+    holders: tuple[Holder, ...]
+    waits: tuple[str, ...]
+    waiters: tuple[Waiter, ...]
+    handovers: tuple[Handovers, ...]
+
+
+class SharedFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """Files and directories, the most contended first, and the shards that did not answer."""
+
+    files: tuple[SharedFile, ...]
+    silent_shards: tuple[int, ...] = ()
+
+
+class Contention(Request[SharedFiles], frozen=True, kw_only=True):
+    """Report on one path, or on the 20 most contended ones. Raises NotFound."""
+
+    RULES = Rules(
+        "contention",
+        role="operator",
+        audited=False,
+        level=levels.CONTENTION,
+        feature="the list of contended files",
+    )
+
+    path: str = ""
+
+
 class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
     """A data segment that stores part of a file."""
 
@@ -142,6 +195,8 @@ class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     nodes: dict[str, float | None] | None = None
     """Each storage node's response time in milliseconds; None if it did not respond."""
     slow: dict[str, float | None] | None = None
+    waiters: tuple[Waiter, ...] | None = None
+    handovers: tuple[Handovers, ...] | None = None
 
 
 class Explain(Request[Explained], frozen=True, kw_only=True):

@@ -6,6 +6,6 @@ free text through `Call.private`.
 health      status, performance and events
 operations  jobs, nodes, sites, gateways and settings
 files       snapshots and the trash
-data        top consumers, cost, forecast and backups
+data        top consumers, contention, cost, forecast and backups
 access      sessions, tokens and the audit log
 """

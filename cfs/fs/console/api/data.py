@@ -1,4 +1,4 @@
-"""Routes for top consumers, cost, the capacity forecast and backups."""
+"""Routes for top consumers, contention, cost, the capacity forecast and backups."""
 
 from __future__ import annotations
 
@@ -16,6 +16,12 @@ class Directory(Input, frozen=True, kw_only=True):
     """A directory tree."""
 
     path: FilePath = "/"
+
+
+class OptionalPath(Input, frozen=True, kw_only=True):
+    """A file or directory, or none."""
+
+    path: FilePath | msgspec.UnsetType = msgspec.UNSET
 
 
 class Usage(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,6 +57,15 @@ async def get_usage(call: Call, request: Directory) -> Usage:
         if not str(error).startswith(reports.BUILDING):
             raise
         return Usage(directories=None, users=None)
+
+
+@routes.query("/contention", "operator")
+async def get_contention(call: Call, request: OptionalPath) -> admin.SharedFiles:
+    """Get the clients that hold and want a path, or the 20 most contended paths.
+
+    No lease is recalled.
+    """
+    return await call.command(admin.Contention(path=request.path or ""))
 
 
 @routes.query("/cost", "operator")

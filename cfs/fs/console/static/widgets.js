@@ -10,6 +10,7 @@ const ICONS = {
   nodes: "M4 4h16v7H4zM4 13h16v7H4zM8 7.5v.01M8 16.5v.01",
   jobs: `${CIRCLE}M10 8.5v7l5.5-3.5z`,
   usage: "M4 4h16v16H4zM13 4v16M13 13h7",
+  contention: "M3 12h7L7 9M10 12l-3 3M21 12h-7l3-3M14 12l3 3",
   snapshots: "M3 8h4l2-3h6l2 3h4v11H3zM9 13a3 3 0 1 0 6 0a3 3 0 1 0-6 0",
   trash: "M4 7h16M9 7V4h6v3M6 7l1 13h10l1-13M10 11v5M14 11v5",
   reduction: "M4 6h16M7 12h10M10 18h4",

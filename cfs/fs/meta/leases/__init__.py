@@ -6,6 +6,7 @@ revocations    takes leases and locks from clients that do not answer
 latch          in-process locks on directory entries and inodes
 lock_queue     wait queues for file locks
 lock_graph     detects file lock deadlocks across shards
-holders        lists an inode's leases and locks for `cfs explain`
+contention     counts how often inodes change hands, and lists the requests that wait
+holders        lists an inode's leases, locks and waiters for `cfs explain`
 client_losses  the lost changes and locks that clients report, for `cfs status`
 """

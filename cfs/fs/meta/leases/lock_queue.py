@@ -195,6 +195,11 @@ class LockQueue:
             with trio.move_on_at(min(until, now + POLL_S)):
                 await waiter.event.wait()
 
+    def waiters(self) -> Iterator[Waiter]:
+        """Yield the current waiters of all files."""
+        now = trio.current_time()
+        return (w for queue in self._queues.values() for w in queue if not w.expired(now))
+
     def first_conflict(self, request: GetLock) -> LockHolder | None:
         """Return the first known lock that conflicts with a `GetLock` request."""
         state, ino, session = self._group.state, request.ino, request.session

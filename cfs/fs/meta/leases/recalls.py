@@ -74,6 +74,8 @@ class Recalls:
         """
         self.term_over_at = grace_ends(trio.current_time(), group.others_over_s)
         """When the previous leader's unreplicated leases expire unless clients reclaim them."""
+        self.on_recalled: Callable[[int, list[int]], None] = lambda _session, _inos: None
+        """Called when a recall of a session's leases has ended."""
         self._shard = shard
         self._group = group
         self._table = table
@@ -220,6 +222,7 @@ class Recalls:
         try:
             if not await self._recall_until_done(recall, session, inos, keep):
                 await self._revocations.revoke(session, inos)
+            self.on_recalled(session, inos)
         finally:
             self._ended(recall, session, inos)
 

@@ -47,6 +47,7 @@ from cfs.core.meta.intents import Phase
 from cfs.core.meta.records import STATE
 from cfs.core.meta.trash import is_enabled
 from cfs.fs.meta.journal.replayer import Replayer, ended_by
+from cfs.fs.meta.leases.contention import Contention
 from cfs.fs.meta.leases.latch import Latches
 from cfs.fs.meta.leases.leases import FORGET_S, TERM_MS, LeaseTable, Session, not_owned
 from cfs.fs.meta.leases.lock_graph import DeadlockDetector
@@ -96,8 +97,10 @@ class MustWaitError(Exception):
         inos: Sequence[int] = (),
         lock: tuple[bytes, int] | None = None,
         event: trio.Event | None = None,
+        reader: int = 0,
     ) -> None:
         super().__init__()
+        self.reader = reader
         self.inos = inos
         self.lock = lock
         self.event = event
@@ -145,6 +148,8 @@ class ShardLeader:
             revocations=self.revocations,
         )
         self.locks = LockQueue(group=group, recalls=self.recalls, revocations=self.revocations)
+        self.contention = Contention()
+        self.recalls.on_recalled = self.contention.recalled
         self.freezer = Freezer(group=group, recalls=self.recalls, propose=self.propose)
         self.replayer = Replayer(group, self._propose)
         self.spreader = Spreader(group, clock)
@@ -352,7 +357,8 @@ class ShardLeader:
                 if wait.event is not None:
                     await wait.event.wait()
                 if wait.inos:
-                    await self.recalls.recall(wait.inos, but=0, keep=Lease.READ)
+                    with self.contention.waiting(wait.reader, inos=wait.inos):
+                        await self.recalls.recall(wait.inos, but=0, keep=Lease.READ)
             await self.group.read_barrier()
             if self.barrier.closed:
                 await self.barrier.wait(self)
@@ -379,7 +385,7 @@ class ShardLeader:
             if in_doubt and (lock := self.locked(ino)):
                 raise MustWaitError(lock=lock)
         if foreign:
-            raise MustWaitError(foreign)
+            raise MustWaitError(foreign, reader=session)
 
     def locked(self, target: int | tuple[int, bytes]) -> tuple[bytes, int] | None:
         """Return the transaction lock on an inode or directory entry; cheap if none is prepared."""

@@ -86,7 +86,8 @@ class Mutations:
                 index = leader.group.applied
                 results.append(refused)
             elif remote:
-                index, result = await self._run_spanning(leader, session, request, start)
+                with leader.contention.waiting(session.session, ops=(ops[start],)):
+                    index, result = await self._run_spanning(leader, session, request, start)
                 results.append(result)
             else:
                 stop = start + 1
@@ -94,9 +95,11 @@ class Mutations:
                     request.chained or not (full or self._transactions.spans(leader, ops[stop]))
                 ):
                     stop += 1
-                index, answers = await self._run_local(
-                    leader, session, request, first_seq, ops[start:stop]
-                )
+                may_wait = () if request.chained else ops[start:stop]
+                with leader.contention.waiting(session.session, ops=may_wait):
+                    index, answers = await self._run_local(
+                        leader, session, request, first_seq, ops[start:stop]
+                    )
                 results.extend(answers)
             at = max(at, index)
         at = at or leader.group.applied
@@ -292,6 +295,7 @@ class Mutations:
                     leader.table.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
                 case meta.Lock():
                     leader.locks.applied(session.session, op)
+                    leader.contention.locked(op.host or session.session, op)
                 case meta.MakeOrphan(lease=lease):
                     leader.table.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
                     leader.orphaned(answer.attrs[0].ino)

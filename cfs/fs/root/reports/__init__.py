@@ -1,15 +1,16 @@
 """Answers about the stored data, its cost and its growth, and alerts without Prometheus.
 
-service   declares this package to the runtime
-insight   the commands for findings, events, request statistics and paths
-explain   finds where a file's data is, and what its readers wait for
-usage     gathers the request statistics of all nodes
-stored    the replicated settings, capacity history and alert state
-files     the administrative commands of the file index
-space     the totals of all storage nodes
-pricing   the cost model
-cost      cost reports and budgets
-forecast  records the capacity history and extrapolates it
-alerting  decides which alerts to send
-webhook   sends one HTTP request
+service     declares this package to the runtime
+insight     the commands for findings, events, request statistics and paths
+explain     finds where a file's data is, and what its readers wait for
+contention  finds the files that clients wait for, or take from each other
+usage       gathers the request statistics of all nodes
+stored      the replicated settings, capacity history and alert state
+files       the administrative commands of the file index
+space       the totals of all storage nodes
+pricing     the cost model
+cost        cost reports and budgets
+forecast    records the capacity history and extrapolates it
+alerting    decides which alerts to send
+webhook     sends one HTTP request
 """

@@ -1,8 +1,8 @@
 """Reports a file's data locations, redundancy and causes of delay (`cfs explain`).
 
-Queries the shard leader for extents and lease holders, and every storage node for the fragments of
+Queries the shard leader for extents, and every storage node for the fragments of
 each segment. Slow and unresponsive nodes are named. At most `SEGMENTS_MAX` segments are examined;
-the rest are only counted.
+the rest are only counted. `contention` reports the clients that hold and want the file.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from collections import Counter
 import msgspec
 import trio
 
-from cfs.core.api import insight, meta, store
-from cfs.core.api.admin import Explained, Holder, SegmentRow
+from cfs.core.api import meta, store
+from cfs.core.api.admin import Explained, SegmentRow
 from cfs.core.api.cluster import NodeState, Role
-from cfs.core.api.methods import META_HOLDERS, META_LAYOUT, STORE_LIST
+from cfs.core.api.methods import META_LAYOUT, STORE_LIST
 from cfs.core.errors import CfsError
 from cfs.core.ids import Ino, SegmentId, group_of, shard_of
 from cfs.core.place.group import placement_group_of
@@ -67,14 +67,6 @@ class Explainer:
         shard = shard_of(Ino(ino))
         attr = await self._paths.attributes(ino, snapshot)
         group = next(g for g in self._view.map.groups if g.group == group_of(shard))
-        held = insight.GetHoldersReply(holders=())
-        if not snapshot:
-            held = await self._shards.call(
-                group_of(shard),
-                META_HOLDERS,
-                insight.GetHolders(shard=shard, ino=ino),
-                timeout_s=CALL_TIMEOUT_S,
-            )
         report = Explained(
             ino=ino,
             kind=_KINDS[stat.S_IFMT(attr.mode)],
@@ -84,11 +76,8 @@ class Explainer:
             links=attr.nlink,
             shard=int(shard),
             replicas=tuple(self._described(v) for v in group.voters),
-            holders=tuple(
-                Holder(session=h.session, name=h.name, holds=h.holds, silent_s=h.silent_s)
-                for h in held.holders
-            ),
-            waits=held.waits,
+            holders=(),
+            waits=(),
         )
         return await self._contents(report, snapshot) if stat.S_ISREG(attr.mode) else report
 

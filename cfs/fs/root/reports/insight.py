@@ -1,8 +1,10 @@
-"""Read-only administrative queries: findings, events, top, explain and path resolution."""
+"""Read-only administrative queries: findings, events, top, contention, explain and paths."""
 
 from __future__ import annotations
 
 from contextlib import suppress
+
+import msgspec
 
 from cfs.core.api import admin
 from cfs.core.errors import CfsError, NotFound
@@ -10,6 +12,7 @@ from cfs.core.meta.entries import SNAPSHOTS
 from cfs.core.root import events, findings
 from cfs.core.root.findings import FindingRecord, FindingState
 from cfs.core.root.snapshots import read_snapshots
+from cfs.fs.root.reports.contention import ContentionReports
 from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.reports.usage import ClusterUsage
 from cfs.fs.root.runtime.dispatcher import Table
@@ -28,8 +31,15 @@ class Insight:
     """Handles read-only administrative queries on the root Raft leader."""
 
     def __init__(
-        self, *, replica: RootReplica, paths: Paths, explainer: Explainer, usage: ClusterUsage
+        self,
+        *,
+        replica: RootReplica,
+        paths: Paths,
+        explainer: Explainer,
+        usage: ClusterUsage,
+        contention: ContentionReports,
     ) -> None:
+        self._contention = contention
         self._explainer = explainer
         self._usage = usage
         self._replica = replica
@@ -39,6 +49,7 @@ class Insight:
             admin.EventList: self._events,
             admin.Top: self._top,
             admin.Explain: self._explain,
+            admin.Contention: self._contended,
             admin.Resolve: self._resolve,
         }
 
@@ -86,7 +97,7 @@ class Insight:
     async def _explain(self, request: admin.Explain, _by: str) -> admin.Explained:
         before, separator, after = request.path.partition(f"/{SNAPSHOTS_DIR}/")
         if not separator:
-            return await self._explainer.explain(await self._paths.resolve(request.path))
+            return await self._explain_live(request.path)
         name, _, inside = after.partition("/")
         for snapshot in (r.snapshot for r in read_snapshots(self._replica.state)):
             if snapshot.name == name:
@@ -94,6 +105,27 @@ class Insight:
                 ino = await self._paths.resolve(inside, top=top, snapshot=epoch)
                 return await self._explainer.explain(ino, epoch)
         raise NotFound(f"there is no snapshot '{name}'; see cfs snapshot list")
+
+    async def _explain_live(self, path: str) -> admin.Explained:
+        """Ask for the holders first, because reading the current size recalls the WRITE lease."""
+        shared = None
+        with suppress(CfsError):  # a client may not have committed the path yet
+            shared = await self._contention.of_path(path)
+        ino = await self._paths.resolve(path)
+        if shared is None or shared.ino != ino:
+            shared = await self._contention.of_inode(ino, path)
+        return msgspec.structs.replace(
+            await self._explainer.explain(ino),
+            holders=shared.holders,
+            waits=shared.waits,
+            waiters=shared.waiters,
+            handovers=shared.handovers,
+        )
+
+    async def _contended(self, request: admin.Contention, _by: str) -> admin.SharedFiles:
+        if request.path:
+            return admin.SharedFiles(files=(await self._contention.of_path(request.path),))
+        return await self._contention.busiest()
 
     async def _resolve(self, request: admin.Resolve, _by: str) -> admin.Resolved:
         ino = await self._paths.resolve(request.path)

@@ -10,6 +10,7 @@ from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.reports import space
 from cfs.fs.root.reports.alerting import Alerter
+from cfs.fs.root.reports.contention import ContentionReports
 from cfs.fs.root.reports.cost import Costs
 from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.reports.files import FileCommands
@@ -64,6 +65,7 @@ class Reports:
             paths=paths,
             explainer=Explainer(view=view, calls=calls, shards=shards, paths=paths),
             usage=ClusterUsage(view=view, calls=calls, paths=paths),
+            contention=ContentionReports(view=view, shards=shards),
         )
         workers = [
             Duty(self._alerter.worker, self._alerter.run, Scope.NODE),

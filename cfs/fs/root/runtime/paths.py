@@ -33,7 +33,9 @@ That is a million directory entries.
 class Paths:
     """Resolves paths and inode numbers by querying the metadata shards."""
 
-    def __init__(self, *, view: ClusterView, shards: Shards) -> None:
+    def __init__(self, *, view: ClusterView, shards: Shards, committed: bool = False) -> None:
+        """With `committed`, no client's lease is recalled; see `meta.Lookup`."""
+        self._committed = committed
         self._view = view
         self._shards = shards
 
@@ -53,7 +55,13 @@ class Paths:
             shard = shard_of(Ino(ino))
             name = component.encode(errors="surrogateescape")
             request = meta.Lookup(
-                shard=shard, session=0, parent=ino, name=name, lease=False, snapshot=snapshot
+                shard=shard,
+                session=0,
+                parent=ino,
+                name=name,
+                lease=False,
+                snapshot=snapshot,
+                committed=self._committed,
             )
             reply = await self._shards.call(
                 group_of(shard), META_LOOKUP, request, timeout_s=CALL_TIMEOUT_S
@@ -114,10 +122,10 @@ class Paths:
                 break
         return inos
 
-    async def names(self, inos: Iterable[int]) -> dict[int, str]:
+    async def names(self, inos: Iterable[int], *, pages_max: int = PAGES_MAX) -> dict[int, str]:
         """Return a path for each inode, or a description if none is found.
 
-        The search starts in the inodes' own shards and reads at most `PAGES_MAX` pages per shard.
+        The search starts in the inodes' own shards and reads at most `pages_max` pages per shard.
         """
         wanted = set(inos)
         paths: dict[int, str] = {}
@@ -125,7 +133,7 @@ class Paths:
         order = [*home, *(ShardId(s) for s in range(self._view.map.shard_count) if s not in home)]
         for shard in order:
             after = b""
-            for _ in range(PAGES_MAX):
+            for _ in range(pages_max):
                 if not wanted:
                     return paths
                 query = queries.Names(inos=tuple(wanted), after=after)
@@ -145,7 +153,9 @@ class Paths:
         reply: Any = await self._shards.call(
             group_of(shard),
             META_GETATTR,
-            meta.GetAttr(shard=shard, session=0, ino=ino, snapshot=snapshot),
+            meta.GetAttr(
+                shard=shard, session=0, ino=ino, snapshot=snapshot, committed=self._committed
+            ),
             timeout_s=CALL_TIMEOUT_S,
         )
         attr: meta.Attr = reply.attr
