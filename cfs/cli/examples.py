@@ -441,6 +441,8 @@ cfs serve storage --dir /var/lib/cfs/storage --metrics :9311
 cfs smb share add projects /cfs/projects
 # Let SMB clients cache a directory that only they use
 cfs smb share add profiles /cfs/profiles --smb-only
+# Take the backups of Macs, up to 2 TiB in all
+cfs smb share add backups /cfs/backups --time-machine 2T
 # List the shares and their directories
 cfs smb share list
 # Stop sharing a directory

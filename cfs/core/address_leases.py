@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from cfs.core.api.gateways import (
     ADDRESS_LEASE_S,
+    CLIENTS_MAX,
     HEARTBEAT_S,
     Connection,
     GatewayHeartbeat,
@@ -123,6 +124,8 @@ class AddressLeases:
             lease.withdrawn and now < lease.until + TAKEOVER_S for lease in self._leases.values()
         ):
             return False  # one address moves at a time
+        if _has_smb_clients(self.gateways[holder], address):
+            return False  # they would lose their open files and locks
         best = self._best(now, address, STABLE_S)
         return best is not None and self._rank(now, best, extra=1) < self._rank(now, holder)
 
@@ -139,3 +142,15 @@ class AddressLeases:
         """Order gateways: not in maintenance, then more protocols, then fewer addresses."""
         load = sum(x.holder == name and now < x.until for x in self._leases.values())
         return name in self.avoided, -len(self.gateways[name].heartbeat.services), load + extra
+
+
+def _has_smb_clients(gateway: Seen, address: str) -> bool:
+    """Return whether a gateway may have SMB connections at a floating IP address."""
+    heartbeat = gateway.heartbeat
+    truncated = len(heartbeat.connections) >= CLIENTS_MAX
+    ports = {str(port) for local, port, _, _ in heartbeat.connections if local == address}
+    return any(
+        service.listen.rpartition(":")[2] in ports or (truncated and service.clients)
+        for service in heartbeat.services
+        if service.protocol == "smb"
+    )

@@ -43,6 +43,8 @@ TABLE = {
     6: "recovery holds, locks that outlive a stall, and the other features in docs/upgrade.md",
     7: "storage classes, maintenance, and the other features in docs/upgrade.md",
 }
+OFFICE = 7
+"""From this level, one gateway runs Samba, with `fruit`, and NFS lock owners have an address."""
 STALLS = 6
 """From this level, a silent client loses only the leases that others need, and keeps its locks."""
 SITES = 2

@@ -11,9 +11,12 @@ import os
 import socket
 import struct
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from ipaddress import IPv4Interface
 from pathlib import Path
 from typing import NamedTuple
+
+import trio
 
 from cfs.core.api.gateways import Connection
 
@@ -52,6 +55,22 @@ def subnets() -> list[Subnet]:
         if local and index in running and (prefix < 32 or flags & _IFA_F_PERMANENT):
             found.append(Subnet(index, IPv4Interface((local, prefix))))
     return found
+
+
+async def source_towards(hosts: Iterable[str]) -> str:
+    """Return the address from which this machine reaches the first routable host, or "".
+
+    No packet is sent to the hosts.
+    """
+    for host in hosts:
+        with suppress(OSError):
+            family, kind, *_, address = (
+                await trio.socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)
+            )[0]
+            with trio.socket.socket(family, kind) as sock:
+                await sock.connect(address)
+                return str(sock.getsockname()[0])
+    return ""
 
 
 def lease(interface: int, address: str, seconds: int) -> None:

@@ -409,6 +409,13 @@ groups:
         annotations:
           summary: "A gateway cannot serve one of its protocols or service addresses"
           description: "read the gateway's log; cfs status shows the details"
+      - alert: CfsShareUnserved
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="share_unserved"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="share_unserved"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The path of an NFS export or SMB share does not lead to a directory"
+          description: "restore the directory, or remove the export or share; cfs status shows the details"
       - alert: CfsFullSoon
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="full_soon"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="full_soon"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1h

@@ -26,7 +26,7 @@ from tests.guests.network import SUBNET
 from tests.system import nfs_wire as rpc
 from tests.system.cluster import LENIENT, RELEASE_MOUNTS, full, run, until
 from tests.system.libnfs import DENIED, GRANTED, Client, Locker
-from tests.system.nfs_wire import MOUNT, NFS, NLM, NO_ATTRIBUTES, Wire, pack, word
+from tests.system.nfs_wire import MOUNT, NFS, NFSACL, NLM, NO_ATTRIBUTES, Wire, pack, word
 
 ANN, BOB, NOBODY = 4001, 4002, 65_534
 STALE, BLOCKED = 70, 3
@@ -273,7 +273,8 @@ def test_locks_exclude_the_mount_and_end_when_their_client_reboots(rig, ann, her
     assert (is_locked(path, 0, 10), is_locked(path, 19, 1)) == (False, True)
     for gateway in rig.gateways:
         two = Locker(gateway.host.address, "two")
-        assert (two.lock(handle, exclusive=False), two.lock(handle, 50, 1)) == (DENIED, GRANTED)
+        assert two.lock(handle, exclusive=False) == DENIED
+    assert two.lock(handle, 50, 1) == GRANTED
     one.announce_boot()  # a late notification of the current boot
     assert is_locked(path, 10, 10)
     one.boot += 2
@@ -281,6 +282,81 @@ def test_locks_exclude_the_mount_and_end_when_their_client_reboots(rig, ann, her
     assert (is_locked(path, 10, 10), is_locked(path, 50, 1)) == (False, True)
     assert json.loads(rig.admin("nfs", "unlock", rig.hub.address, "--json"))["locks"] == 1
     assert not is_locked(path)
+
+
+def test_one_owner_number_at_two_addresses_is_two_owners(rig, ann, here):
+    ann.put("/f", b"x")
+    handle = ann.handle("/f")
+    first, second = (Locker(gateway.host.address, "one") for gateway in rig.gateways)
+    assert (first.lock(handle), second.lock(handle)) == (GRANTED, DENIED)
+    second.unlock(handle)
+    assert is_locked(here / "f")
+    first.unlock(handle)
+    assert not is_locked(here / "f")
+
+
+@pytest.mark.acceptance
+def test_another_gateway_undoes_a_cancelled_grant_but_not_a_held_lock(rig, ann, here):
+    ann.put("/f", b"x")
+    path, lock = here / "f", (b"pc", ann.handle("/f"), b"owner", 5, 0, 0, 0, 1)
+    with Wire(SERVICE, udp=True) as wire:
+        assert word(wire.call(NLM, 2, b"", 1, 1, *lock, 0, 1), 1) == GRANTED
+        wire.call(NLM, 3, b"", 1, 1, *lock)
+        assert is_locked(path)
+        wire.call(NLM, 4, b"", *lock)
+        with path.open("r+b") as file, rpc.callbacks(rig.hub.address) as receive:
+            fcntl.lockf(file, fcntl.LOCK_EX)
+            assert word(wire.call(NLM, 2, b"", 1, 1, *lock, 0, 1), 1) == BLOCKED
+            fcntl.lockf(file, fcntl.LOCK_UN)
+            receive()
+    granter = rig.serving()
+    granter.stop()
+    rig.serving()
+    granter.start()
+    assert is_locked(path)
+    with Wire(SERVICE) as wire:
+        wire.call(NLM, 3, b"", 1, 1, *lock)
+    assert not is_locked(path)
+
+
+def test_acls_are_read_and_set_by_their_owner_only(ann, here, wire):
+    ann.mkdir("/team")
+    team = ann.handle("/team")
+    rows = (1, ANN, 7), (2, BOB, 7), (4, ANN, 0), (0x10, 0, 7), (0x20, 0, 0)
+    access = 5, 5, *itertools.chain(*rows)
+    default = 5, 5, *itertools.chain(*((tag | 0x1000, *rest) for tag, *rest in rows))
+    assert word(wire.call(NFSACL, 2, team, 5, *access, *default, uid=BOB)) == errno.EPERM
+    assert word(wire.call(NFSACL, 2, team, 1, 1, 1, *rows[1], 0, 0)) == errno.EINVAL
+    assert word(wire.call(NFSACL, 2, team, 5, *access, *default)) == 0
+    assert wire.call(NFSACL, 1, team, 15).endswith(pack(15, *access, *default))
+    assert wire.status(rpc.MKDIR, team, b"d", *NO_ATTRIBUTES, uid=BOB) == 0
+    assert "system.posix_acl_default" in os.listxattr(here / "team/d")
+
+
+def test_a_directory_below_a_private_one_can_be_mounted(here, wire):
+    (here / "ann/work").mkdir(parents=True)
+    (here / "ann").chmod(0o700)
+    assert wire.status(rpc.GETATTR, wire.mount(f"/data/{here.name}/ann/work")) == 0
+    assert wire.status(rpc.LOOKUP, wire.mount(f"/data/{here.name}/ann"), b"work") == errno.EACCES
+
+
+@pytest.mark.acceptance
+def test_an_export_follows_its_path_and_is_a_problem_without_a_directory(rig, wire):
+    def is_reported():
+        return "NFS export of /release is not served" in rig.admin("status", check=False)
+
+    (release := rig.cluster.mount / "release").mkdir()
+    rig.admin("nfs", "export", "add", release, "--to", SUBNET, "--to", "localhost")
+    assert "127.0.0.1" in rig.admin("nfs", "export", "list")
+    old = wire.mount("/release")
+    release.rename(release.with_name("release.old"))
+    assert word(wire.call(MOUNT, 1, b"/release")) == errno.ENOENT
+    until(is_reported, seconds=30, what="the problem is reported")
+    (release / "new").mkdir(parents=True)
+    wire.lookup(wire.mount("/release"), b"new")
+    assert wire.status(rpc.GETATTR, old) == STALE
+    until(lambda: not is_reported(), seconds=30, what="the problem ends")
+    rig.admin("nfs", "export", "remove", release)
 
 
 def test_asynchronous_and_blocking_locks_over_udp(rig, ann, here):
@@ -333,7 +409,7 @@ def test_bad_input_costs_only_its_connection(ann, wire, top):
     chance, file = random.Random(2), ann.handle("/f")
     numbers, names = (0, 0, 0, 0, 1, 1, 2, 7, 2**31, 2**32 - 1), (b"", b"..", b"n", b"n" * 256)
     calls = [(NFS, n) for n in range(23)] + [(NLM, n) for n in (1, 3, 4, 15, 21)]
-    calls += itertools.product((MOUNT, (100_000, 4), (100_024, 1)), range(1, 7))
+    calls += itertools.product((MOUNT, NFSACL, (100_000, 4), (100_024, 1)), range(1, 7))
     for program, procedure in calls * full(300, 15):
         name, handle = chance.choice(names), chance.choice((top, file))
         start = chance.choice(

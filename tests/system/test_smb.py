@@ -1,8 +1,10 @@
 """Samba's own client works through `cfs up --smb`, beside a mount."""
 
 import contextlib
+import errno
 import json
 import os
+import random
 import re
 import signal
 import socket
@@ -11,6 +13,8 @@ import sys
 
 import pytest
 
+from cfs.core.meta import acl
+from cfs.fs.gateway.smb import forks
 from cfs.fs.gateway.smb.configuration import runtime_directory
 from cfs.fs.gateway.smb.links import CLIMB_MAX, MOUNT
 from cfs.fs.node import processes
@@ -63,6 +67,9 @@ class Office:
 
     def wait_for(self, text, **options):
         until(lambda: text in self.client("ls", **options), seconds=60, what=text)
+
+    def status(self):
+        return cfs("status", *self.admin, check=False).stdout
 
     def samba_pids(self):
         home = os.fsencode(self.runtime)
@@ -152,8 +159,82 @@ def test_links_work_within_a_share_and_never_reach_the_gateways_disk(office, tmp
     for number, target in enumerate((tmp_path, "../" * (CLIMB_MAX + 1), "highest/..")):
         (office.cluster.mount / f"out{number}").symlink_to(target)
         for resolve in (os.stat, os.readlink):  # by the kernel, and by realpath(3)
-            with pytest.raises(PermissionError):
+            with pytest.raises(OSError, match=os.strerror(errno.ELOOP)):
                 resolve(mount / f"out{number}")
+
+
+def test_a_team_edits_each_others_files_below_a_default_acl(office):
+    (team := office.top / "team").mkdir(0o700)
+    named = tuple((uid, 7) for uid in USERS.values())
+    value = acl.to_xattr(acl.Acl(owner=7, group=0, other=0, mask=7, users=named, groups=()))
+    for name in acl.ACCESS, acl.DEFAULT:
+        os.setxattr(team, name, value)
+    for user, commands in ("ann", "mkdir drafts"), ("bob", f"put {__file__} drafts/new"):
+        output = office.client(f"cd team; put {__file__} plan; {commands}", user=user)
+        assert "NT_STATUS" not in output
+    assert (team / "drafts/new").stat().st_mode & 0o777 == 0o770
+
+
+def test_unix_names_and_links_can_be_listed_and_deleted(office):
+    (folder := office.top / "odd").mkdir()
+    folder.chmod(0o777)
+    for name in "a:b", "why?", "end.", "old\uf022name":
+        (folder / name).write_text(name)
+    (folder / "broken").symlink_to("nowhere")
+    (folder / "absolute").symlink_to("/nowhere")
+    listed = office.client(f"put {__file__} odd/10\uf02230; ls odd/*").split()
+    assert {"a\uf022b", "why\uf025", "end\uf029", "old\uf022name", "10\uf02230"} <= set(listed)
+    assert (folder / "10:30").exists()
+    assert "old\uf022name" in office.client("get odd/old\uf022name -")
+    office.client("deltree odd")
+    assert not folder.exists()
+
+
+def test_resource_forks_may_be_large_and_those_of_level_6_are_kept(office, tmp_path):
+    (file := office.top / "picture").touch()
+    os.chown(file, USERS["ann"], USERS["ann"])
+    os.setxattr(file, forks.STREAM, b"an old fork\0")
+    assert "an old fork" in office.client("get picture:AFP_Resource -")
+    (tmp_path / "in").write_bytes(data := random.Random(1).randbytes(3_000_000))
+    office.client(f"lcd {tmp_path}; put in picture:AFP_Resource; get picture:AFP_Resource out")
+    assert (tmp_path / "out").read_bytes() == data
+
+
+@pytest.mark.acceptance
+def test_a_time_machine_share_has_the_size_of_its_limit_and_follows_its_path(office, tmp_path):
+    def create():
+        folder.mkdir()
+        folder.chmod(0o777)
+
+    folder = office.cluster.mount / "backups"
+    create()
+    cfs("smb", "share", "add", "backups", folder, "--time-machine", "8M", *office.admin)
+    office.wait_for("8192 blocks of size 1024", share="backups")
+    (tmp_path / "band").write_bytes(bytes(5 << 20))
+    assert "NT_STATUS" not in office.client(f"put {tmp_path}/band 0", share="backups")
+    assert "DISK_FULL" in office.client(f"put {tmp_path}/band 1", share="backups")
+    folder.rename(folder.with_name("backups.old"))
+    until(lambda: "SMB share of /backups" in office.status(), seconds=30, what=office.status)
+    create()
+    until(lambda: "/backups is" not in office.status(), seconds=30, what=office.status)
+    assert "NT_STATUS" not in office.client(f"put {__file__} new", share="backups")
+    assert (folder / "new").exists()
+    cfs("smb", "share", "remove", "backups", *office.admin)
+
+
+@pytest.mark.acceptance
+def test_a_user_gets_further_groups_and_is_not_replaced_by_another_spelling(office):
+    def add(*words):
+        command = sys.executable, "-m", "cfs.cli.main", "smb", "user", "add", "--password-stdin"
+        return run(*command, *words, *office.admin, input=PASSWORD, check=False)
+
+    assert "ann exists with uid 4001" in add("Ann", "--user", 4009).stderr
+    assert add("eve", "--user", 4003, "--groups", "5000,5001").returncode == 0
+    (office.top / "staff").write_text("for the group")
+    os.chown(office.top / "staff", 0, 5001)
+    (office.top / "staff").chmod(0o640)
+    office.wait_for("blocks available", user="eve")
+    assert "for the group" in office.client("get staff -", user="eve")
 
 
 def test_removing_a_user_ends_only_that_users_sessions(office):

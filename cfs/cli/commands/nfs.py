@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import socket
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Annotated, Literal
@@ -27,6 +29,8 @@ app = typer.Typer(help="Export directories over NFS.", no_args_is_help=True)
 export_app = typer.Typer(help="Add, list and remove NFS exports.", no_args_is_help=True)
 app.add_typer(export_app, name="export")
 
+_HOST_NAME = re.compile(r"([\w-]+\.)*[a-z][\w-]*\.?", re.ASCII | re.IGNORECASE)
+"""The last label starts with a letter, because the resolver would complete `10.1` to an address."""
 ExportPath = Annotated[
     Path, typer.Argument(help="A directory on a mount, or its path from the root of CFS.")
 ]
@@ -35,7 +39,9 @@ ExportPath = Annotated[
 @export_app.command()
 def add(
     path: ExportPath,
-    to: Annotated[list[str], typer.Option("--to", help="A client address or network. Repeatable.")],
+    to: Annotated[
+        list[str], typer.Option("--to", help="A client address, network or host name. Repeatable.")
+    ],
     read_only: Annotated[bool, typer.Option("--read-only", help="Refuse all changes.")] = False,  # noqa: FBT002
     squash: Annotated[
         Literal["root", "all", "none"], typer.Option(help="The users that act as `nobody`.")
@@ -53,7 +59,8 @@ def add(
     """Export a directory to client networks.
 
     Running it again for the same directory and network replaces the options. NFS trusts the user
-    ids that clients send and does not encrypt, so export only to machines that you trust.
+    ids that clients send and does not encrypt, so export only to machines that you trust. A host
+    name is looked up now, and its addresses are stored.
     """
     request = admin.NfsExportAdd(
         path=path_inside(path),
@@ -96,7 +103,7 @@ def remove(
 ) -> None:
     """Stop exporting a directory.
 
-    Clients that have it mounted lose access. Their locks remain until `cfs nfs unlock`.
+    Clients that have it mounted lose access. They keep their locks; see `cfs nfs unlock`.
     """
     request = admin.NfsExportRemove(path=path_inside(path), networks=_networks(to or []))
     _report("removed", "is no longer exported to", call_admin(directory, request), as_json=as_json)
@@ -132,10 +139,24 @@ async def _unlock(directory: Path, address: str) -> int:
 
 
 def _networks(texts: list[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(network for text in texts for network in _networks_of(text)))
+
+
+def _networks_of(text: str) -> list[str]:
     try:
-        return tuple(str(ip_network(text)) for text in texts)
+        return [str(ip_network(text))]
     except ValueError as error:
-        raise ConfigurationError(f"--to: {error}; write 192.0.2.7 or 192.0.2.0/24") from None
+        if not _HOST_NAME.fullmatch(text):
+            raise ConfigurationError(
+                f"--to: {error}; write 192.0.2.7, 192.0.2.0/24 or a host name"
+            ) from None
+    try:
+        found = socket.getaddrinfo(text, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError) as error:
+        raise ConfigurationError(
+            f"--to: cannot look up the host {text}: {error}; write its address"
+        ) from None
+    return sorted({str(ip_network(row[4][0])) for row in found})
 
 
 def _report(result: str, verb: str, reply: admin.NfsExports, *, as_json: bool) -> None:

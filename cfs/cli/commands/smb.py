@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import sys
 import time
@@ -11,17 +12,22 @@ from typing import Annotated
 import typer
 
 from cfs.cli.calls import call_admin
+from cfs.cli.commands.jobs import follow
+from cfs.cli.commands.status import fetch
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.mounted import path_inside
 from cfs.cli.output.gateways import print_table
 from cfs.cli.output.report import Json, report
+from cfs.core import levels
 from cfs.core.api import admin
-from cfs.core.api.smb import POLL_S
+from cfs.core.api.quota import TREE
+from cfs.core.api.smb import POLL_S, Share, check_share
 from cfs.core.errors import Refused
-from cfs.fs.display.escaping import one_line
+from cfs.fs.display.escaping import one_line, stored_path
 from cfs.fs.gateway.smb.passwords import nt_hash
 from cfs.fs.node.configuration import ConfigurationError
-from cfs.fs.node.s3_identity import identity_of
+from cfs.fs.node.quantity import parse_size
+from cfs.fs.node.s3_identity import group_id, identity_of
 
 PASSWORD_MAX = 256
 """The longest password that Windows accepts."""
@@ -59,6 +65,14 @@ def add_share(
         ),
     ] = False,
     read_only: Annotated[bool, typer.Option("--read-only", help="Refuse changes.")] = False,  # noqa: FBT002
+    time_machine: Annotated[
+        str,
+        typer.Option(
+            metavar="SIZE",
+            help="Accept the backups of Macs, and set this quota on the directory. "
+            "Implies --smb-only.",
+        ),
+    ] = "",
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
@@ -67,9 +81,22 @@ def add_share(
     Every SMB user can connect, and has the same file permissions as on a mount.
     """
     path = _text(path_inside(Path(path)))
-    if not call_admin(directory, admin.Resolve(path=path)).directory:
+    resolved = call_admin(directory, admin.Resolve(path=path))
+    if not resolved.directory:
         raise Refused(f"{path} is not a directory; choose one")
-    request = admin.SmbShareAdd(name=name, path=path, smb_only=smb_only, read_only=read_only)
+    if time_machine:
+        if read_only:
+            raise ConfigurationError("Time Machine writes to its share; omit --read-only")
+        check_share(Share(name=name, path=path))
+        _limit_backups(directory, path, resolved.ino, parse_size(time_machine))
+        smb_only = True
+    request = admin.SmbShareAdd(
+        name=name,
+        path=path,
+        smb_only=smb_only,
+        read_only=read_only,
+        time_machine=bool(time_machine),
+    )
     if changed := call_admin(directory, request).changed:
         _wait_for_gateways()
     report(
@@ -80,8 +107,20 @@ def add_share(
         path=path,
         smb_only=smb_only,
         read_only=read_only,
+        time_machine=bool(time_machine),
         changed=changed,
     )
+
+
+def _limit_backups(directory: Path, path: str, ino: int, size: int) -> None:
+    """Set the quota that Samba reports as the disk's size, so that Macs delete old backups."""
+    levels.require(levels.OFFICE, fetch(directory).map.level, "--time-machine")
+    if not size:
+        raise ConfigurationError("--time-machine needs room for the backups; give a size like 500G")
+    request = admin.QuotaSet(kind=TREE, id=ino, name=stored_path(path), bytes=size)
+    if job := call_admin(directory, request).job:
+        with contextlib.redirect_stdout(sys.stderr):  # the answer is one line, or one JSON object
+            follow(directory, job, as_json=False)
 
 
 @shares.command("list")
@@ -95,7 +134,7 @@ def list_shares(directory: Administrator = ADMIN, as_json: Json = False) -> None
         (
             row.name,
             row.path,
-            "read-only" if row.read_only else "read-write",
+            "read-only" if row.read_only else "Time Machine" if row.time_machine else "read-write",
             "SMB only" if row.smb_only else "all protocols",
         )
         for row in rows
@@ -120,6 +159,10 @@ def add_user(
     group: Annotated[
         str, typer.Option("--group", help="Group of new files. Default: the user's primary group.")
     ] = "",
+    also_in: Annotated[
+        list[str] | None,
+        typer.Option("--groups", help="Further groups, by name or gid, separated by commas."),
+    ] = None,
     password_stdin: Annotated[  # noqa: FBT002
         bool, typer.Option("--password-stdin", help="Read the password from standard input.")
     ] = False,
@@ -135,15 +178,24 @@ def add_user(
         identity = identity_of(user or name, group)
     except ConfigurationError as error:
         raise ConfigurationError(f"{error}; use --user UID and --group GID") from None
-    name, uid, gid = name.lower(), identity["uid"], identity["gid"]
-    groups = tuple(sorted(identity["groups"]))
+    typed, name, uid, gid = name, name.lower(), identity["uid"], identity["gid"]
+    further = (group_id(one.strip(), gid) for text in also_in or () for one in text.split(","))
+    groups = tuple(sorted({*identity["groups"], *further}))
+    known = {row.name: row.uid for row in call_admin(directory, admin.SmbUserList()).users}
+    before = known.get(name, uid)
+    if before != uid and typed != name:
+        raise Refused(
+            f"SMB names ignore case, and {name} exists with uid {before}: choose another name, "
+            f"or write {name} to replace that user"
+        )
     secret = nt_hash(_read_password(from_stdin=password_stdin))
     request = admin.SmbUserAdd(name=name, uid=uid, gid=gid, groups=groups, secret=secret)
     if changed := call_admin(directory, request).changed:
         _wait_for_gateways()
     report(
         "added",
-        f"SMB user {name} acts as uid {uid}, gid {gid}",
+        f"SMB user {name} acts as uid {uid}, gid {gid}"
+        + (f"; the files of the former uid {before} keep that owner" if before != uid else ""),
         as_json=as_json,
         name=name,
         uid=uid,

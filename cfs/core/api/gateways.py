@@ -20,6 +20,7 @@ EXPORTS_REFRESH_S = 1.0
 """The interval at which gateways fetch the exports. During an outage the last ones apply."""
 CLIENTS_MAX = 1024
 """Maximum number of clients or connections in one list of a heartbeat."""
+MISSING_MAX = 16
 
 Connection = tuple[str, int, str, int]
 """A TCP connection: floating IP address and port, client address and port."""
@@ -30,7 +31,7 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
 
     path: str
     ino: int
-    """The inode of the exported directory; the NFS export follows it across renames."""
+    """The directory's inode when it was exported. Gateways use the one that is at `path` now."""
     network: str
     read_only: bool
     squash: Literal["root", "all", "none"]
@@ -54,6 +55,8 @@ class ServiceReport(msgspec.Struct, frozen=True, kw_only=True):
     """The IP addresses of the connected clients."""
     error: str = ""
     """Why the protocol is not being served; empty if it is."""
+    missing: tuple[str, ...] = ()
+    """The first `MISSING_MAX` paths of exports or shares that do not lead to a directory."""
 
 
 class GatewayHeartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -80,6 +80,8 @@ class Lock(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="lock
     """The NFS client that holds the lock in place of the session; see `cfs.core.lock_hosts`."""
     boot: Annotated[int, Since(4)] = 0
     """A number that changes whenever that client reboots."""
+    only_pid: Annotated[int, Since(7)] = 0
+    """If not 0, an unlock takes effect only if one lock with this `pid` covers the whole range."""
 
 
 class UnlockHosts(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="unlock_hosts"):

@@ -7,17 +7,19 @@ characters without a meaning there. Paths are never written into it.
 from __future__ import annotations
 
 import re
+from typing import Annotated
 
 import msgspec
 
 from cfs.core.errors import Malformed
+from cfs.core.levels import OFFICE, Since
 
 LEVEL = 4
 """The feature level that introduced SMB."""
 POLL_S = 1.0
 """The interval at which gateways fetch the table of SMB shares and users."""
 LEASE_S = 10.0
-"""The duration of a gateway's exclusive lease on the shares that are used only over SMB.
+"""The duration of a gateway's exclusive lease on the shares; see `cfs.core.root.smb_lease`.
 
 It starts at each poll, and is longer than an election in the root Raft group.
 """
@@ -48,6 +50,8 @@ class Share(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     Grant SMB leases and durable handles, and keep byte-range locks inside Samba.
     """
     read_only: bool = False
+    time_machine: Annotated[bool, Since(OFFICE)] = False
+    """Whether Macs may store their backups here. Such a share is also SMB-only."""
 
 
 class User(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -68,8 +72,18 @@ class Table(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     users: tuple[User, ...] = ()
 
 
+class Server(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The gateway whose Samba serves all shares, and where the other gateways reach it."""
+
+    gateway: str = ""
+    host: str = ""
+    port: int = 0
+    epoch: int = 0
+    """Increases with every change, so that a gateway can tell whether another served meanwhile."""
+
+
 class Poll(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """A gateway's request for the SMB configuration and the right to serve SMB-only shares."""
+    """A gateway's request for the SMB configuration and the lease on the shares."""
 
     digest: bytes = b""
     """The digest of the table of SMB shares and users that the gateway already has."""
@@ -77,10 +91,15 @@ class Poll(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether the gateway is serving the SMB-only shares."""
     address: int | None = None
     """The gateway's lowest floating IP address, as a number."""
+    host: str = ""
+    port: int = 0
+    """With `host`, where other gateways would reach this gateway's Samba."""
+    resigns: bool = False
+    """Whether the gateway runs no Samba and does not want the lease."""
 
 
 class PollReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The reply to an SMB gateway's poll: shares, users, and whether it serves SMB-only shares.
+    """The reply to an SMB gateway's poll: shares, users, and whether it has the lease.
 
     The table is omitted if the gateway has it.
     """
@@ -88,6 +107,8 @@ class PollReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     digest: bytes
     table: Table | None
     leased: bool
+    server: Server | None = None
+    """The holder of the lease, without a name if there is none. None below feature level 7."""
 
 
 def share_key(name: str) -> str:

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import errno
 import stat
+from collections.abc import Sequence
 from struct import Struct
 from struct import error as struct_error
 
@@ -36,7 +37,7 @@ ENTRIES_MAX = 511
 _FORMAT = Format("an ACL", "access by users other than the owner fails (EOPNOTSUPP)")
 _XATTR_VERSION = 2
 """The version of Linux's ACL xattr format."""
-_USER_OBJ, _USER, _GROUP_OBJ, _GROUP, _MASK, _OTHER = 0x01, 0x02, 0x04, 0x08, 0x10, 0x20
+USER_OBJ, USER, GROUP_OBJ, GROUP, MASK, OTHER = 0x01, 0x02, 0x04, 0x08, 0x10, 0x20
 _NO_ID = 0xFFFFFFFF
 _NO_MASK = 8
 _GROUP_BIT = 8
@@ -145,27 +146,32 @@ def from_xattr(value: bytes) -> Acl | None:
     count = (len(value) - _XATTR_HEAD.size) // _XATTR_ENTRY.size
     if count > ENTRIES_MAX:
         raise FsError(errno.E2BIG, f"an access list of {count} entries, at most {ENTRIES_MAX}")
-    if not count:
+    return from_rows(list(_XATTR_ENTRY.iter_unpack(value[_XATTR_HEAD.size :])))
+
+
+def from_rows(rows: Sequence[tuple[int, int, int]]) -> Acl | None:
+    """Build an ACL from (tag, permissions, id) rows in tag order; None if empty. Raises EINVAL."""
+    if not rows:
         return None
     by_tag: dict[int, list[tuple[int, int]]] = {}
     last = 0
-    for tag, bits, number in _XATTR_ENTRY.iter_unpack(value[_XATTR_HEAD.size :]):
+    for tag, bits, number in rows:
         if bits > 7 or tag < last:
             raise FsError(errno.EINVAL, "an access list's entries are out of order or range")
         last = tag
         by_tag.setdefault(tag, []).append((number, bits))
-    users, groups = by_tag.pop(_USER, []), by_tag.pop(_GROUP, [])
+    users, groups = by_tag.pop(USER, []), by_tag.pop(GROUP, [])
     single = {tag: entries[0][1] for tag, entries in by_tag.items() if len(entries) == 1}
-    needed = {_USER_OBJ, _GROUP_OBJ, _OTHER} | ({_MASK} if users or groups else set())
-    if len(single) != len(by_tag) or not needed <= single.keys() <= needed | {_MASK}:
+    needed = {USER_OBJ, GROUP_OBJ, OTHER} | ({MASK} if users or groups else set())
+    if len(single) != len(by_tag) or not needed <= single.keys() <= needed | {MASK}:
         raise FsError(errno.EINVAL, "an access list lacks an entry, or has one twice")
     if any(number == _NO_ID for number, _ in users + groups):
         raise FsError(errno.EINVAL, "an access list names no user or group")
     return Acl(
-        owner=single[_USER_OBJ],
-        group=single[_GROUP_OBJ],
-        other=single[_OTHER],
-        mask=single.get(_MASK),
+        owner=single[USER_OBJ],
+        group=single[GROUP_OBJ],
+        other=single[OTHER],
+        mask=single.get(MASK),
         users=tuple(users),
         groups=tuple(groups),
     )
@@ -173,14 +179,20 @@ def from_xattr(value: bytes) -> Acl | None:
 
 def to_xattr(acl: Acl) -> bytes:
     """Encode an ACL as an extended attribute value."""
-    rows = [(_USER_OBJ, acl.owner, _NO_ID)]
-    rows += [(_USER, bits, number) for number, bits in acl.users]
-    rows.append((_GROUP_OBJ, acl.group, _NO_ID))
-    rows += [(_GROUP, bits, number) for number, bits in acl.groups]
+    entries = (_XATTR_ENTRY.pack(*row) for row in to_rows(acl))
+    return _XATTR_HEAD.pack(_XATTR_VERSION) + b"".join(entries)
+
+
+def to_rows(acl: Acl) -> list[tuple[int, int, int]]:
+    """Return an ACL's entries as (tag, permissions, id), sorted by tag."""
+    rows = [(USER_OBJ, acl.owner, _NO_ID)]
+    rows += [(USER, bits, number) for number, bits in acl.users]
+    rows.append((GROUP_OBJ, acl.group, _NO_ID))
+    rows += [(GROUP, bits, number) for number, bits in acl.groups]
     if acl.mask is not None:
-        rows.append((_MASK, acl.mask, _NO_ID))
-    rows.append((_OTHER, acl.other, _NO_ID))
-    return _XATTR_HEAD.pack(_XATTR_VERSION) + b"".join(_XATTR_ENTRY.pack(*row) for row in rows)
+        rows.append((MASK, acl.mask, _NO_ID))
+    rows.append((OTHER, acl.other, _NO_ID))
+    return rows
 
 
 def xattr_value(name: bytes, mode: int, access: bytes, default: bytes) -> bytes | None:

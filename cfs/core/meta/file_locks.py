@@ -47,7 +47,8 @@ def apply(draft: Draft, sender: int, op: Lock) -> tuple[Attr, ...]:
     record = Ranges(()) if value is None else RANGES.decode(value)
     own = record.ranges
     if op.kind == _NONE:
-        if value is not None:
+        covered = (r.pid for r in own if r.start <= op.start and op.end <= r.end)
+        if value is not None and (not op.only_pid or op.only_pid in covered):
             left = set_range(own, op.start, op.end, _NONE, 0)
             _store(draft, session, op, before=own, after=Ranges(left, record.boot))
         return ()

@@ -34,12 +34,12 @@ def identity_of(user: str, group: str) -> Identity:
                 f"this machine has no user {user}; use a numeric uid"
             ) from None
         number = int(user)
-        return {"user": user, "uid": number, "gid": _group(group, number), "groups": ()}
+        return {"user": user, "uid": number, "gid": group_id(group, number), "groups": ()}
     groups = tuple(os.getgrouplist(entry.pw_name, entry.pw_gid))
     return {
         "user": entry.pw_name,
         "uid": entry.pw_uid,
-        "gid": _group(group, entry.pw_gid),
+        "gid": group_id(group, entry.pw_gid),
         "groups": groups,
     }
 
@@ -53,7 +53,8 @@ def current_groups(user: str, uid: int) -> tuple[int, ...] | None:
     return tuple(os.getgrouplist(user, entry.pw_gid)) if entry.pw_uid == uid else None
 
 
-def _group(group: str, default: int) -> int:
+def group_id(group: str, default: int) -> int:
+    """Return the gid of a group name or number, or `default` for ""."""
     if not group:
         return default
     if group.isdecimal():

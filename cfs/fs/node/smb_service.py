@@ -21,7 +21,7 @@ POLL_TIMEOUT_S = 20.0
 ATTEMPT_S = 2.0
 """The timeout of one attempt by an SMB gateway to fetch its shares and renew its lease.
 
-Short enough to find a new root leader before the lease on the SMB-only shares ends.
+Short enough to find a new root leader before the lease on the shares ends.
 """
 
 
@@ -59,7 +59,7 @@ class SmbBuilder:
             return reply
 
         configuration = Configuration(runtime_directory(process.directory), self._host, self._port)
-        files = await node.add_client(nursery)
+        files = await node.add_client(nursery, delegate=False)
         return SmbService(
-            files=files, configuration=configuration, cluster=process.view.map, poll=poll
+            files=files, configuration=configuration, cluster=lambda: process.view.map, poll=poll
         )

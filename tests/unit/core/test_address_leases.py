@@ -5,7 +5,7 @@ import random
 import pytest
 
 from cfs.core.address_leases import AddressLeases
-from cfs.core.api.gateways import ADDRESS_LEASE_S, GatewayHeartbeat
+from cfs.core.api.gateways import ADDRESS_LEASE_S, GatewayHeartbeat, ServiceReport
 from tests.unit.seeds import seeds
 
 ADDRESSES = tuple(f"192.0.2.{number}" for number in range(10, 16))
@@ -16,6 +16,7 @@ class Site:
         self.now = 0.0
         self.leader = AddressLeases(self.now)
         self.leases = dict.fromkeys("abc", ((), 0.0))
+        self.services = self.connections = ()
 
     def held(self, name):
         addresses, until = self.leases[name]
@@ -23,7 +24,11 @@ class Site:
 
     def beat(self, name, *, answered=True, eligible=ADDRESSES):
         heartbeat = GatewayHeartbeat(
-            version="", services=(), held=self.held(name), eligible=eligible
+            version="",
+            services=self.services,
+            connections=self.connections,
+            held=self.held(name),
+            eligible=eligible,
         )
         orders = self.leader.heartbeat(self.now, name, heartbeat, ADDRESSES)
         if answered:
@@ -80,3 +85,13 @@ def test_a_gateway_in_maintenance_serves_only_if_no_other_can():
     assert site.run("abc", 4) == [0, 3, 3]
     site.leader.avoided = frozenset()
     assert site.run("abc", 90) == [2, 2, 2]
+
+
+def test_an_address_with_smb_connections_is_not_moved_to_even_out_the_load():
+    site = Site()
+    site.services = (ServiceReport(protocol="smb", listen=":445", clients=("192.0.2.9",)),)
+    site.connections = tuple((address, 445, "192.0.2.9", 5000) for address in ADDRESSES[:5])
+    assert site.run("a", 10) == [6]
+    assert site.run("ab", 90) == [5, 1]
+    site.connections = tuple((address, 2049, "192.0.2.9", 700) for address in ADDRESSES)
+    assert site.run("ab", 30) == [3, 3]

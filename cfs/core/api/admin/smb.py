@@ -23,6 +23,7 @@ class SmbShareAdd(Request[SmbChange], frozen=True, kw_only=True):
     path: str
     smb_only: bool = False
     read_only: bool = False
+    time_machine: bool = False
 
 
 class SmbShareRemove(Request[Done], frozen=True, kw_only=True):
@@ -40,6 +41,7 @@ class SmbShareRow(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     smb_only: bool
     read_only: bool
+    time_machine: bool = False
 
 
 class SmbShares(msgspec.Struct, frozen=True, kw_only=True):

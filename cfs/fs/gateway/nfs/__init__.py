@@ -10,8 +10,10 @@ attributes   GETATTR, SETATTR, ACCESS, READLINK, FSSTAT, FSINFO, PATHCONF
 contents     READ, WRITE, COMMIT
 names        LOOKUP, and the procedures that change directories
 listing      READDIR, READDIRPLUS
+acls         the NFSACL side protocol
 mount        the MOUNT protocol
 nlm          the lock manager (NLM) and status monitor (NSM) protocols
+owners       the stored names of lock owners
 blocked      lock requests that wait
 shares       the share reservations of Windows clients
 """

@@ -4,8 +4,9 @@ When its turn comes, the gateway takes the lock and calls the client back. The g
 *unconfirmed* until the client accepts it or repeats its request. It is undone only if the client
 rejects it or cancels the request, never after a timeout: the client may be using the lock.
 
-Nothing here is stored. Clients repeat a blocked request (Linux every 30 s), which covers a lost
-callback and a failover.
+Requests are not stored. Clients repeat a blocked request (Linux every 30 s), which covers a lost
+callback and a failover. From feature level 7, a lock that was granted here is marked in its stored
+`pid`, so that any gateway can undo the grant when the client cancels its request.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 from cfs.core.api.locking import Lock, LockKind
 from cfs.core.errors import CfsError, FsError
 from cfs.fs.client.host_locks import HostLocks
+from cfs.fs.gateway.nfs import owners
 from cfs.net.log import LOG
 from cfs.net.oncrpc.message import Origin
 
@@ -65,7 +67,9 @@ class _Request:
 class BlockedLocks:
     """The blocking lock requests of one gateway."""
 
-    def __init__(self, nursery: trio.Nursery, locks: HostLocks) -> None:
+    def __init__(self, nursery: trio.Nursery, locks: HostLocks, marks: Callable[[], bool]) -> None:
+        self._marks = marks
+        """Tells whether the cluster's feature level allows marked locks."""
         self._nursery = nursery
         self._locks = locks
         self._requests: dict[tuple[int, ...], _Request] = {}
@@ -78,8 +82,9 @@ class BlockedLocks:
         request = self._requests.get(_key(op))
         if request is None or request.decided.is_set():
             self.supersede(op)
-            if await self._locks.set(op):
+            if (refused := await owners.take(self._locks, op)) is None:
                 return True
+            op = refused
             request = self._requests.get(_key(op)) or self._enqueue(op, origin, notify)
         request.scope.deadline = trio.current_time() + FORGET_S
         try:
@@ -96,15 +101,19 @@ class BlockedLocks:
     def supersede(self, op: Lock) -> None:
         """Forget unacknowledged NLM grants that overlap their owner's new lock or unlock."""
         for request in list(self._requests.values()):
-            old = request.op
-            same_owner = (old.ino, old.host, old.owner) == (op.ino, op.host, op.owner)
+            old, forms = request.op, (op.owner, owners.older(op).owner)
+            same_owner = (old.ino, old.host) == (op.ino, op.host) and old.owner in forms
             if request.granted and same_owner and old.start <= op.end and op.start <= old.end:
                 self._forget(request)
 
     async def cancel(self, op: Lock) -> None:
         """Cancel a blocked NLM lock request, and undo a grant the client has not acknowledged."""
-        if (request := self._requests.get(_key(op))) is not None:
+        request = self._requests.get(_key(op)) or self._requests.get(_key(owners.older(op)))
+        if request is not None:
             await self._withdraw(request)
+        elif self._marks():
+            undo = replace(op, kind=int(LockKind.NONE), only_pid=_mark(op))
+            await owners.release(self._locks, undo)
 
     async def answered(self, origin: Origin, cookie: bytes, *, accepted: bool) -> None:
         """Handle a client's response to the GRANTED callback."""
@@ -146,7 +155,8 @@ class BlockedLocks:
                     await self._locks.wait_for_turn(request.op, request.ticket)
                     await trio.lowlevel.checkpoint_if_cancelled()
                     with trio.CancelScope(shield=True):  # a cancellation must know the outcome
-                        request.granted = await self._locks.set(request.op)
+                        pid = _mark(request.op) if self._marks() else request.op.pid
+                        request.granted = await self._locks.set(replace(request.op, pid=pid))
                 request.decided.set()
                 await request.replied.wait()
                 while True:
@@ -171,6 +181,11 @@ class BlockedLocks:
         request.scope.cancel()
         if self._requests.get(_key(request.op)) is request:
             del self._requests[_key(request.op)]
+
+
+def _mark(op: Lock) -> int:
+    """Return the `pid` of a lock that was granted to this request after it had waited."""
+    return op.pid | (1 + op.kind) << 32
 
 
 def _key(op: Lock) -> tuple[int, ...]:

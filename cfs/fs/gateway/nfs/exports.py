@@ -1,6 +1,7 @@
 """Applies the export table to every call: what its client may reach, and as which user.
 
-Of several exports of one directory, the one with the narrowest matching network applies.
+Of several exports of one directory, the one with the narrowest matching network applies. An export
+is the directory that is at its path now; the handles below an earlier one are stale.
 """
 
 from __future__ import annotations
@@ -9,6 +10,8 @@ import errno
 import stat
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
+
+from msgspec.structs import replace
 
 from cfs.core.api.gateways import Export, Exports
 from cfs.core.api.meta import Attr, Caller
@@ -19,6 +22,7 @@ from cfs.fs.client.numbers import SNAPSHOT_BIT, identity
 from cfs.fs.gateway.nfs import handles
 from cfs.fs.gateway.nfs.groups import Groups
 from cfs.fs.gateway.read_only import refuse_change
+from cfs.fs.gateway.served_paths import ServedPaths
 from cfs.fs.gateway.squashing import ANONYMOUS, NOBODY, squashed
 from cfs.net.oncrpc.message import Call, Origin
 
@@ -59,13 +63,38 @@ class ExportTable:
     def __init__(self, files: Files) -> None:
         self._files = files
         self._groups = Groups()
-        self._table = Exports()
+        self.paths = ServedPaths(files, "nfs_export_path_not_a_directory")
+        self._stored = self._table = Exports()
         self._widest_first: list[tuple[IPv4Network | IPv6Network, Export]] = []
         self._fsids: dict[int, int] = {}
         self._by_client: dict[str, dict[int, Export]] = {}
 
-    def update(self, table: Exports) -> None:
-        """Apply a new export table to all further NFS calls."""
+    async def follow(self, table: Exports, limit_s: float) -> None:
+        """Apply the cluster's export table at once, then check its paths for up to `limit_s`."""
+        self._stored = table
+        self._resolve()
+        await self.paths.refresh({export.path for export in table.exports}, limit_s)
+        self._resolve()
+
+    async def current(self, address: str, path: str) -> Export:
+        """Check a path now, and return its export to a client. Raises ENOENT."""
+        await self.paths.check(path)
+        self._resolve()
+        export = self.by_path(address).get(path)
+        if export is None or not export.ino:
+            raise FsError(errno.ENOENT)
+        return export
+
+    def by_path(self, address: str) -> dict[str, Export]:
+        """Return the exports that apply to a client, including those without a directory."""
+        client = ip_address(address)
+        return {e.path: e for network, e in self._widest_first if client in network}
+
+    def _resolve(self) -> None:
+        """Set each export's inode to the one last seen at its path, or 0."""
+        found = {path: inodes[-1] if inodes else 0 for path, inodes in self.paths.inodes.items()}
+        exports = tuple(replace(e, ino=found.get(e.path, e.ino)) for e in self._stored.exports)
+        table = replace(self._stored, exports=exports)
         if table == self._table:
             return
         self._table, self._by_client = table, {}
@@ -90,9 +119,13 @@ class ExportTable:
         """Return the handle of an inode that was reached by name within an export."""
         return handles.encode(self._table.handle_key, export.ino, attr)
 
+    def verify(self, data: bytes) -> handles.Handle:
+        """Decode a handle that some gateway has issued. Raises EBADF, ESTALE."""
+        return handles.decode(self._table.handle_key, data)
+
     def admit(self, origin: Origin, data: bytes) -> tuple[handles.Handle, Export]:
         """Check that a client may use a handle. Raises EBADF, ESTALE, EACCES."""
-        handle = handles.decode(self._table.handle_key, data)
+        handle = self.verify(data)
         export = self.of_client(origin.address).get(handle.root)
         if export is None or not accepts_port(export, origin):
             raise FsError(errno.EACCES if handle.root in self._fsids else errno.ESTALE)

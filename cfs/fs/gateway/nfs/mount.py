@@ -1,8 +1,9 @@
 """The MOUNT protocol, version 3, which turns a path into a client's first file handle.
 
-A client may mount an export or any directory below it that its user can reach without a symbolic
-link. It learns only of its own exports. Mounts are not recorded, because clients need not report
-an unmount; `cfs gateway list` shows the connected clients instead.
+A client may mount an export or any directory below it that is reached without a symbolic link. As
+with Linux's server, only the permissions of the mounted directory and below then apply. A client
+learns only of its own exports. Mounts are not recorded, because clients need not report an unmount;
+`cfs gateway list` shows the connected clients instead.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Mount:
         names, origin = _components(call.arguments.opaque(_PATH_BYTES_MAX)), call.origin
         by_path = {
             _components(export.path.encode()): export
-            for export in self._exports.of_client(origin.address).values()
+            for export in self._exports.by_path(origin.address).values()
         }
         depth = max((len(path) for path in by_path if names[: len(path)] == path), default=None)
         if depth is None or b".." in names:
@@ -57,12 +58,12 @@ class Mount:
         if not accepts_port(export, origin):
             LOG.info("nfs_port_refused", client=origin.address, port=origin.port)
             raise FsError(errno.EACCES)
-        caller = await self._exports.caller(call, export)
+        export = await self._exports.current(origin.address, export.path)
         attr = await self._files.getattr(export.ino)
         for name in names[depth:]:
             if len(name) > NAME_BYTES_MAX:
                 raise FsError(errno.ENAMETOOLONG)
-            attr = await child(self._files, export.ino, attr, name, caller)
+            attr = await child(self._files, export.ino, attr, name, None)
         if not attr.nlink or not stat.S_ISDIR(attr.mode):
             raise FsError(errno.ENOTDIR if attr.nlink else errno.ENOENT)
         LOG.info("nfs_mounted", client=origin.address, export=export.path)
@@ -71,7 +72,7 @@ class Mount:
     async def _list_exports(self, call: Call) -> bytes:
         return linked_list(
             opaque(export.path.encode()) + linked_list([opaque(export.network.encode())])
-            for export in self._exports.of_client(call.origin.address).values()
+            for export in self._exports.by_path(call.origin.address).values()
         )
 
 

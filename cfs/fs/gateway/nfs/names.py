@@ -214,7 +214,7 @@ class Names:
         return wcc(parent.attr, after, parent.fsid, changes)
 
 
-async def child(files: Files, root: int, parent: Attr, name: bytes, caller: Caller) -> Attr:
+async def child(files: Files, root: int, parent: Attr, name: bytes, caller: Caller | None) -> Attr:
     """Look up a name without leaving the export `root`. Raises ENOTDIR, EACCES, ENOENT."""
     if not stat.S_ISDIR(parent.mode):
         raise FsError(errno.ENOTDIR)

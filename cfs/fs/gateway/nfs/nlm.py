@@ -17,6 +17,7 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api.locking import OFFSET_MAX, Lock, LockKind, UnlockHosts
 from cfs.core.errors import CfsError, FsError
 from cfs.core.lock_hosts import host_id
@@ -24,6 +25,7 @@ from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.gateway.metering import RequestMeter
+from cfs.fs.gateway.nfs import owners
 from cfs.fs.gateway.nfs.blocked import BlockedLocks
 from cfs.fs.gateway.nfs.exports import ExportTable, accepts_port
 from cfs.fs.gateway.nfs.program import metered
@@ -93,7 +95,8 @@ class LockManager:
     def __init__(
         self, nursery: trio.Nursery, files: Files, exports: ExportTable, meter: RequestMeter[str]
     ) -> None:
-        self.blocked = BlockedLocks(nursery, files.host_locks)
+        self.blocked = BlockedLocks(nursery, files.host_locks, self._is_current)
+        self._router = files.client.router
         self._nursery = nursery
         self._locks = files.host_locks
         self._exports = exports
@@ -139,6 +142,8 @@ class LockManager:
         op, handle, _ = self._read_lock(call, _kind(exclusive=exclusive))
         await self._check(call, handle, changes=False)
         holder = None if op.ino >= SNAPSHOT_BIT else await self._locks.conflict(op)
+        if owners.is_older_self(op, holder):
+            holder = await self._locks.conflict(owners.older(op))
         if holder is None:
             return cookie + u32(Status.GRANTED)
         extent = [holder.start, 0 if holder.end == OFFSET_MAX else holder.end - holder.start + 1]
@@ -157,7 +162,7 @@ class LockManager:
         if op.ino >= SNAPSHOT_BIT:  # immutable files need no locks
             return cookie + u32(Status.GRANTED)
         if not op.waits:
-            if not await self._locks.set(op):
+            if await owners.take(self._locks, op) is not None:
                 return cookie + u32(Status.DENIED)
             self.blocked.supersede(op)
             return cookie + u32(Status.GRANTED)
@@ -172,15 +177,17 @@ class LockManager:
     async def _cancel(self, call: Call) -> bytes:
         arguments = call.arguments
         cookie, _waits, exclusive = _cookie(arguments), arguments.flag(), arguments.flag()
-        await self.blocked.cancel(self._read_lock(call, _kind(exclusive=exclusive)).op)
+        op = self._read_lock(call, _kind(exclusive=exclusive), releases=True).op
+        if op.ino < SNAPSHOT_BIT:
+            await self.blocked.cancel(op)
         return cookie + u32(Status.GRANTED)
 
     async def _unlock(self, call: Call) -> bytes:
         cookie = _cookie(call.arguments)
-        op = self._read_lock(call, LockKind.NONE).op
+        op = self._read_lock(call, LockKind.NONE, releases=True).op
         self.blocked.supersede(op)
         if op.ino < SNAPSHOT_BIT:
-            await self._locks.set(op)
+            await owners.release(self._locks, op)
         return cookie + u32(Status.GRANTED)
 
     async def _granted(self, call: Call) -> bytes:
@@ -214,17 +221,20 @@ class LockManager:
         LOG.info("nfs_client_rebooted", client=call.origin.address, locks_released=count)
         return b""
 
-    def _read_lock(self, call: Call, kind: LockKind) -> _Named:
+    def _read_lock(self, call: Call, kind: LockKind, *, releases: bool = False) -> _Named:
         arguments, rest = call.arguments, call.arguments.rest()
         name, handle, _owner = (arguments.opaque(_OBJECT_BYTES_MAX) for _ in range(3))
         pid, (start, length) = arguments.u32(), arguments.numbers(_range(call))
-        ino = self._exports.admit(call.origin, handle)[0].ino
+        if releases and (call.origin.privileged or self._is_client(call.origin)):
+            ino = self._exports.verify(handle).ino  # even if its directory is no longer exported
+        else:
+            ino = self._exports.admit(call.origin, handle)[0].ino
         if start > OFFSET_MAX:
             raise FsError(errno.EFBIG)
         op = Lock(
             ino=ino,
             host=host_id(call.origin.address, name),
-            owner=pid,
+            owner=owners.owner_at(pid, call.origin.local) if self._is_current() else pid,
             pid=pid,
             kind=int(kind),
             start=start,
@@ -235,6 +245,9 @@ class LockManager:
     async def _check(self, call: Call, handle: bytes, *, changes: bool) -> None:
         target = await self._exports.resolve(call, handle, changes=changes)
         target.require_data(access.READ, access.WRITE)
+
+    def _is_current(self) -> bool:
+        return self._router.level() >= levels.OFFICE
 
     def _is_client(self, origin: Origin) -> bool:
         exports = self._exports.of_client(origin.address).values()

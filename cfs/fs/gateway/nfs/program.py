@@ -1,4 +1,4 @@
-"""The table of NFSv3 procedures, and the mapping from errors to replies.
+"""The tables of NFSv3 and NFSACL procedures, and the mapping from errors to replies.
 
 A timeout inside the cluster is never reported. The call stays unanswered and the client retransmits
 it, so that programs on a hard mount wait out an outage.
@@ -13,6 +13,7 @@ from cfs.core.errors import CfsError, SessionExpired
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.errnos import errno_of
 from cfs.fs.gateway.metering import RequestMeter, now
+from cfs.fs.gateway.nfs import acls
 from cfs.fs.gateway.nfs.attributes import Attributes
 from cfs.fs.gateway.nfs.contents import Contents
 from cfs.fs.gateway.nfs.encoding import STATUS
@@ -27,10 +28,11 @@ from cfs.net.oncrpc.xdr import FALSE, XdrError, u32
 PROGRAM = 100_003
 
 
-def nfs_program(
+def nfs_programs(
     files: Files, exports: ExportTable, contents: Contents, meter: RequestMeter[str]
-) -> Program:
-    """Return the NFS program. It has only version 3, to which Linux falls back from version 4."""
+) -> dict[int, Program]:
+    """Return NFS and NFSACL. They have only version 3, to which Linux falls back from version 4."""
+    lists = acls.Acls(files, exports)
     attributes = Attributes(files, exports)
     names, listing = Names(files, exports), Listing(files, exports)
 
@@ -47,7 +49,7 @@ def nfs_program(
 
         return Procedure(metered(meter, handle.__name__, handle, failure), cached, udp=False)
 
-    return {
+    nfs = {
         3: {
             1: row(attributes.getattr, 0),
             2: row(attributes.setattr, 2, cached=True),
@@ -72,6 +74,8 @@ def nfs_program(
             21: row(contents.commit, 2),
         }
     }
+    side = {3: {1: row(lists.getacl, 1), 2: row(lists.setacl, 1, cached=True)}}
+    return {PROGRAM: nfs, acls.PROGRAM: side}
 
 
 def metered(

@@ -1,4 +1,4 @@
-"""The NFS service of a gateway: NFS, MOUNT, NLM and NSM on one port, and the port mapper."""
+"""The NFS service of a gateway: NFS and its side protocols on one port, and the port mapper."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from functools import partial
 
 import trio
 
-from cfs.core.api.gateways import EXPORTS_REFRESH_S, Exports, ServiceReport
+from cfs.core.api.gateways import EXPORTS_REFRESH_S, MISSING_MAX, Exports, ServiceReport
 from cfs.core.errors import Refused, Unavailable
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.metering import RequestMeter
@@ -18,6 +18,7 @@ from cfs.fs.gateway.nfs import mount, nlm, program
 from cfs.fs.gateway.nfs.contents import KEEP_OPEN_S, Contents
 from cfs.fs.gateway.nfs.encoding import TRANSFER_BYTES
 from cfs.fs.gateway.nfs.exports import ExportTable
+from cfs.fs.gateway.served_paths import CHECK_S
 from cfs.fs.gateway.service import listen_address
 from cfs.net.log import LOG
 from cfs.net.oncrpc import portmap
@@ -30,6 +31,8 @@ from cfs.net.workers import Worker
 
 REGISTER_S = 10.0
 """The interval at which the registration is repeated, in case rpcbind has restarted."""
+FIRST_CHECK_S = 30.0
+"""How long a starting gateway looks for the exported directories before it listens."""
 MESSAGE_BYTES_MAX = TRANSFER_BYTES + 4096
 _ANY = "0.0.0.0"  # noqa: S104 - compared and registered, not bound
 
@@ -64,7 +67,7 @@ class NfsService:
         self._contents = Contents(files, self._exports, self.meter, secrets.randbits(64))
 
     async def run(self, stopped: trio.Event, *, task_status: trio.TaskStatus[None]) -> None:
-        await self._refresh()
+        await self._exports.follow(await self._fetch(), FIRST_CHECK_S)
         async with open_tasks() as tasks:
             registration = Registration(self._assemble(tasks), self._registered_hosts())
             try:
@@ -100,6 +103,7 @@ class NfsService:
             listen=listen_address(self._host, self._ports[0]),
             clients=tuple(sorted(filter(self._is_client, self.server.clients))),
             error=self._worker.last_error,
+            missing=tuple(self._exports.paths.missing[:MISSING_MAX]),
         )
 
     async def address_gained(self, address: str) -> None:
@@ -118,7 +122,7 @@ class NfsService:
         files, exports, meter = self._files, self._exports, self.meter
         self.locks = nlm.LockManager(tasks, files, exports, meter)
         programs = {
-            program.PROGRAM: program.nfs_program(files, exports, self._contents, meter),
+            **program.nfs_programs(files, exports, self._contents, meter),
             mount.PROGRAM: mount.Mount(files, exports, meter).program,
             nlm.PROGRAM: self.locks.program,
             nlm.MONITOR_PROGRAM: self.locks.monitor_program,
@@ -134,7 +138,7 @@ class NfsService:
         return bool(self._exports.of_client(address))
 
     async def _refresh(self) -> None:
-        self._exports.update(await self._fetch())
+        await self._exports.follow(await self._fetch(), CHECK_S)
 
     def _listen(self, port: int) -> None:
         try:

@@ -3,6 +3,12 @@
 service            follows the cluster's shares and users, and keeps Samba running
 samba              starts, reloads and stops one Samba instance, and disconnects its clients
 configuration      generates Samba's configuration and account files
+forwarder          passes connections on to the gateway that runs Samba
+mount              adapts the private mount to Samba, with the next four modules
+durability         commits each change before Samba acknowledges it
+fence              holds Samba back while the gateway's lease is in doubt
+names              translates the characters that Windows forbids
+forks              converts the resource forks of earlier releases
 links              keeps symbolic links from leading to the gateway's own files
 watchdog           a small parent process that kills Samba when the gateway exits
 previous_versions  names snapshots the way that Windows asks for them

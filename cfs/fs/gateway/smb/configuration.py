@@ -67,7 +67,7 @@ server multi channel support = no
 socket options = TCP_NODELAY SO_KEEPALIVE TCP_KEEPIDLE=10 TCP_KEEPINTVL=5 TCP_KEEPCNT=4
 keepalive = 0
 
-vfs objects = shadow_copy2 streams_xattr
+vfs objects = {modules}
 shadow:snapdir = .snapshots
 shadow:snapdirseverywhere = yes
 # Otherwise the module takes the share link for the mount point, and skips shorter paths.
@@ -86,12 +86,26 @@ strict sync = yes
 sync always = yes
 
 # Windows programs ask for "full control" of their files, which Samba maps to rwx.
+# Below a default ACL, the mount lifts these masks.
 create mask = 0744
 force create mode = 0100
 directory mask = 0755
 inherit acls = yes
 map archive = no
 acl allow execute always = yes
+# Samba hides the links that it cannot follow, so they must go with their folder.
+delete veto files = yes
+"""
+_MACS = """\
+# Finder information stays in the stream where it was without fruit. The mount translates names.
+fruit:metadata = stream
+fruit:resource = file
+fruit:encoding = private
+# `._` files from NFS clients and archives stay visible and unchanged.
+fruit:veto_appledouble = no
+fruit:convert_adouble = no
+# Otherwise a Mac sets its own modes, which would cut a team out.
+fruit:nfs_aces = no
 """
 _SHARED = """\
 oplocks = no
@@ -164,14 +178,14 @@ class Configuration:
         if self.home.exists():
             shutil.rmtree(self.home)
 
-    def write(self, table: Table) -> None:
+    def write(self, table: Table, *, macs: bool = True) -> None:
         """Write Samba's configuration files for the given shares and users, each atomically.
 
         Raises Malformed, OSError.
         """
         for user in table.users:
             check_user(user)
-        text = self._smb_conf(table.shares)
+        text = self._smb_conf(table.shares, macs=macs)
         for share in table.shares:
             if not self._link(share).is_symlink():
                 self._link(share).symlink_to(self.mountpoint / share.path.lstrip("/"))
@@ -185,8 +199,9 @@ class Configuration:
     def _link(self, share: Share) -> Path:
         return self.home / "shares" / _digest(share.path)
 
-    def _smb_conf(self, shares: Sequence[Share]) -> str:
-        text = _GLOBAL.format(home=self.home, port=self.port)
+    def _smb_conf(self, shares: Sequence[Share], *, macs: bool) -> str:
+        modules = f"shadow_copy2 {'fruit ' * macs}streams_xattr"
+        text = _GLOBAL.format(home=self.home, port=self.port, modules=modules) + _MACS * macs
         if self.host:
             text += f"interfaces = {ip_interface(self.host)}\nbind interfaces only = yes\n"
         for share in shares:
@@ -194,6 +209,7 @@ class Configuration:
             text += f"\n[{share.name}]\npath = {self._link(share)}\n"
             text += f"read only = {'yes' if share.read_only else 'no'}\n"
             text += _SMB_ONLY if share.smb_only else _SHARED
+            text += "fruit:time machine = yes\n" * share.time_machine
         return text
 
 

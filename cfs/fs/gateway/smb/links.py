@@ -18,11 +18,12 @@ MOUNT = Path("mount", *"_" * CLIMB_MAX)
 
 
 def check_target(target: bytes) -> None:
-    """Raise EACCES unless a link is relative, with at most `CLIMB_MAX` `..`, all at its start.
+    """Raise ELOOP unless a link is relative, with at most `CLIMB_MAX` `..`, all at its start.
 
-    A `..` after a name could continue from where another link has climbed to.
+    A `..` after a name could continue from where another link has climbed to. Samba treats
+    ELOOP like a broken link, which it deletes with its folder.
     """
     names = [name for name in target.split(b"/") if name not in {b"", b"."}]
     climbs = names.count(b"..")
     if target.startswith(b"/") or climbs > CLIMB_MAX or b".." in names[climbs:]:
-        raise FsError(errno.EACCES)
+        raise FsError(errno.ELOOP)

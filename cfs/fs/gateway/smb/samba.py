@@ -51,6 +51,19 @@ def check_machine() -> None:
         )
 
 
+def bind(host: str, port: int) -> socket.socket:
+    """Return a socket that listens at an address, or at all for "". Raises SambaError."""
+    both = not host and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if both or ":" in host else socket.AF_INET
+    try:
+        return socket.create_server((host, port), family=family, dualstack_ipv6=both)
+    except OSError as error:
+        raise SambaError(
+            f"cannot listen for SMB at {host}:{port}: {os.strerror(error.errno or 0)}; stop "
+            "any other SMB server ('systemctl mask --now smbd') or choose another address"
+        ) from None
+
+
 class _ServerId(msgspec.Struct):
     pid: str
 
@@ -72,23 +85,26 @@ class Samba:
         self._sid = "S-1-5-21-{}-{}-{}".format(*struct.unpack_from("<3I", cluster_id))
         self._process: trio.Process | None = None
         self._table = Table()
+        self._macs = True
 
     @property
     def running(self) -> bool:
         """Whether Samba was started and has not exited."""
         return self._process is not None and self._process.poll() is None
 
-    async def start(self, table: Table, device: int) -> None:
+    async def start(self, table: Table, device: int, *, macs: bool = True) -> None:
         """Start Samba, and return when it accepts connections. Raises SambaError, OSError.
 
-        `device` is the FUSE connection of the mount, which the watchdog keeps open.
+        `device` is the FUSE connection of the mount, which the watchdog keeps open. `macs` loads
+        the `fruit` module.
         """
         configuration = self._configuration
         await self.stop()
-        self._check_port()
+        # smbd sets SO_REUSEPORT, so it would share the port with another instance.
+        bind(configuration.host, configuration.port).close()
         configuration.create()
-        configuration.write(table)
-        self._table = table
+        configuration.write(table, macs=macs)
+        self._table, self._macs = table, macs
         await self._run("net", "setlocalsid", self._sid)  # users keep their SIDs at a failover
         command = [
             sys.executable,
@@ -133,7 +149,7 @@ class Samba:
         """Reload Samba's shares and users, and disconnect clients of changed or removed ones."""
         if table == self._table:
             return
-        self._configuration.write(table)
+        self._configuration.write(table, macs=self._macs)
         await self._run("smbcontrol", "smbd", "reload-config")
         if uids := {user.uid for user in set(self._table.users) - set(table.users)}:
             _terminate([row for row in await self._sessions() if row.uid in uids])
@@ -148,18 +164,6 @@ class Samba:
         """End the connections from these IPv4 addresses and ports, which releases their locks."""
         if names := {f"ipv4:{host}:{port}" for host, port in peers}:
             _terminate([row for row in await self._sessions() if row.hostname in names])
-
-    def _check_port(self) -> None:
-        """Refuse a port that is in use: smbd sets SO_REUSEPORT, so two instances would share it."""
-        host, port = self._configuration.host, self._configuration.port
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        try:
-            socket.create_server((host, port), family=family).close()
-        except OSError as error:
-            raise SambaError(
-                f"cannot listen for SMB at {host}:{port}: {os.strerror(error.errno or 0)}; stop "
-                "any other SMB server ('systemctl mask --now smbd') or choose another address"
-            ) from None
 
     async def _sessions(self) -> list[_Row]:
         return await self._status("--processes", "sessions")

@@ -3,34 +3,39 @@
 One loop polls the cluster, and another makes Samba match the last answer. They are separate so that
 Samba is restarted, and the SMB-only shares are withdrawn, while the cluster is unreachable.
 
+From feature level 7 only the holder of the lease runs Samba, and the other gateways forward their
+connections to it. Below, every gateway runs Samba, and the lease covers the SMB-only shares.
+
 This process serves the mount, so it must never access a path inside it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
 import math
-import stat
 from collections.abc import Awaitable, Callable
 from functools import partial
 from ipaddress import ip_address
 
 import trio
+from msgspec.structs import replace
 
-from cfs.core.api.cluster import ClusterMap
-from cfs.core.api.gateways import ServiceReport
-from cfs.core.api.smb import LEASE_S, POLL_S, Poll, PollReply, Table
-from cfs.core.errors import CfsError, FsError
-from cfs.core.ids import ROOT_INO
+from cfs.core.api.cluster import ClusterMap, Role
+from cfs.core.api.gateways import MISSING_MAX, ServiceReport
+from cfs.core.api.smb import LEASE_S, PATH_MAX, POLL_S, Poll, PollReply, Server, Table
+from cfs.core.errors import CfsError
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.attachment import MountOptions, detach
 from cfs.fs.gateway.fuse.kernel.mount import serve_mount
 from cfs.fs.gateway.fuse.kernel.mountpoint import Mountpoint, attach
 from cfs.fs.gateway.fuse.mount_table import stack
+from cfs.fs.gateway.served_paths import CHECK_S, ServedPaths
 from cfs.fs.gateway.service import listen_address
+from cfs.fs.gateway.smb import names
 from cfs.fs.gateway.smb.configuration import Configuration
+from cfs.fs.gateway.smb.forwarder import Forwarder
 from cfs.fs.gateway.smb.links import check_target
+from cfs.fs.gateway.smb.mount import SambaMount
 from cfs.fs.gateway.smb.previous_versions import names_by_time
 from cfs.fs.gateway.smb.samba import Samba, SambaError
 from cfs.net import interfaces
@@ -42,12 +47,9 @@ from cfs.net.workers import Worker
 SUPERVISE_S = 0.25
 RESTART_S = 2.0
 WITHDRAW_S = 2.0
-"""How long before its lease on SMB-only shares expires a gateway disconnects their clients."""
-PATH_CHECK_S = 2.0
-"""The time limit for checking the paths of SMB shares during one configuration poll.
-
-It keeps a slow shard from ending the lease.
-"""
+"""How long before its lease expires a gateway stops using it."""
+RESIGN_S = 3.0
+"""How long a gateway whose Samba does not start leaves the lease to the others."""
 
 
 class SmbService:
@@ -58,7 +60,7 @@ class SmbService:
         *,
         files: Files,
         configuration: Configuration,
-        cluster: ClusterMap,
+        cluster: Callable[[], ClusterMap],
         poll: Callable[[Poll], Awaitable[PollReply]],
     ) -> None:
         """Prepare the SMB service, which takes sole ownership of the given file system client.
@@ -68,21 +70,34 @@ class SmbService:
         self._worker = Worker("smb", has_problem=True)
         self._files = files
         self._configuration = configuration
-        self._options = MountOptions(name=f"cfs:{cluster.name}", signals=False)
+        self._options = MountOptions(name=f"cfs:{cluster().name}", signals=False)
         self._call = poll
-        self._samba = Samba(configuration, cluster.cluster_id)
+        self._samba = Samba(configuration, cluster().cluster_id)
+        self._cluster = cluster
+        self._adapter = SambaMount(files)
+        self._forwarder: Forwarder
         self._table, self._digest = Table(), b""
-        self._usable: dict[str, set[int]] = {}
-        """The inodes along each SMB share's path when last checked; empty for a non-directory."""
+        self._paths = ServedPaths(files, "smb_share_path_not_a_directory")
+        self._spelled: dict[str, str] = {}
+        """The usable paths of shares, as Samba has to spell them."""
         self._addresses: set[str] = set()
         self._stranded: set[tuple[str, int]] = set()
         """The peers of connections to a floating IP address that has moved away."""
         self._leased_until = -math.inf
         self._holding = False
         """Whether Samba may be serving the SMB-only shares."""
+        self._server: Server | None = None
+        """The holder of the lease at the last poll; None below feature level 7."""
+        self._samba_epoch: int | None = None
+        """The epoch of the lease under which Samba was started."""
+        self._address_in_cluster = ""
+        self._start_error = ""
+        self._resigns_until = -math.inf
         files.restrict_links(check_target)
         files.name_snapshots(
-            lambda snapshots: names_by_time(snapshots, set[int]().union(*self._usable.values()))
+            lambda snapshots: names_by_time(
+                snapshots, set[int]().union(*self._paths.inodes.values())
+            )
         )
 
     async def run(
@@ -93,6 +108,7 @@ class SmbService:
         mounted = await trio.to_thread.run_sync(self._mount)
         try:
             async with open_tasks() as tasks:
+                self._forwarder = Forwarder(tasks, self._configuration.port)
                 await tasks.start(self._serve_mount, mounted)
                 await self._serve_samba(mounted.device, stopped, task_status.started)
                 tasks.cancel_scope.cancel()
@@ -106,28 +122,30 @@ class SmbService:
     def report(self) -> ServiceReport:
         """Return the listen address, the connected clients and Samba's last error."""
         host, port = self._configuration.host, self._configuration.port
-        clients = tuple(sorted({address for address, _ in self._peers(host)}))
+        peers = self._peers([host, *self._addresses] if host else None)
         return ServiceReport(
             protocol="smb",
             listen=listen_address(host, port),
-            clients=clients,
-            error=self._worker.last_error,
+            clients=tuple(sorted({address for address, _ in peers})),
+            error=self._worker.last_error or self._start_error or self._forwarder.error,
+            missing=tuple(self._paths.missing[:MISSING_MAX]),
         )
 
     async def address_gained(self, address: str) -> None:
         """Record that this gateway has acquired a floating IP address for SMB clients.
 
-        Samba's wildcard socket already accepts connections on it.
+        Unless a wildcard socket already accepts connections there, the forwarder soon does.
         """
         self._addresses.add(address)
 
     async def address_lost(self, address: str) -> None:
         """Close the connections to a service address, so that their locks are released."""
         self._addresses.discard(address)
-        self._stranded |= self._peers(address)
+        self._stranded |= self._peers([address])
+        self._forwarder.abandon(address)
 
-    def _peers(self, host: str) -> set[tuple[str, int]]:
-        established = interfaces.connections([host] if host else None)
+    def _peers(self, hosts: list[str] | None) -> set[tuple[str, int]]:
+        established = interfaces.connections(hosts)
         return {row[2:] for row in established if row[1] == self._configuration.port}
 
     def _mount(self) -> Mountpoint:
@@ -148,6 +166,7 @@ class SmbService:
             mounted.path,
             options=self._options,
             attached=mounted,
+            adapter=self._adapter,
             task_status=task_status,
         )
         await trio.lowlevel.checkpoint()
@@ -181,58 +200,113 @@ class SmbService:
                 await stopped.wait()
                 tasks.cancel_scope.cancel()
         finally:
-            await self._samba.stop()
+            await self._stop_samba()
+        if self._server is not None:
+            with trio.move_on_after(RESIGN_S), contextlib.suppress(CfsError):  # or it expires
+                await self._call(Poll(digest=self._digest, resigns=True))
 
     async def _poll(self) -> None:
         sent = trio.current_time()
-        address = min((int(ip_address(one)) for one in self._addresses), default=None)
-        holding = self._holding or sent < self._leased_until
-        reply = await self._call(Poll(digest=self._digest, holding=holding, address=address))
+        resigns = self._server is not None and sent < self._resigns_until
+        if resigns:
+            self._leased_until = -math.inf
+            self._adapter.fence.reset()
+        request = Poll(
+            digest=self._digest,
+            holding=self._holding or sent < self._leased_until,
+            address=min((int(ip_address(one)) for one in self._addresses), default=None),
+            host=self._configuration.host or await self._own_address(),
+            port=self._configuration.port,
+            resigns=resigns,
+        )
+        reply = await self._call(request)
         self._leased_until = sent + LEASE_S - WITHDRAW_S if reply.leased else -math.inf
+        self._server, self._adapter.macs = reply.server, reply.server is not None
+        self._renew_fence()
         if reply.table is not None:
             self._table, self._digest = reply.table, reply.digest
-        paths = {share.path for share in self._table.shares}
-        self._usable = {path: self._usable[path] for path in paths & self._usable.keys()}
-        with trio.move_on_after(PATH_CHECK_S):
-            for path in paths:
-                usable = await self._directories_of(path)
-                if not usable and self._usable.get(path, True):
-                    LOG.warning("smb_share_path_not_a_directory", path=path)
-                self._usable[path] = usable
+        await self._paths.refresh({share.path for share in self._table.shares})
+        usable = {path: inodes for path, inodes in self._paths.inodes.items() if inodes}
+        self._spelled = {path: self._spelled[path] for path in usable.keys() & self._spelled}
+        with trio.move_on_after(CHECK_S):
+            for path, inodes in usable.items():
+                self._spelled[path] = await self._spell(path, inodes)
 
-    async def _directories_of(self, path: str) -> set[int]:
-        """Walk a path without following links, which Samba would follow to another directory."""
-        inodes: list[int] = [ROOT_INO]
-        for name in filter(None, path.encode().split(b"/")):
-            try:
-                attr = await self._files.lookup(inodes[-1], name)
-            except FsError as error:
-                if error.errno in (errno.ETIMEDOUT, errno.EIO):
-                    raise
-                return set()
-            if not stat.S_ISDIR(attr.mode):
-                return set()
-            inodes.append(attr.ino)
-        return set(inodes)
+    async def _own_address(self) -> str:
+        """Return this machine's address in the cluster's network."""
+        if not self._address_in_cluster:
+            hosts = [node.host for node in self._cluster().nodes if node.role == Role.META]
+            self._address_in_cluster = await interfaces.source_towards(hosts)
+        return self._address_in_cluster
+
+    async def _spell(self, path: str, inodes: tuple[int, ...]) -> str:
+        """Return a path as listings show it, so that the kernel has one name for a directory."""
+        if not self._adapter.macs:
+            return path
+        entries = zip(inodes, filter(None, path.encode().split(b"/")), strict=False)
+        spelled = b"/".join([await names.shown_in(self._files, *entry) for entry in entries])
+        return f"/{spelled.decode()}" if len(spelled) < PATH_MAX else path
 
     async def _supervise(self, device: int) -> None:
+        """Run Samba or forward, as the last poll says."""
+        host, port = self._configuration.host, self._configuration.port
+        extra = self._addresses - {host} if host else set()
+        if self._samba_epoch != self._epoch():
+            await self._stop_samba()  # its locks and share modes may have been granted again
+        if (epoch := self._epoch()) is None:
+            other = self._server if self._server and self._server.gateway else None
+            self._start_error = "" if other else self._start_error
+            self._holding, self._stranded = False, set()
+            self._forwarder.send_to(other)
+            self._forwarder.listen_at({host, *extra})
+            return
+        self._forwarder.listen_at(extra)
+        await self._run_samba(device, epoch)
+        self._forwarder.send_to(Server(gateway="(this one)", host=host or "127.0.0.1", port=port))
+        self._renew_fence()
+
+    def _renew_fence(self) -> None:
+        if (epoch := self._epoch()) is not None and epoch == self._samba_epoch:
+            self._adapter.fence.open_until(self._leased_until if epoch else math.inf)
+
+    def _epoch(self) -> int | None:
+        """Return the epoch of this gateway's lease, even if expired; 0 if it needs none."""
+        if self._server is None:
+            return 0
+        return self._server.epoch if self._leased_until > -math.inf else None
+
+    async def _stop_samba(self) -> None:
+        self._samba_epoch = None
+        self._adapter.fence.open_until(-math.inf)
+        await self._samba.stop()
+        self._adapter.fence.reset()
+
+    async def _run_samba(self, device: int, epoch: int) -> None:
         leased = trio.current_time() < self._leased_until
         self._holding |= leased
         shares = tuple(
-            share
+            replace(share, path=self._spelled[share.path])
             for share in self._table.shares
-            if self._usable.get(share.path) and (leased or not share.smb_only)
+            if share.path in self._spelled and (leased or not share.smb_only)
         )
-        table = Table(shares=shares, users=self._table.users)
+        table = replace(self._table, shares=shares)
         stranded, self._stranded = self._stranded, set()
-        if self._samba.running:
+        if self._samba.running and self._samba_epoch == epoch:
             try:
                 await self._samba.apply(table)
                 await self._samba.disconnect(stranded)
             except (CfsError, OSError):
-                await self._samba.stop()  # it may still be serving a removed share or user
+                await self._stop_samba()  # it may still be serving a removed share or user
                 raise
         else:
-            await self._samba.start(table, device)
+            await self._stop_samba()
+            self._forwarder.send_to(None)
+            try:
+                await self._samba.start(table, device, macs=epoch > 0)
+            except (CfsError, OSError) as error:
+                self._start_error = str(error)
+                self._resigns_until = trio.current_time() + RESIGN_S
+                raise
+            self._samba_epoch, self._start_error = epoch, ""
             LOG.info("samba_started", configuration=str(self._configuration.file))
         self._holding = leased

@@ -67,7 +67,8 @@ def _report(leader: ShardLeader, ino: int, queues: dict[int, list[_Wait]]) -> Ge
     for flock in (False, True):
         kind = "flock" if flock else "POSIX lock"
         for lock in file_locks.holders(state, ino, flock=flock):
-            description = kind if flock else f"{kind} {lock.start}-{lock.end} of pid {lock.pid}"
+            pid = lock.pid & 0xFFFF_FFFF  # the rest is a mark of the NFS gateway
+            description = kind if flock else f"{kind} {lock.start}-{lock.end} of pid {pid}"
             if lock.owner == BLANKET:
                 description = f"{kind}s granted by the client itself"
             held.setdefault(lock.session, []).append(description)

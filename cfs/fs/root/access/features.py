@@ -7,9 +7,9 @@ from collections.abc import Callable
 from cfs.fs.root.access.api_tokens import TOKENS, ApiTokenCommands
 from cfs.fs.root.access.gateways import REGISTRY, Gateways
 from cfs.fs.root.access.nfs import EXPORTS, NfsCommands
-from cfs.fs.root.access.problems import failures, unserved
+from cfs.fs.root.access.problems import failures, missing_paths, unserved
 from cfs.fs.root.access.s3 import ACCESS, S3Commands
-from cfs.fs.root.access.smb import SMB, SmbCommands
+from cfs.fs.root.access.smb import SERVER, SMB, SmbCommands
 from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.runtime import Runtime
 
@@ -21,14 +21,14 @@ class Access:
         replica, vault, entropy = runtime.replica, runtime.vault, runtime.entropy
         s3 = S3Commands(replica=replica, vault=vault, clock=runtime.time, entropy=entropy)
         nfs = NfsCommands(replica=replica, vault=vault, paths=runtime.paths, entropy=entropy)
-        smb = SmbCommands(replica, vault)
+        smb = SmbCommands(replica, vault, in_maintenance)
         self.gateways = gateways = Gateways(replica, vault, in_maintenance)
         tokens = ApiTokenCommands(replica, vault, entropy)
         self.features = (
             Feature(tables=[TOKENS], commands=tokens.table, notes=tokens.problems),
             Feature(tables=[ACCESS], commands=s3.table),
             Feature(tables=[EXPORTS], commands=nfs.table),
-            Feature(tables=[SMB], commands=smb.table, handlers=smb.handlers),
+            Feature(tables=[SMB, SERVER], commands=smb.table, handlers=smb.handlers),
             Feature(
                 tables=[REGISTRY],
                 commands=gateways.table,
@@ -36,4 +36,5 @@ class Access:
                 troubles=lambda: unserved(gateways.status()[1]),
                 notes=lambda: failures(gateways.status()[0]),
             ),
+            Feature(notes=lambda: missing_paths(gateways.status()[0])),
         )

@@ -66,14 +66,13 @@ class NfsCommands:
             for network in networks
         )
         async with self._exports.locked() as table:
-            if any(e.path == path and e.ino != ino for e in table.exports):
-                raise Refused(
-                    f"{path} is the export of a directory that was since moved or removed: "
-                    "run cfs nfs export remove first"
-                )
             if set(added) <= set(table.exports):
                 return admin.NfsExports(exports=added)
-            kept = tuple(e for e in table.exports if e.ino != ino or e.network not in networks)
+            kept = tuple(
+                replace(e, ino=ino) if e.path == path else e
+                for e in table.exports
+                if e.path != path or e.network not in networks
+            )
             if len(kept) + len(added) > EXPORTS_MAX:
                 raise Refused(f"the limit of {EXPORTS_MAX} exports is reached; remove some")
             key = table.handle_key or self._entropy.random_bytes(HANDLE_KEY_BYTES)

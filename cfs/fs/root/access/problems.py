@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
+from cfs.fs.display.escaping import one_line
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.problems import Problem
 
@@ -19,6 +20,20 @@ def unserved(addresses: Sequence[AddressStatus]) -> tuple[Problem, ...]:
         for a in addresses
         if not a.gateway
     )
+
+
+def missing_paths(gateways: Sequence[GatewayStatus]) -> tuple[Problem, ...]:
+    """Report the exports and shares whose path does not lead to a directory."""
+    missing = {(s.protocol, path) for g in gateways for s in g.services for path in s.missing}
+    problems = []
+    for protocol, path in sorted(missing):
+        noun = "export" if protocol == "nfs" else "share"
+        message = (
+            f"the {protocol.upper()} {noun} of {one_line(path)} is not served, because that is "
+            f"not a directory: restore it, or run cfs {protocol} {noun} remove"
+        )
+        problems.append(Problem(kinds.SHARE_UNSERVED, message))
+    return tuple(problems)
 
 
 def failures(gateways: Sequence[GatewayStatus]) -> tuple[Problem, ...]:

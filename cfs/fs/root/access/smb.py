@@ -1,7 +1,8 @@
 """Administrative commands for SMB shares and users, and the poll of SMB gateways.
 
 The table (`cfs.core.api.smb.Table`) is one secret of the root group, wrapped under the master key:
-a msgpack array [1, shares, users]. Only the leader changes it, one change at a time.
+a msgpack array [1, shares, users]. Only the leader changes it, one change at a time. From
+feature level 7, another secret names the gateway that serves the shares: [1, `Server`].
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any
 import trio
 from msgspec.structs import asdict, replace
 
+from cfs.core import levels
 from cfs.core.api import admin, smb
 from cfs.core.api.methods import ROOT_SMB
 from cfs.core.errors import NotFound, Refused
@@ -35,14 +37,20 @@ _FORMAT = Format(
 SMB = StoredTable(
     "smb", smb.Table, _FORMAT, feature="SMB", inline=("shares", "users"), in_backup=True
 )
+_SERVER_FORMAT = Format("the gateway that serves SMB", "SMB pauses", levels=(levels.OFFICE,))
+SERVER = StoredTable("smb-server", smb.Server, _SERVER_FORMAT, feature="SMB")
 
 
 class SmbCommands:
     """Handles the SMB commands and polls on the root Raft leader."""
 
-    def __init__(self, replica: RootReplica, vault: Vault) -> None:
+    def __init__(
+        self, replica: RootReplica, vault: Vault, in_maintenance: Callable[[], frozenset[str]]
+    ) -> None:
+        self._in_maintenance = in_maintenance
         self._replica = replica
         self._stored = Stored(SMB, replica, vault)
+        self._server = Stored(SERVER, replica, vault)
         self._lease = SmbLease()
         self.table: Table = {
             admin.SmbShareAdd: self._add_share,
@@ -57,11 +65,33 @@ class SmbCommands:
     async def _poll(self, context: Context, request: smb.Poll, _payload: Any) -> smb.PollReply:
         table = await self._read()
         digest = hashlib.sha256(SMB.encode(table)).digest()
-        leased = self._lease.poll(
-            context.peer.name, request, term=self._replica.require().term, now=trio.current_time()
-        )
         changed = None if digest == request.digest else table
-        return smb.PollReply(digest=digest, table=changed, leased=leased)
+        name, leader, now = context.peer.name, self._replica.require(), trio.current_time()
+        if leader.level < levels.OFFICE:
+            leased = self._lease.poll(name, request, term=leader.term, now=now)
+            return smb.PollReply(digest=digest, table=changed, leased=leased)
+        server, self._lease.avoided = self._server.get(), self._in_maintenance()
+        first = not server.gateway and not any(share.smb_only for share in table.shares)
+        leased = self._lease.poll_for_all(
+            name, request, term=leader.term, now=now, recorded=None if first else server.gateway
+        )
+        if leased:
+            server = await self._record(
+                smb.Server(gateway=name, host=request.host, port=request.port)
+            )
+        elif server.gateway == name or not self._lease.is_held(now):
+            server = smb.Server()
+        return smb.PollReply(digest=digest, table=changed, leased=leased, server=server)
+
+    async def _record(self, holder: smb.Server) -> smb.Server:
+        """Store the holder of the lease, unless it is unchanged, and return it with its epoch."""
+        stored = self._server.get()
+        if replace(holder, epoch=stored.epoch) != stored:
+            async with self._server.locked() as latest:
+                if replace(holder, epoch=latest.epoch) != latest:
+                    await self._server.put(replace(holder, epoch=latest.epoch + 1))
+                return self._server.get()
+        return stored
 
     async def _add_share(self, request: admin.SmbShareAdd, _by: str) -> admin.SmbChange:
         return await self._change(lambda table: with_share(table, smb.Share(**asdict(request))))

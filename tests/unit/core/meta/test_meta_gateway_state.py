@@ -67,3 +67,14 @@ def test_host_operations_cannot_reach_sessions_and_need_level_4_and_write_access
 def test_stored_bytes():
     assert RANGES.encode(Ranges((Range(0, 9, 1, 7),), 3), 1).hex() == "01000000019291940009010703"
     assert keys.receipt(b"id") + keys.receipt_by_age(2, b"id") == b"RidQ\0\0\0\0\0\0\0\2id"
+
+
+def test_a_conditional_unlock_releases_only_the_lock_with_that_pid():
+    world = World()
+    ino = world.op(create(0))[0].ino
+    world.op(Lock(ino=ino, owner=1, kind=int(LockKind.WRITE), pid=7, host=HOST))
+    for pid, left in (8, 1), (7, 0):
+        unlock = Lock(ino=ino, owner=1, kind=int(LockKind.NONE), host=HOST, only_pid=pid)
+        assert levels.needed(unlock) == 7
+        world.op(unlock)
+        assert len(list(file_locks.holders(world.kvs[0], ino, flock=False))) == left

@@ -102,3 +102,46 @@ def test_two_gateways_never_hold_the_lease_together():
         assert len(current) <= 1
         holders.update(current)
     assert holders == set("abc")
+
+
+def test_from_level_7_the_lease_moves_only_when_its_holder_is_silent_or_leaves():
+    lease = SmbLease()
+
+    def poll(name, now, term=1, recorded="a", **fields):
+        return lease.poll_for_all(name, Poll(**fields), term=term, now=now, recorded=recorded)
+
+    assert poll("a", 0, recorded=None, address=8)
+    for now in range(1, 40):  # a gateway with a lower address starts, and the leader changes
+        assert not poll("b", now, term=1 + now // 20, address=7)
+        assert poll("a", now, term=1 + now // 20, address=8)
+    assert [now for now in range(40, 51) if poll("b", now, term=2)] == [49, 50]
+    assert not poll("a", 51, term=2)
+    assert not poll("b", 52, term=2, resigns=True)
+    assert poll("a", 52, term=2)
+    lease.avoided = frozenset("a")
+    assert poll("a", 53, term=2, holding=True)
+    assert not poll("b", 53, term=2)
+    assert not poll("a", 54, term=2, holding=True)
+    assert not poll("b", 54, term=2)
+    assert not poll("a", 55, term=2)
+    assert poll("b", 55, term=2)
+
+
+def test_from_level_7_two_gateways_never_hold_the_lease_together():
+    chance, lease, term, now, recorded = random.Random(1), SmbLease(), 1, 0.0, None
+    expires, holders = dict.fromkeys("abc", 0.0), set()
+    for _ in range(20_000):
+        now += chance.expovariate(0.5)
+        term += chance.random() < 0.05
+        name, resigns = chance.choice("abc"), chance.random() < 0.02
+        lease.avoided = frozenset(chance.choices("abc", k=chance.random() < 0.1))
+        holding, address = now < expires[name], chance.choice([None, 1, 2])
+        request = Poll(holding=holding, address=address, resigns=resigns)
+        granted = lease.poll_for_all(name, request, term=term, now=now, recorded=recorded)
+        recorded = name if granted else recorded
+        if resigns or chance.random() < 0.8:  # otherwise the reply is lost
+            expires[name] = now + LEASE_S if granted else 0.0
+        current = [name for name in expires if now < expires[name]]
+        assert len(current) <= 1
+        holders.update(current)
+    assert holders == set("abc")

@@ -51,6 +51,10 @@ VALUES = {
         shares=(smb_api.Share(name="s", path="/p"),),
         users=(smb_api.User(name="u", uid=1, gid=2, nt_hash=b"h"),),
     ),
+    "smb/time-machine": smb_api.Table(
+        shares=(smb_api.Share(name="s", path="/p", smb_only=True, time_machine=True),)
+    ),
+    "smb-server": smb_api.Server(gateway="g", host="h", port=445, epoch=2),
     "gateways": gateways.Registry(addresses=("192.0.2.10",), names=("g",)),
     "gateways/domains": gateways.Registry(domains=("example.com",)),
     "tier": tier.TierConfig(
@@ -76,6 +80,7 @@ TABLES = {
         s3.ACCESS,
         nfs.EXPORTS,
         smb.SMB,
+        smb.SERVER,
         gateways.REGISTRY,
         tier_settings.CONFIG,
         catalog.CATALOG,

@@ -16,6 +16,7 @@ file_flags    the ioctls of lsattr and chattr
 operations    the dispatch table
 metering      wraps the dispatch table to collect metrics
 restrictions  wraps the dispatch table for subdirectory and read-only mounts
+adapter       lets a gateway wrap the dispatch table of its private mount
 prefetch      fills the page cache around random reads
 notify        sends cache notifications to the kernel
 signals       detects callers that are being killed

@@ -14,6 +14,8 @@ from __future__ import annotations
 import errno
 import stat
 from bisect import bisect_right
+from collections.abc import Callable
+from functools import partial
 from operator import attrgetter
 
 from cfs.core.api.meta import Attr, Caller
@@ -75,9 +77,10 @@ class _Listing:
 class _Page:
     """A READDIR or READDIRPLUS reply under construction."""
 
-    __slots__ = ("free_bytes", "parts", "plus", "renumber")
+    __slots__ = ("free_bytes", "parts", "plus", "renumber", "shown")
 
     def __init__(self, size: int, *, plus: bool, renumber: bool) -> None:
+        self.shown: Callable[[bytes], bytes] | None = None
         self.renumber = renumber
         self.parts: list[bytes] = []
         self.free_bytes = size
@@ -85,6 +88,8 @@ class _Page:
 
     def fits(self, name: bytes) -> bool:
         """Reserve space for a directory entry; return False if the FUSE reply is full."""
+        if self.shown is not None:
+            name = self.shown(name)
         size = (DIRENT_SIZE + len(name) + 7) & ~7
         if self.plus:
             size += ENTRY_SIZE
@@ -95,6 +100,8 @@ class _Page:
 
     def add(self, ino: int, cookie: int, kind: int, name: bytes, entry: bytes = NO_ENTRY) -> None:
         """Append a directory entry to a readdir reply in which its space is reserved."""
+        if self.shown is not None:
+            name = self.shown(name)
         if self.plus:
             self.parts.append(entry)
         self.parts.append(message.dirent(reported(ino, renumber=self.renumber), cookie, kind, name))
@@ -157,7 +164,7 @@ class Directories(Handlers):
         handle, cookie, size, *_ = request.fields
         listing = self._listing_of(handle)
         names = self.files.try_names(listing.ino)
-        page = _Page(size, plus=False, renumber=self.replies.renumber)
+        page = self._page(listing.ino, size, plus=False)
         if names is None:
             return self._list(handle, cookie, page)
         if cookie < COOKIE_PARENT:
@@ -173,7 +180,7 @@ class Directories(Handlers):
         """Handle FUSE READDIRPLUS: entries with attributes, each counted as a LOOKUP."""
         handle, cookie, size, *_ = request.fields
         listing = self._listing_of(handle)
-        page = _Page(size, plus=True, renumber=self.replies.renumber)
+        page = self._page(listing.ino, size, plus=True)
         directory = self.files.try_getattr(listing.ino)
         if directory is None:
             return self._list(handle, cookie, page)
@@ -190,6 +197,17 @@ class Directories(Handlers):
         elif self._add_buffered(page, listing) and not page.parts:
             return self._list(handle, cookie, page)  # every buffered entry has been removed
         return page.encode()
+
+    def _page(self, parent: int, size: int, *, plus: bool) -> _Page:
+        page = _Page(size, plus=plus, renumber=self.replies.renumber)
+        if self.replies.shown is not None:
+            page.shown = partial(self._shown, self.replies.shown, parent)
+        return page
+
+    def _shown(self, translate: Callable[[bytes], bytes], parent: int, name: bytes) -> bytes:
+        """Translate a name, unless another entry is known to have the result as its name."""
+        shown = translate(name)
+        return name if shown != name and self.files.said(parent, shown) else shown
 
     async def _list(self, handle: int, cookie: int, page: _Page) -> bytes:
         """Fill a readdir reply with entries that must be fetched from the metadata shard."""
@@ -241,6 +259,7 @@ class Directories(Handlers):
         return not (
             self.invalidator.padding_hides(attr.ino, attr.size)
             or self.aliases.has_moved(attr.ino, parent, name)
+            or (self.replies.shown is not None and self.replies.shown(name) != name)
         )
 
     def _add_cached(self, page: _Page, parent: int, cached: list[Listed]) -> None:

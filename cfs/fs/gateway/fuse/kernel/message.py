@@ -181,6 +181,11 @@ def attributes(attr: Attr, attr_s: float, *, renumber: bool = False) -> bytes:
     return _ATTRS.pack(whole, int((attr_s - whole) * _NS), 0, *_attr(attr, renumber=renumber))
 
 
+def uncached(reply: bytes) -> bytes:
+    """Return an attribute reply with a cache timeout of zero."""
+    return bytes(12) + reply[12:]
+
+
 def dirent(ino: int, cookie: int, kind: int, name: bytes) -> bytes:
     """Encode an entry of READDIR; `kind`: file type bits of a mode."""
     size = len(name)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import math
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 import structlog
 import trio
@@ -24,6 +24,7 @@ from cfs.fs.gateway.fuse.attachment import MountOptions, abort, device_of, raise
 from cfs.fs.gateway.fuse.callers import ROOT_NODE, Callers, is_elsewhere, with_root_node
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import restrictions
+from cfs.fs.gateway.fuse.kernel.adapter import Adapter
 from cfs.fs.gateway.fuse.kernel.entries import Entries
 from cfs.fs.gateway.fuse.kernel.flags import Init
 from cfs.fs.gateway.fuse.kernel.handover import (
@@ -63,6 +64,7 @@ async def serve_mount(
     taken: InheritedMount | None = None,
     attached: Mountpoint | None = None,
     meter: Meter | None = None,
+    adapter: Adapter | None = None,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Mount the file system and serve until unmounted, SIGTERM, SIGINT or cancelled.
@@ -85,7 +87,9 @@ async def serve_mount(
         mounted = Mountpoint(mountpoint, taken.device, guard=taken.guard)
     device = device_of(mountpoint)
     revived = keeper is not None and keeper.is_revival
-    operations, session, notifier = build(files, mounted.device, options, meter, revived=revived)
+    operations, session, notifier = build(
+        files, mounted.device, options, meter, revived=revived, adapter=adapter
+    )
     invalidator = operations.replies.invalidator
     if taken is not None:
         operations.restore(taken.state)
@@ -132,6 +136,7 @@ def build(
     meter: Meter | None = None,
     *,
     revived: bool = False,
+    adapter: Adapter | None = None,
 ) -> tuple[Operations, Relay, Notifier]:
     """Build the handlers, session and notifier for a FUSE connection."""
     inodes = Inodes(options.root)
@@ -139,7 +144,8 @@ def build(
     files.handles.is_elsewhere = is_elsewhere
     inodes.on_cache = files.client.recovery_log.cached
     notifier = Notifier(device)
-    entries = Entries(with_root_node(options.root, notifier.expire))
+    expire = notifier.expire if adapter is None else functools.partial(_expire, notifier, adapter)
+    entries = Entries(with_root_node(options.root, expire))
     invalidator = Invalidator(
         inodes,
         with_root_node(options.root, notifier.drop),
@@ -166,6 +172,8 @@ def build(
         operations.replies.root = operations.replies.control.root = options.root
         table = restrictions.confined(table, options.root, inodes)
         wanted &= ~Init.EXPORT_SUPPORT
+    if adapter is not None:
+        table, operations.replies.shown = adapter.wrap(table), adapter.shown
     if meter is not None:
         table = meter.wrap(table)
     fetcher = files.client.fetches
@@ -180,7 +188,8 @@ def build(
     )
     if isinstance(session, SyncingSession) and native is not None:
         session.share(files, native, operations.replies.prefetcher, meter)
-        session.allow_bursts(invalidator)
+        if adapter is None:  # a burst would bypass it
+            session.allow_bursts(invalidator)
     return operations, session, notifier
 
 
@@ -295,3 +304,8 @@ class MountTransfer:
             self._session.unanswered = state.unanswered
         elif self._operations.flags & Init.HAS_RESEND:
             self._notifier.resend()
+
+
+def _expire(notifier: Notifier, adapter: Adapter, parent: int, names: Collection[bytes]) -> None:
+    """Expire directory entries under both of the names by which the kernel may know them."""
+    notifier.expire(parent, {*names, *map(adapter.shown, names)})

@@ -58,6 +58,8 @@ class Replies:
         self.moves = MovedDirectories(files, self.aliases)
         self.renumber = False
         """The mount option that gives inodes from before feature level 6 distinct low bits."""
+        self.shown: Callable[[bytes], bytes] | None = None
+        """Translates the names in listings; see `adapter`."""
         self.root = 0
         """The root inode of a subdirectory mount; 0 if the whole file system is mounted."""
 

@@ -21,7 +21,7 @@ from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.fs.gateway.read_only import opens_for_change, refuse_change
 from cfs.fs.gateway.subtree import inode_in
 
-_CHANGES = (
+CHANGES = (
     Opcode.SETATTR,
     Opcode.SYMLINK,
     Opcode.MKNOD,
@@ -63,7 +63,7 @@ def read_only(table: dict[int, Handler]) -> dict[int, Handler]:
 
     return {
         **table,
-        **dict.fromkeys(_CHANGES, refuse_change),
+        **dict.fromkeys(CHANGES, refuse_change),
         Opcode.OPEN: open_to_read,
         Opcode.IOCTL: control,
     }

@@ -381,6 +381,12 @@ GATEWAY_FAILING = Kind(
     fact="a gateway cannot serve one of its protocols or service addresses",
     action="read the gateway's log",
 )
+SHARE_UNSERVED = Kind(
+    name="share_unserved",
+    severity=WARNING,
+    fact="the path of an NFS export or SMB share does not lead to a directory",
+    action="restore the directory, or remove the export or share",
+)
 
 # --- reports
 

@@ -1,0 +1,55 @@
+"""How the gateway's private mount differs from an ordinary one; a `fuse.kernel.adapter.Adapter`."""
+
+from __future__ import annotations
+
+import stat
+from functools import partial
+
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.fuse.kernel.adapter import Table
+from cfs.fs.gateway.fuse.kernel.message import Request
+from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
+from cfs.fs.gateway.smb import forks, names
+from cfs.fs.gateway.smb.durability import durable
+from cfs.fs.gateway.smb.fence import Fence
+
+
+class SambaMount:
+    """Stacks the fence, the clients' spelling, fork conversion, team modes and durability."""
+
+    def __init__(self, files: Files) -> None:
+        self.fence = Fence(files)
+        self.macs = False
+        """Whether names and forks are translated, which gateways of earlier releases do not do."""
+        self._files = files
+
+    def wrap(self, table: Table) -> Table:
+        plain = durable(table, self._files)
+        plain[Opcode.CREATE] = partial(_for_team, plain[Opcode.CREATE], 1, 0o776)
+        plain[Opcode.MKDIR] = partial(_for_team, plain[Opcode.MKDIR], 0, 0o777)
+        for_macs = names.translating(forks.converting(plain, self._files), self._files)
+        either: Table = {
+            code: partial(self._choose, plain[code], handler)
+            for code, handler in for_macs.items()
+            if handler is not plain[code]
+        }
+        return self.fence.wrap(plain | either)
+
+    def shown(self, name: bytes) -> bytes:
+        return names.shown(name) if self.macs else name
+
+    def _choose(self, plain: Handler, for_macs: Handler, request: Request) -> HandlerResult:
+        return (for_macs if self.macs else plain)(request)
+
+
+def _for_team(create: Handler, field: int, widest: int, request: Request) -> HandlerResult:
+    """Turn Samba's `create mask` into a umask, so that a default ACL overrides it.
+
+    Samba would cut the ACL's mask down to it, and a team could not write to each other's files.
+    """
+    fields = list(request.fields)
+    mode, umask = fields[field : field + 2]
+    fields[field : field + 2] = mode | widest, umask | (0o777 & ~stat.S_IMODE(mode))
+    request.fields = tuple(fields)
+    return create(request)
