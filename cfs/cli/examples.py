@@ -289,6 +289,8 @@ cfs node add d-disk --node-dir /srv/d/node --host d.example --port 7101 --disk /
 cfs node drain b-disk
 # Cancel the drain
 cfs node drain b-disk --undo
+# Empty and release one disk, while b-disk serves
+cfs node drain b-disk --disk /srv/cfs2
 # Rebuild the data of the failed node b-disk now
 cfs node out b-disk
 # Remove b-disk after draining it

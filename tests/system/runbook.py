@@ -39,7 +39,7 @@ def compare(command, documented, printed):
 def paths_of(cluster):
     """Map the paths that the manual uses to those of a test cluster."""
     storage = cluster.state / "storage1"
-    (disk,) = SystemPorts(storage).disks()
+    disk = SystemPorts(storage).disks()[0]
     return {
         "/srv/cfs": Path(disk.path),
         "/var/lib/cfs/storage": storage,

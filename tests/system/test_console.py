@@ -44,7 +44,7 @@ LEAST_ROLE = {
     "operator": {
         "GET": "events shares snapshots snapshots/files trash usage contention cost",
         "POST": "jobs jobs/control nodes/drain nodes/undrain site/pause site/resume "
-        "nodes/maintenance nodes/maintenance/end "
+        "nodes/maintenance nodes/maintenance/end disks/drain disks/undrain "
         "gateways/forget snapshots snapshots/restore trash/restore",
     },
     "administrator": {

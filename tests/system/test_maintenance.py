@@ -8,7 +8,7 @@ from tests.system import redundancy
 from tests.system.cluster import cfs, until
 from tests.system.conftest import running
 from tests.system.runbook import runbook
-from tests.system.under_load import WAIT_S, kill, start, under_load
+from tests.system.under_load import WAIT_S, audited, kill, start, under_load
 
 pytestmark = pytest.mark.acceptance
 
@@ -23,13 +23,6 @@ def states(cluster):
 
 def wait_for_state(cluster, name, state):
     until(lambda: states(cluster)[name] == state, seconds=WAIT_S, what=f"{name} is {state}")
-
-
-def audited(cluster, action):
-    """Return the arguments of an action's successful entries in the audit log."""
-    lines = redundancy.admin(cluster, "audit", "--json").stdout.splitlines()
-    entries = map(json.loads, lines)
-    return [e["arguments"] for e in entries if (e["action"], e["outcome"]) == (action, "ok")]
 
 
 def test_a_machine_hands_over_and_is_not_rebuilt_until_its_time_is_over(tmp_path):

@@ -10,11 +10,12 @@ The block fails if a write fails or hangs, or if a new client reads anything but
 
 import contextlib
 import itertools
+import json
 
 from cfs.fs.node import processes
 from tests.system.cluster import cfs, until
 from tests.system.nodes import assert_same, write_tree
-from tests.system.redundancy import Load
+from tests.system.redundancy import Load, admin
 
 WAIT_S = 180
 STEPS = 5
@@ -39,6 +40,27 @@ def start(cluster, *names):
         directory, role = cluster.state / name, name.rstrip("0123456789")
         output = directory / "log/output.log"
         processes.start(["serve", role, "--dir", str(directory)], directory, output)
+
+
+def audited(cluster, action):
+    """Return the arguments of an action's successful entries in the audit log."""
+    lines = admin(cluster, "audit", "--json").stdout.splitlines()
+    entries = map(json.loads, lines)
+    return [e["arguments"] for e in entries if (e["action"], e["outcome"]) == (action, "ok")]
+
+
+def root_leader(cluster):
+    """Return the name of the node that leads the root group."""
+    for node in cluster.status()["nodes"]:
+        groups = node["heartbeat"]["groups"] if node["heartbeat"] else ()
+        if any((group["group"], group["role"]) == (0, "leader") for group in groups):
+            return node["name"]
+    raise AssertionError("no node reports that it leads the root group")
+
+
+def wait_for_health(cluster):
+    """Wait until the cluster's health is ok."""
+    until(lambda: cluster.status()["health"] == "ok", seconds=WAIT_S, what=cluster.status)
 
 
 class Workload:

@@ -12,7 +12,15 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
 from cfs.cli.calls import call_admin
-from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, start_and_follow
+from cfs.cli.commands.jobs import (
+    ADMIN,
+    Detach,
+    Directory,
+    MaxRate,
+    follow,
+    show_started,
+    start_and_follow,
+)
 from cfs.cli.commands.node import app, enrol_here, make_token
 from cfs.cli.commands.status import fetch
 from cfs.cli.output.placement import WIDTH, Domain, describe_tolerance, show_plan
@@ -25,6 +33,7 @@ from cfs.core.api.root import Status
 from cfs.core.errors import Refused
 from cfs.core.place.domains import exposure
 from cfs.fs.display.escaping import one_line
+from cfs.fs.node.quantity import parse_rate
 
 aliases = typer.Typer(
     help="Aliases of `cfs node` commands.", no_args_is_help=True, cls=SectionedGroup
@@ -115,13 +124,34 @@ def drain(
     max_rate: MaxRate = "",
     detach: Detach = False,  # noqa: FBT002
     as_json: Events = False,  # noqa: FBT002
-    undo: Annotated[bool, typer.Option("--undo", help="Return the node to service.")] = False,  # noqa: FBT002
+    undo: Annotated[  # noqa: FBT002
+        bool, typer.Option("--undo", help="Return the node or disk to service.")
+    ] = False,
+    disk: Annotated[
+        str | None, typer.Option(help="Drain and remove only this disk. Needs feature level 7.")
+    ] = None,
 ) -> None:
-    """Move all data off a node before removing it.
+    """Move all data off a node, or off one disk, before removing it.
 
     Each copy is verified before the original is deleted, so redundancy never drops below the
     profile. The drain is refused if too few failure domains would remain.
+
+    With `--disk`, the data moves to the node's other disks, and the node then releases the disk.
     """
+    if disk is not None and undo:
+        call_admin(directory, admin.DiskDrainUndo(node=name, disk=disk))
+        message = one_line(f"disk {disk} of {name} is back in service")
+        report("returned", message, as_json=as_json, name=name, disk=disk)
+        return
+    if disk is not None:
+        rate = parse_rate(max_rate) if max_rate else None
+        job = call_admin(directory, admin.DiskDrain(node=name, disk=disk, rate=rate))
+        if detach:
+            show_started(directory, job.id, as_json=as_json, detach=True)
+        else:
+            done = one_line(f"disk {disk} of {name} is empty and out of use: unmount it")
+            follow(directory, job.id, as_json=as_json, summary=lambda _job: done)
+        return
     if undo:
         call_admin(directory, admin.DrainUndo(node=name))
         report("returned", f"{name} is back in service", as_json=as_json, name=name)

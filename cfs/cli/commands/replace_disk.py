@@ -33,7 +33,7 @@ def replace_disk(
     disk: Annotated[Path, typer.Option(help="The configured path of the lost disk.")],
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Replace a failed disk of a storage node.
+    """Replace a failed or drained disk of a storage node.
 
     Mount the new disk at the old path, then run this on the node's machine. The node may keep
     running. The cluster rebuilds the lost data from the other nodes.
@@ -50,19 +50,22 @@ def replace_disk(
         ledger.write(
             msgspec.structs.replace(entry, given_up=True) if entry is lost else entry
             for entry in owned
+            if not (entry is lost and lost.removed)
         )
     next_step = (
         f"{member.name} is running and will use it within seconds"
         if processes.running(directory) is not None
         else f"next: cfs serve storage --dir {directory}"
     )
+    outcome = (
+        "was drained; that path becomes a new disk"
+        if lost.removed
+        else "is marked as lost; that path becomes a new disk, and the cluster rebuilds the "
+        "lost data"
+    )
     report(
         "given up",
-        (
-            f"disk {lost.path} is marked as lost; that path becomes a new disk, and the "
-            f"cluster rebuilds the lost data\n{next_step}; see 'cfs status' and 'cfs admin "
-            "jobs'"
-        ),
+        f"disk {lost.path} {outcome}\n{next_step}; see 'cfs status' and 'cfs admin jobs'",
         as_json=as_json,
         name=member.name,
         disk=lost.path,
@@ -91,10 +94,11 @@ def _find_lost(
     if lost is None:
         named = ", ".join(sorted({entry.path for entry in owned}))
         raise NotFound(f"{member.name} has no disk {disk}; it has {named or 'none'}")
-    if lost.disk_id and lost.path in configured and id_at(lost.path) == lost.disk_id:
+    is_listed = lost.disk_id and lost.path in configured and not lost.removed
+    if is_listed and id_at(lost.path) == lost.disk_id:
         raise Refused(
             f"disk {lost.path} (id {lost.disk_id}) is still present: to retire it, "
-            "drain the node (cfs node drain) or unmount the disk first"
+            "drain it (cfs node drain --disk) or unmount it first"
         )
     return owned, lost
 

@@ -35,6 +35,7 @@
     insight       diagnostics: lease holders, request statistics, state export
     drills        crashing a node on purpose (administrator -> node)
     chunks        finding chunks by id, and replacing lost ones
+    disks         the drain of one disk (root leader -> storage node)
     scrub         scrub requests and findings
     repack        re-encoding and compaction (root leader -> storage node)
     garbage       the search for orphaned fragments (root leader -> storage node)

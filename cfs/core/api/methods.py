@@ -22,6 +22,7 @@ from cfs.core.api import (
     audit,
     backup,
     chunks,
+    disks,
     drills,
     entry_checks,
     garbage,
@@ -301,6 +302,7 @@ STORE_SEAL = _row(77, "store.seal", moving.FenceAt, _E, _metas)
 STORE_DROP = _row(78, "store.drop", moving.DropFragments, moving.DropReply, _metas)
 STORE_ORPHANS = _row(177, "store.orphans", garbage.FindOrphans, garbage.Orphans, _metas)
 STORE_REPACK = _row(176, "store.repack", repack.Repack, repack.Repacked, _metas)
+STORE_DRAIN_DISK = _row(240, "store.drain_disk", disks.DrainDisk, disks.DrainedDisk, _metas)
 NODE_USAGE = _row(79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | _admins)
 NODE_CRASH = _row(225, "node.crash", drills.Crash, _E, _admins)
 

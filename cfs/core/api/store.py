@@ -159,6 +159,9 @@ class DiskStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     reserve: int
     usable: bool = True
     """False if the disk has failed and accepts no writes."""
+    stored: int = 0
+    """The bytes of the disk's live fragments; 0 from a node that lacks feature level 7."""
+    draining: bool = False
 
 
 class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -18,6 +18,7 @@ from cfs.fs.metrics.page import Page
 from cfs.fs.node.ports import Ports
 from cfs.fs.node.process import Process
 from cfs.fs.node.version import VERSION
+from cfs.fs.store.drainer import Drainer
 from cfs.fs.store.encodings import track_encoding
 from cfs.fs.store.fragment_server import FragmentServer
 from cfs.fs.store.ledger import FILE_NAME, Ledger
@@ -69,6 +70,7 @@ class StorageNode:
             handlers=self.service.handlers,
         )
         self.tier = self._tier_service(peers)
+        self._drainer = Drainer(self.service, peers, process.threads)
         self.scrubber = Scrubber(
             committers=self.service.committers,
             peers=peers,
@@ -128,6 +130,7 @@ class StorageNode:
                 **self.service.handlers,
                 **self.scrubber.handlers,
                 **self.transfers.handlers,
+                **self._drainer.handlers,
                 **self.tier.handlers,
                 **repacker.handlers,
                 **OrphanFinder(self.service.committers, process.threads, process.time).handlers,

@@ -18,6 +18,7 @@ from cfs.fs.store.engine import Disk
 from cfs.fs.store.jobs import Delete, Put
 from cfs.net.histogram import Histogram
 from cfs.net.ports import Threads
+from cfs.net.tasks import open_tasks
 
 GROUP_BYTES_MAX = 32 << 20
 """The most fragment bytes that a disk writes and syncs in one group commit.
@@ -45,6 +46,9 @@ class Committer:
         self._arrived = trio.Event()
         self._due = trio.Event()
         self._closed = False
+        self._scope = trio.CancelScope()
+        self.draining = False
+        """Whether the disk is being emptied, and takes no new fragments."""
         self.writes = Histogram()
         """The latency histogram of group commits."""
 
@@ -69,6 +73,18 @@ class Committer:
         """Return the peak bytes of client writes queued for this disk since the last call."""
         peak, self._client_peak = self._client_peak, self._client_bytes
         return peak
+
+    async def serve(self) -> None:
+        """Run the commits and checkpoints until cancelled or stopped."""
+        with self._scope:
+            async with open_tasks() as nursery:
+                nursery.start_soon(self.run)
+                nursery.start_soon(self.run_checkpoints)
+
+    def stop(self) -> None:
+        """Refuse further jobs at once, and end `serve`."""
+        self._closed = True
+        self._scope.cancel()
 
     async def run(self) -> None:
         """Commit queued fragment puts and deletes until cancelled, then fail the remaining ones."""
@@ -118,11 +134,17 @@ class Committer:
             self.queued_bytes -= size
             self._client_bytes -= sum(_client_size(job) for job, _ in group)
             for job, done in group:
-                for segment in (job.segment,) if isinstance(job, Put) else job.segments:
+                for segment in _segments(job):
                     self._on_changed(segment)
                 done.set()
         if self.disk.checkpoint_due or self.disk.damaged:
             self._due.set()
+
+
+def _segments(job: Put | Delete) -> tuple[bytes, ...]:
+    if isinstance(job, Put):
+        return (job.segment,)
+    return (*job.segments, *(segment for segment, _, _ in job.moved))
 
 
 def _client_size(job: Put | Delete) -> int:

@@ -278,14 +278,14 @@ class Disk:
             if self.usable and not self.checkpoint_due:
                 self._index.classify(encoding, limit)
 
-    def note_loss(self) -> None:
+    def note_loss(self, at_ms: int = 0) -> None:
         """Durably record that this node lost fragments, so that the cluster rebuilds them.
 
-        Raises OSError, NoSpace, IndexDamaged.
+        The time of the loss defaults to now. Raises OSError, NoSpace, IndexDamaged.
         """
         with self._checkpointing:
             with self._write_lock:
-                self._index.note_loss(self._now_ms())
+                self._index.note_loss(at_ms or self._now_ms())
             self._checkpoint()
 
     def rebuild(self) -> None:

@@ -51,6 +51,7 @@ class FragmentServer:
         limit = min(CONNECTIONS_MAX, descriptors // DESCRIPTOR_SHARE)
         self._engine = cfs_engine.Server(trust, callers, limit, BOUNDS_S)
         service.on_changed = self._engine.invalidate
+        service.on_removed = self._engine.trim
         transport.protocols[cfs_engine.FRAGMENTS_ALPN] = self._adopt
 
     async def run(self) -> None:

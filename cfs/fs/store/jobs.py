@@ -48,6 +48,8 @@ class Delete(msgspec.Struct, kw_only=True):
 
     segments: tuple[bytes, ...]
     fragments: tuple[tuple[bytes, int], ...] = ()
+    moved: tuple[tuple[bytes, int, Entry], ...] = ()
+    """Fragments that were copied to another disk. Each is deleted only if it is unchanged."""
     error: CfsError | None = None
 
 

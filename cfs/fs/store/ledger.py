@@ -6,7 +6,8 @@ own directory:
 
     format   1
     disks    array of: disk_id (hexadecimal), path, given_up (the operator replaced the disk, or its
-             path is no longer configured; removed from the list once the loss is recorded)
+             path is no longer configured; removed from the list once the loss is recorded),
+             removed (only if true: the disk was drained, from feature level 7)
     check    in later formats: see `formats.check_of`
 
 `check_disks` compares the list with the configured paths before anything is created there:
@@ -14,6 +15,7 @@ own directory:
 * A disk is identified by its id, wherever it is mounted.
 * Nothing else is accepted at a listed disk's path until `cfs node replace-disk` allows it.
 * An empty directory automatically becomes a disk if it cannot be a listed disk's mount point.
+* A drained disk's path stays out of use until `cfs node replace-disk`, or until it is unconfigured.
 
 A node from an earlier release has no list. Its disks are those with its identity file (`identity`).
 If the cluster map shows that it has served before, an empty directory is not a new disk.
@@ -45,6 +47,7 @@ class OwnedDisk(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     """The absolute path of the disk's directory."""
     given_up: bool = False
+    removed: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class _List(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,6 +113,7 @@ def check_disks(
     """
     if owned is None:
         owned = unlisted(probes) if served else ()
+    owned = [disk for disk in owned if not disk.removed]
     refused = {probe.path: probe.unusable for probe in probes if probe.unusable}
     refused |= _duplicates(probes)
     present = {probe.disk_id for probe in probes if probe.disk_id}

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 import structlog
+import trio
 
 from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.levels import Newer
@@ -57,6 +58,9 @@ class DiskOpener:
         self._reserve_bytes = reserve_bytes
         self._disks: dict[str, Disk] = {}
         self._handles: dict[str, DiskHandle] = {}
+        self._changing = trio.Lock()
+        self.removed: dict[str, OwnedDisk] = {}
+        """The configured paths that are out of use because their disks were drained."""
         self.failed: dict[str, str] = {}
         """For each configured disk path that could not be put to use, the error message."""
         self._broken: dict[str, str] = {}
@@ -69,6 +73,37 @@ class DiskOpener:
 
         Raises Corrupt and Newer (the ledger), OSError.
         """
+        async with self._changing:
+            listed = await self._threads.run(self._ledger.read) if self._ledger else None
+            removed = {d.path: d for d in listed or () if d.removed and d.path in self._paths}
+            for path in removed.keys() - self.removed.keys():
+                advice = "delete it from storage.disks, or run cfs node replace-disk"
+                _LOG.warning("disk_was_drained", path=path, advice=advice)
+            self.removed = removed if self._ledger else self.removed
+            paths = [path for path in self._paths.values() if path.path not in self.removed]
+            return await self._open_paths(paths)
+
+    async def remove(self, disk_id: bytes) -> None:
+        """Durably list an empty disk as removed, and close it. It may have been removed before.
+
+        Raises Unavailable if the disk is missing or the list cannot be written.
+        """
+        async with self._changing:
+            if any(disk.disk_id == disk_id.hex() for disk in self.removed.values()):
+                return
+            path = next((p for p, disk in self._disks.items() if disk.disk_id == disk_id), None)
+            if path is None:
+                raise Unavailable("the disk is missing: mount it, or cancel its drain")
+            entry = OwnedDisk(disk_id=disk_id.hex(), path=path, removed=True)
+            try:
+                await self._threads.run(self._list_as_removed, entry)
+            except OSError as error:
+                raise Unavailable(f"the list of disks cannot be written: {error}") from error
+            self.removed[path] = entry
+            await self._close(path)
+            _LOG.info("disk_removed", disk=entry.disk_id, path=path)
+
+    async def _open_paths(self, paths: list[DiskPath]) -> list[Disk]:
         handles: dict[str, DiskHandle] = {}
         probes: dict[str, DiskProbe] = {}
 
@@ -82,9 +117,9 @@ class DiskOpener:
                 handles[path.path] = handle
 
         async with open_tasks() as nursery:
-            for path in self._paths.values():
+            for path in paths:
                 nursery.start_soon(probe_path, path)
-        verdict = await self._threads.run(self._judge, [probes[path] for path in self._paths])
+        verdict = await self._threads.run(self._judge, [probes[path.path] for path in paths])
         self.failed = dict(verdict.refused)
         opened: list[Disk] = []
 
@@ -93,7 +128,7 @@ class DiskOpener:
                 opened.append(self._disks[path.path])
 
         async with open_tasks() as nursery:
-            for path in self._paths.values():
+            for path in paths:
                 if path.path in verdict.refused:
                     self._unlock(path, handles.get(path.path))
                 elif path.path not in self._disks:
@@ -105,17 +140,25 @@ class DiskOpener:
         """Raise an error with the reasons if no disk is open."""
         if self._disks:
             return
-        reason = "; ".join(self.failed.values())
+        drained = [f"disk {path} was drained: run cfs node replace-disk" for path in self.removed]
+        reason = "; ".join([*self.failed.values(), *drained])
         raise Unavailable(f"no disk could be opened: {reason}") if self._broken else Refused(reason)
 
     async def close(self) -> None:
         """Close the disks and unlock their directories."""
         while self._disks:
-            path, disk = self._disks.popitem()
-            await self._threads.run(disk.close)
-            self._unlock(self._paths[path], self._handles.pop(path))
+            await self._close(next(reversed(self._disks)))
+
+    async def _close(self, path: str) -> None:
+        await self._threads.run(self._disks.pop(path).close)
+        self._unlock(self._paths[path], self._handles.pop(path))
 
     # --- blocking
+
+    def _list_as_removed(self, entry: OwnedDisk) -> None:
+        if self._ledger is not None:
+            others = [disk for disk in self._ledger.read() or () if disk.disk_id != entry.disk_id]
+            self._ledger.write([*others, entry])
 
     def _probe(self, path: DiskPath) -> tuple[DiskProbe, DiskHandle | None]:
         if message := self._broken.get(path.path) or self._too_new.get(path.path):
@@ -203,10 +246,12 @@ class DiskOpener:
         current += [
             disk
             for disk in listed or ()
-            if disk not in verdict.lost
+            if not disk.removed
+            and disk not in verdict.lost
             and disk.disk_id not in open_ids
             and (disk.disk_id or disk.path not in paths)
         ]
+        current += [disk for disk in listed or () if disk.removed and disk.path in self._paths]
         if listed is None and self._served():  # missing disks from an earlier release
             current += [OwnedDisk(disk_id="", path=path) for path in self.failed]
         if set(current) != set(listed or ()):

@@ -71,6 +71,9 @@ def tombstones_for(index: FragmentIndex, deletes: Iterable[Delete]) -> list[Tomb
             entries.update({(segment, i): entry for i, entry in index.of_segment(segment)})
         for segment, number in delete.fragments:
             entries[segment, number] = index.get(segment, number)
+        for segment, number, copied in delete.moved:
+            if index.get(segment, number) == copied:
+                entries[segment, number] = copied
     return [
         Tombstone(SegmentId(segment), number, entry.volume, entry.offset)
         for (segment, number), entry in entries.items()

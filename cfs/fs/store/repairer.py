@@ -17,6 +17,7 @@ from cfs.core.errors import CfsError, Corrupt, NotFound
 from cfs.core.ids import SegmentId
 from cfs.core.segment.record import checksum_blocks
 from cfs.fs.store.committer import Committer
+from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import Entry
 from cfs.fs.store.jobs import Put
 from cfs.fs.store.peers import Peers
@@ -46,7 +47,9 @@ class FragmentRepairer:
         repaired = False
         if repair:
             try:
-                payload = entry.stub or await self._good_bytes(committer, segment, index, entry)
+                payload = entry.stub or await good_bytes(
+                    disk, segment, index, entry, peers=self._peers, threads=self._threads
+                )
                 await committer.submit(
                     Put(
                         segment=SegmentId(segment),
@@ -79,24 +82,26 @@ class FragmentRepairer:
             index=index,
         )
 
-    async def _good_bytes(
-        self, committer: Committer, segment: bytes, index: int, entry: Entry
-    ) -> bytes:
-        try:
-            length = entry.payload_length
-            _, own = await self._threads.run(committer.disk.read, segment, index, 0, length)
-            return bytes(own)
-        except (Corrupt, NotFound):
-            pass
-        profile = Profile(entry.data, entry.parity)
-        try:
-            rebuilt = await self._peers.rebuild(segment, index, profile, entry.segment_length)
-        except (Corrupt, NotFound):
-            await self._peers.forget_entries(segment)
+
+async def good_bytes(
+    disk: Disk, segment: bytes, index: int, entry: Entry, *, peers: Peers, threads: Threads
+) -> bytes:
+    """Read a fragment's payload, or rebuild it from other nodes. Raises CfsError."""
+    try:
+        _, own = await threads.run(disk.read, segment, index, 0, entry.payload_length)
+        return bytes(own)
+    except (Corrupt, NotFound):
+        if disk.find(segment, index) is None:
             raise
-        if checksum_blocks(rebuilt) != entry.block_crcs:
-            raise Corrupt(
-                "the fragment rebuilt from the other nodes differs from the one stored "
-                "here: run cfs admin scrub --deep"
-            )
-        return rebuilt
+    profile = Profile(entry.data, entry.parity)
+    try:
+        rebuilt = await peers.rebuild(segment, index, profile, entry.segment_length)
+    except (Corrupt, NotFound):
+        await peers.forget_entries(segment)
+        raise
+    if checksum_blocks(rebuilt) != entry.block_crcs:
+        raise Corrupt(
+            "the fragment rebuilt from the other nodes differs from the one stored "
+            "here: run cfs admin scrub --deep"
+        )
+    return rebuilt

@@ -76,6 +76,10 @@ QUEUE_BYTES_MAX = 64 << 20
 LIST_LIMIT_MAX = 10_000
 POLL_S = 5.0
 """How often to check whether a missing disk has appeared."""
+DRAINING_S = 60.0
+"""How long a disk refuses new fragments after a step of its drain, whose job may have ended."""
+READERS_S = 1.0
+"""How long a removed disk stays open for the lookups that are in flight."""
 _NS = 1_000_000_000
 _CLIENTS = frozenset({Role.CLIENT, Role.GATEWAY, Role.READER, Role.ADMIN})
 
@@ -121,8 +125,11 @@ class StorageService:
             reserve_bytes=reserve_bytes,
         )
         self._committers: list[Committer] = []
+        self._draining_until = math.inf
         self.on_changed: Callable[[bytes], None] = lambda _segment: None
         """A callback for each segment that is written or deleted; set it before `run`."""
+        self.on_removed: Callable[[], None] = lambda: None
+        """A callback for closing the files of a disk that was removed."""
         self.just_read = SegmentQueue()
         """The segments that clients have read since tiering last saved the times of reads."""
         self.suspect: Callable[[bytes, int], object] = lambda *_: None
@@ -146,7 +153,9 @@ class StorageService:
                 task_status.started()
                 while True:
                     await trio.sleep(POLL_S)
-                    if self._opener.failed:
+                    if trio.current_time() >= self._draining_until:
+                        self.mark_draining(None)
+                    if self._opener.failed or self._opener.removed:
                         await self._open_disks(nursery)
         finally:
             self._committers = []
@@ -154,7 +163,7 @@ class StorageService:
                 await self._opener.close()
 
     def committers(self) -> list[Committer]:
-        """Return the group commit queues of the open disks.
+        """Return the group commit queues of the open disks, that of a draining disk first.
 
         Raises Unavailable if there are none.
         """
@@ -184,6 +193,29 @@ class StorageService:
         """Store a stub that was copied from another node; it is queued without yielding."""
         await self._put(None, request, stub, stub=True)
 
+    def mark_draining(self, source: Committer | None) -> None:
+        """Keep new fragments off one disk for `DRAINING_S`, or off none."""
+        for committer in self._committers:
+            committer.draining = committer is source
+        self._draining_until = trio.current_time() + DRAINING_S if source else math.inf
+        self._committers = sorted(self._committers, key=_order)
+
+    def destination(self, put: Put, span: int) -> Committer:
+        """Choose the disk for a fragment that leaves the draining disk. Raises NoSpace."""
+        others = [c for c in self.committers() if not c.draining]
+        return self._choose(others, put.segment, put.index, span, repair=False)
+
+    async def remove_disk(self, disk_id: bytes) -> None:
+        """Take an empty disk out of service without yielding, then close it permanently."""
+        for committer in self._committers:
+            if committer.disk.disk_id == disk_id:
+                committer.stop()
+        self._committers = [c for c in self._committers if c.disk.disk_id != disk_id]
+        with trio.CancelScope(shield=True):
+            await trio.sleep(READERS_S)
+            await self._opener.remove(disk_id)
+            self.on_removed()
+
     # --- handlers ------------------------------------------------------------------------------
 
     def _put(
@@ -206,7 +238,10 @@ class StorageService:
             self._check_placement(segment, request.epoch)
         if sum(c.queued_bytes for c in self._committers) + len(payload) > QUEUE_BYTES_MAX:
             raise Unavailable("too many puts are queued for the disks: try again")
-        committer = self._choose(request, aligned(record_length(len(payload))))
+        span = aligned(record_length(len(payload)))
+        committer = self._choose(
+            self.committers(), segment, request.index, span, repair=request.repair
+        )
         put = Put(
             segment=segment,
             index=request.index,
@@ -246,6 +281,9 @@ class StorageService:
         except Corrupt:
             self.suspect(segment, index)
             raise
+        except NotFound:  # a drain may have moved it meanwhile
+            disk, _, _ = self._locate(GetFragment(segment=segment, index=index))
+            entry, data = await self._threads.run(disk.read, segment, index, offset, length)
         return self._info(segment, index, entry), data
 
     async def _delete(self, _context: Context, request: DeleteSegments, _payload: Buffer) -> Empty:
@@ -292,7 +330,7 @@ class StorageService:
         )
 
     def _publish(self, _context: Context, request: PublishChunks, _payload: Buffer) -> Empty:
-        usable = [c.disk for c in self.committers() if c.disk.usable]
+        usable = [c.disk for c in self.committers() if c.disk.usable and not c.draining]
         if not usable:
             return Empty()
         for ref in request.refs:
@@ -314,10 +352,9 @@ class StorageService:
         opened = [
             Committer(disk, self._threads, self.on_changed) for disk in await self._opener.open()
         ]
-        self._committers = sorted([*self._committers, *opened], key=lambda c: c.disk.disk_id)
+        self._committers = sorted([*self._committers, *opened], key=_order)
         for committer in opened:
-            nursery.start_soon(committer.run)
-            nursery.start_soon(committer.run_checkpoints)
+            nursery.start_soon(committer.serve)
 
     def _has_served(self) -> bool:
         """Return whether this storage node has finished joining, according to its cluster map.
@@ -357,25 +394,27 @@ class StorageService:
             epoch=cluster_map.epoch,
         )
 
-    def _choose(self, request: PutFragment, span: int) -> Committer:
+    def _choose(
+        self, among: list[Committer], segment: bytes, index: int, span: int, *, repair: bool
+    ) -> Committer:
         """Choose the disk that has the fragment, else one with free space. Raises NoSpace."""
         best: Committer | None = None
         best_score = math.inf
-        for committer in self.committers():
+        for committer in among:
             disk = committer.disk
             if not disk.usable:
                 continue
-            if disk.find(request.segment, request.index) is not None:
+            if disk.find(segment, index) is not None:
                 return committer
             try:
                 free = disk.space()[1] - committer.queued_bytes - span
             except OSError:
                 continue
-            if request.repair:
+            if repair:
                 free += disk.reserve_bytes // 2
-            if free < 0:
+            if free < 0 or committer.draining:
                 continue
-            digest = blake2b(request.segment + disk.disk_id, digest_size=8).digest()
+            digest = blake2b(segment + disk.disk_id, digest_size=8).digest()
             chance = (int.from_bytes(digest, "big") + 1) / (1 << 64)
             score = -math.log(chance) / (free + 1)
             if best is None or score < best_score:
@@ -416,6 +455,10 @@ class StorageService:
 def is_client(context: Context | None) -> bool:
     """Return whether a request is on behalf of a user, unlike those of repair or replication."""
     return context is not None and context.peer.role in _CLIENTS
+
+
+def _order(committer: Committer) -> tuple[bool, bytes]:
+    return not committer.draining, committer.disk.disk_id
 
 
 async def _refuse_replacement(_disk: Disk, segment: bytes, index: int, _by: str) -> None:

@@ -36,8 +36,12 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
                 free=max(0, free),
                 reserve=disk.reserve_bytes,
                 usable=disk.usable,
+                stored=disk.counts().total.stored,
+                draining=committer.draining,
             )
         )
+        if committer.draining:
+            continue
         if disk.usable and free >= FULL_BYTES:
             full = False
         elif disk.usable:
@@ -45,7 +49,7 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
     totals = [committer.disk.counts().total for committer in committers]
     return StoreStat(
         capacity=sum(d.size for d in disks if d.usable),
-        free=sum(d.free for d in disks if d.usable),
+        free=sum(d.free for d in disks if d.usable and not d.draining),
         fragments=sum(t.fragments for t in totals),
         stored=sum(t.stored for t in totals),
         allocated=allocated,

@@ -7,6 +7,7 @@
     clock        the cluster's time
     collection   garbage collection
     diagnostics  findings, events, request statistics and `cfs explain`
+    disks        the drain of a single disk
     gateways     gateways, their service addresses and their domains
     jobs         background jobs
     keys         the rotation of the CA and the volume key
@@ -50,6 +51,7 @@ from cfs.core.api.admin.backups import *
 from cfs.core.api.admin.clock import *
 from cfs.core.api.admin.collection import *
 from cfs.core.api.admin.diagnostics import *
+from cfs.core.api.admin.disks import *
 from cfs.core.api.admin.gateways import *
 from cfs.core.api.admin.jobs import *
 from cfs.core.api.admin.keys import *

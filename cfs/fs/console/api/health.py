@@ -76,6 +76,7 @@ class Disk(msgspec.Struct, frozen=True, kw_only=True):
     size: int
     free: int
     usable: bool
+    draining: bool
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
@@ -196,7 +197,13 @@ def _node(status: root.NodeStatus, domain: str, leader: int) -> Node:
     if (beat := status.heartbeat) is None:
         return node
     disks = tuple(
-        Disk(name=disk.name, size=disk.size - disk.reserve, free=disk.free, usable=disk.usable)
+        Disk(
+            name=disk.name,
+            size=disk.size - disk.reserve,
+            free=disk.free,
+            usable=disk.usable,
+            draining=disk.draining,
+        )
         for disk in (beat.store.disks if beat.store else ())
     )
     return replace(

@@ -11,6 +11,7 @@ from cfs.core.api import admin
 from cfs.core.api.gateways import Export
 from cfs.core.api.site import FAILOVER_TIMEOUT_S
 from cfs.fs.console.routing import Call, Input, Name, Number, Routes, duration, shell
+from cfs.fs.display.escaping import quoted
 
 routes = Routes()
 _JOB_SPECS = {"scrub": {"deep": False, "repair": True}, "fsck": {"repair": False}, "rebalance": {}}
@@ -33,6 +34,13 @@ class Member(Input, frozen=True, kw_only=True):
     """A node or gateway."""
 
     name: Name
+
+
+class NodeDisk(Input, frozen=True, kw_only=True):
+    """A storage node, and the path of one of its disks."""
+
+    name: Name
+    disk: Name
 
 
 class Outage(Input, frozen=True, kw_only=True):
@@ -114,6 +122,22 @@ async def undrain_node(call: Call, request: Member) -> admin.NodeName:
 async def remove_node(call: Call, request: Member) -> admin.NodeName:
     """Remove a drained or failed node, and revoke its certificates."""
     return await call.command(admin.NodeRemove(node=request.name))
+
+
+def _drain_disk_command(request: NodeDisk, option: str) -> str:
+    return shell(f"node drain --disk={quoted(request.disk)} {option}", request.name)
+
+
+@routes.action("/disks/drain", "operator", lambda r: _drain_disk_command(r, "--detach"))
+async def drain_disk(call: Call, request: NodeDisk) -> admin.JobId:
+    """Move a disk's data to the other disks of its node, and release the disk."""
+    return await call.command(admin.DiskDrain(node=request.name, disk=request.disk))
+
+
+@routes.action("/disks/undrain", "operator", lambda r: _drain_disk_command(r, "--undo"))
+async def undrain_disk(call: Call, request: NodeDisk) -> admin.JobId:
+    """Cancel the drain of a disk."""
+    return await call.command(admin.DiskDrainUndo(node=request.name, disk=request.disk))
 
 
 @routes.query("/nodes/maintenance", "viewer")

@@ -19,6 +19,7 @@ from cfs.fs.root.storage.checks.fsck import FsckJob
 from cfs.fs.root.storage.checks.replicas import Replicas
 from cfs.fs.root.storage.checks.scrub import ScrubJob
 from cfs.fs.root.storage.checks.stripes import Stripes
+from cfs.fs.root.storage.disk_drain import DiskDrains
 from cfs.fs.root.storage.node_commands import NodeCommands
 from cfs.fs.root.storage.placement.balancer import Balancer
 from cfs.fs.root.storage.placement.fragments import Fragments
@@ -118,6 +119,7 @@ class Storage:
         self.features = [
             self._checks(scrub_days),
             self._placement(),
+            DiskDrains(replica, runtime.jobs, calls, self.scheduler.store_of).feature,
             Feature(
                 commands=CollectionCommands(replica, self.collector.wake).table,
                 workers=[Duty(collecting, self.collector.run, Scope.EITHER_SITE)],

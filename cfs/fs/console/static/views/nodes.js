@@ -47,9 +47,25 @@ const actions = ({ name, state }) => [
   }),
 ];
 
-const disk = ({ name, size: total, free, usable }) =>
-  h("div.disk", h("span", { title: name }, name),
-    usable ? h("span", `${size(free)} free`) : badge("failed"), fullness(1 - free / total));
+const diskAction = ({ name }, { name: disk, draining }) =>
+  draining
+    ? action("Keep", {
+      title: `Keep ${disk} of ${name}?`, path: "/disks/undrain", body: { name, disk },
+      text: "The drain stops, and the disk accepts data again.",
+    })
+    : action("Empty", {
+      title: `Drain ${disk} of ${name}?`, path: "/disks/drain", body: { name, disk }, danger: true,
+      text: "Its data moves to the node's other disks. The node then stops using it.",
+      done: (job) => `Job ${job.id} is draining ${disk}`,
+    });
+
+const diskRow = (node, disk) =>
+  h("div.disk", h("span", { title: disk.name }, disk.name),
+    disk.usable
+      ? h("span", disk.draining ? badge("draining") : `${size(disk.free)} free`, " ",
+        node.disks.length > 1 && diskAction(node, disk))
+      : badge("failed"),
+    fullness(1 - disk.free / disk.size));
 
 function nodeCard(node, windows) {
   const outage = windows.find(({ nodes }) => nodes.includes(node.name));
@@ -63,7 +79,7 @@ function nodeCard(node, windows) {
     node.version && facts({ Stored: size(node.stored), Memory: size(node.memory), Version: node.version }),
     node.replicas > 0 && note(`Leads ${node.leads} of ${node.replicas} Raft groups`),
     outage && outageNote(outage),
-    node.disks.map(disk),
+    node.disks.map((disk) => diskRow(node, disk)),
     h("footer", silence ? h("span.error", silence) : note(`Domain ${node.domain}`),
       maintenance(node, outage), actions(node)));
 }

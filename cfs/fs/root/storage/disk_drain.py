@@ -1,0 +1,179 @@
+"""The job that drains one disk of a storage node, and its commands.
+
+The node moves the fragments to its other disks (`cfs.fs.store.drainer`), so no placement group
+changes. The job sets the pace, and finally strikes the disk from the node's record, so that it is
+not reported as missing. What has moved is gone from the disk, so the job needs no stored cursor.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from cfs.core import levels
+from cfs.core.api import admin
+from cfs.core.api.cluster import Node, Role
+from cfs.core.api.disks import DrainDisk, DrainedDisk
+from cfs.core.api.methods import STORE_DRAIN_DISK
+from cfs.core.api.store import DiskStat, StoreStat
+from cfs.core.errors import CfsError, Malformed, NotFound, Refused, Unavailable
+from cfs.core.root import commands
+from cfs.core.root.rates import default_rate
+from cfs.core.root.records import JobState
+from cfs.core.root.settings import read_settings
+from cfs.fs.root.cluster.nodes import find_node
+from cfs.fs.root.runtime.feature import Feature
+from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.ports import Calls
+
+KIND = "drain-disk"
+STEP_BYTES_MAX = 32 << 20
+STEP_TIMEOUT_S = 60.0
+STOP_TIMEOUT_S = 3.0
+HEARTBEAT_WAIT_S = 10.0
+POLL_S = 0.1
+
+
+class DiskDrains:
+    """The disk drain feature. `store_of` returns a node's recent statistics, if there are any."""
+
+    def __init__(
+        self,
+        replica: RootReplica,
+        jobs: Jobs,
+        calls: Calls,
+        store_of: Callable[[int], StoreStat | None],
+    ) -> None:
+        self._replica, self._jobs, self._calls = replica, jobs, calls
+        self._store_of = store_of
+        kind = JobKind(
+            name=KIND,
+            run=self._run,
+            key=lambda spec: f"{KIND}/{spec.get('node', '')}",
+            check=self._check,
+            rate=lambda: default_rate(replica.state, "move_rate"),
+        )
+        self.feature = Feature(
+            commands={admin.DiskDrain: self._start, admin.DiskDrainUndo: self._undo}, jobs=[kind]
+        )
+
+    async def _start(self, request: admin.DiskDrain, by: str) -> admin.JobId:
+        node = self._node(request.node)
+        if (job := self._job_of(node, request.disk)) is not None:
+            await self._jobs.control(job.number, state=JobState.RUNNING, rate=request.rate)
+            return admin.JobId(id=job.number)
+        disks = self._report_of(node).disks
+        disk = next((d for d in disks if _same_path(d.name, request.disk)), None)
+        if disk is None:
+            names = ", ".join(sorted(d.name for d in disks))
+            raise NotFound(f"{node.name} has no disk {request.disk} in use; it has {names}")
+        spec = {"node": node.name, "disk": disk.name, "disk_id": disk.disk_id.hex()}
+        return admin.JobId(id=await self._jobs.start(KIND, spec, started_by=by, rate=request.rate))
+
+    async def _undo(self, request: admin.DiskDrainUndo, _by: str) -> admin.JobId:
+        node = self._node(request.node)
+        if (job := self._job_of(node, request.disk)) is None:
+            raise Refused(
+                f"disk {request.disk} of {node.name} is not being drained; see cfs admin jobs"
+            )
+        await self._jobs.control(job.number, state=JobState.CANCELLED)
+        with trio.move_on_after(STOP_TIMEOUT_S), suppress(CfsError):  # or else the mark expires
+            while self._jobs.is_stopping([KIND]):  # noqa: ASYNC110 - no event to wait for
+                await trio.sleep(POLL_S)
+            await self._call(node, DrainDisk(disk_id=b"", stop=True))
+        return admin.JobId(id=job.number)
+
+    def _check(self, spec: dict[str, Any]) -> None:
+        levels.require(levels.MAINTENANCE, self._replica.require().level, "draining a disk")
+        node = self._node(str(spec.get("node")))
+        disks = {disk.disk_id.hex(): disk for disk in self._report_of(node).disks}
+        if (disk := disks.pop(str(spec.get("disk_id")), None)) is None:
+            raise Malformed(f"{node.name} has no disk with that id: use cfs node drain --disk")
+        share_max = read_settings(self._replica.state).critical_share
+        check_room(node.name, disk, [d for d in disks.values() if d.usable], share_max)
+
+    async def _run(self, job: Job, context: JobContext) -> dict[str, Any]:
+        node, disk_id = self._node(job.spec["node"]), bytes.fromhex(job.spec["disk_id"])
+        context.message = f"emptying {job.spec['disk']} of {node.name}"
+        step, error = DrainedDisk(), ""
+        while not step.removed:
+            request = DrainDisk(
+                disk_id=disk_id,
+                bytes_max=min(context.rate or STEP_BYTES_MAX, STEP_BYTES_MAX),
+                after=step.after,
+                after_index=step.after_index,
+            )
+            step = await self._call(node, request)
+            context.advance(step.moved)
+            context.total = context.done + step.left
+            context.last_error = error = step.error or error
+            if error and not step.after:
+                raise Unavailable(f"some data cannot be moved yet: {error}")
+            await context.pace(step.moved)
+            await context.pace_node(node.node_id, step.moved)
+        await self._strike(node, disk_id)
+        return {"node": node.name, "disk": job.spec["disk"], "bytes": context.done}
+
+    async def _strike(self, node: Node, disk_id: bytes) -> None:
+        """Remove a disk from its node's record, once no heartbeat would add it again."""
+        with trio.move_on_after(HEARTBEAT_WAIT_S) as waiting:
+            while disk_id in self._report_of(node).usable_disks:  # noqa: ASYNC110 - no event
+                await trio.sleep(POLL_S)
+        if waiting.cancelled_caught:
+            raise Unavailable(f"{node.name} still reports the disk")
+        record = find_node(self._replica, node.node_id)
+        disks = tuple(disk for disk in record.disks if disk != disk_id)
+        await self._replica.propose(
+            commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=record.mended_ms)
+        )
+
+    async def _call(self, node: Node, request: DrainDisk) -> DrainedDisk:
+        reply, _ = await self._calls.call(
+            node.node_id, STORE_DRAIN_DISK, request, timeout_s=STEP_TIMEOUT_S
+        )
+        return reply
+
+    def _node(self, name: str) -> Node:
+        node = find_node(self._replica, name).node
+        if node.role != Role.STORAGE:
+            raise Refused(f"{node.name} is a {node.role} node: name a storage node")
+        return node
+
+    def _report_of(self, node: Node) -> StoreStat:
+        if (store := self._store_of(node.node_id)) is None:
+            raise Unavailable(f"{node.name} has not reported its disks recently: start it")
+        return store
+
+    def _job_of(self, node: Node, disk: str) -> Job | None:
+        for job in self._jobs.active(KIND):
+            if job.spec["node"] == node.name and _same_path(job.spec["disk"], disk):
+                return job
+        return None
+
+
+def check_room(node: str, disk: DiskStat, others: list[DiskStat], share_max: float) -> None:
+    """Raise Refused unless a node's other disks can take a disk's data and stay below a share."""
+    if not disk.usable:
+        raise Refused(f"disk {disk.name} of {node} has failed: use cfs node replace-disk")
+    if not others:
+        raise Refused(
+            f"{disk.name} is the only working disk of {node}: add another, or drain the node"
+        )
+    room = {d.device: d.free - int((1 - share_max) * (d.size - d.reserve)) for d in others}
+    total = sum(max(0, free) for free in room.values())
+    if disk.stored > total and disk.device not in room:
+        raise Refused(
+            f"disk {disk.name} holds {disk.stored >> 20:,} MiB, but the other disks of {node} have "
+            f"room for {total >> 20:,} MiB: add a disk, or move data to other nodes with a lower "
+            f"weight (cfs node set {node} --weight)"
+        )
+
+
+def _same_path(one: str, other: str) -> bool:
+    return posixpath.normpath(one) == posixpath.normpath(other)
