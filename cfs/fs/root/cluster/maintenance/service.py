@@ -24,7 +24,7 @@ from cfs.net.clocks import format_duration
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
 
-DURATION_S_MAX = 7 * kinds.DAY_S
+DURATION_S_MAX = 7 * 86_400
 """The longest window. A machine that is away for longer should be drained."""
 POLL_S = 2.0
 _SERVING = (NodeState.IN, NodeState.DRAINING)
