@@ -51,9 +51,12 @@ class Reader:
 
     def __new__(cls, trust: Trust) -> Reader: ...
     def set_map(
-        self, nodes: Sequence[tuple[int, str, int, str]], placement: Sequence[Sequence[int]]
+        self,
+        nodes: Sequence[tuple[int, str, int, str]],
+        placement: Sequence[Sequence[int]],
+        classes: Sequence[int] = (),
     ) -> None:
-        """Set the serving nodes as (id, host, port, member URI), and the placement groups."""
+        """Set the serving nodes as (id, host, port, member URI), the groups and the class numbers."""
     def set_keys(self, keys: Sequence[tuple[int, VolumeKey]]) -> None: ...
     def use_disk_cache(self, prefix: str) -> None:
         """Look for each range in the file named `prefix` plus its segment id in hexadecimal."""

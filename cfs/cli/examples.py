@@ -357,6 +357,24 @@ cfs quota remove --user ann
 cfs quota set /cfs/home/ann --bytes 10G --soft-bytes 8G --grace 7d
 # Limit the number of a user's files
 cfs quota set --user ann --inodes 1M
+# Put a directory into a storage class, and move its data there
+cfs class assign /cfs/scratch fast
+# Define a class for hard disks
+cfs class create archive --disks hdd --profile 8+3
+# Keep data on SSDs until it has been unused for 30 days
+cfs class create fast --disks ssd --profile 2+1 --descend-to archive --after 30d
+# See which class each disk has
+cfs class disks
+# Correct the class of a disk behind a RAID controller
+cfs class label storage1 ssd --disk /srv/disk3
+# Show the classes, their free space and their directories
+cfs class list
+# Remove a class that no directory has any more
+cfs class remove fast
+# Keep cold data in its class
+cfs class set fast --after never
+# Let a directory follow its parent again
+cfs class unassign /cfs/scratch
 # Move data to a bucket once it has not been read for 90 days
 cfs tier add s3://archive/cfs --s3-region eu-west-1 --after 90d
 # Move a finished project to the bucket now

@@ -36,6 +36,7 @@ GROUPS = (
     "nfs",
     "smb",
     "tier",
+    "class",
     "cluster",
     "node",
     "serve",
@@ -50,6 +51,8 @@ GROUPS = (
     "backup",
 )
 """The command groups; each is a module with its own Typer `app`."""
+MODULES = {"class": "classes"}
+"""The modules of the groups whose name Python reserves."""
 COMMANDS = {
     "undelete": "trash",
     "clone": "clone",
@@ -89,7 +92,8 @@ def tree(word: str = "") -> typer.Typer:
     single = word in COMMANDS or word in GROUPS
     for name in GROUPS:
         if name == word or not single:
-            app.add_typer(importlib.import_module(f"cfs.cli.commands.{name}").app, name=name)
+            group = importlib.import_module(f"cfs.cli.commands.{MODULES.get(name, name)}")
+            app.add_typer(group.app, name=name)
     if word == "node" or not single:
         importlib.import_module("cfs.cli.commands.admin_node")  # adds itself to `node`
         importlib.import_module("cfs.cli.commands.lost")  # adds itself to `node`

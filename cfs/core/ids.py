@@ -10,6 +10,12 @@ The root directory is inode 1: site 0, shard 0, serial 1. Segment id, 16 bytes: 
 endian) then sequence (u64 big endian); a session never reuses a sequence, the root group never
 reuses a session, so a segment id is used once. Raft group 0 is the root group; shard *s* is Raft
 group *s + 1*.
+
+A segment's sequence:
+
+    bits 63..56  storage class  (0 is the default class)
+    bits 55..40  zero; reserved for the volume
+    bits 39..0   counter        (per session and class)
 """
 
 from __future__ import annotations
@@ -33,6 +39,8 @@ SERIAL_BITS = 47
 SHARD_COUNT_MAX = 1 << SHARD_BITS
 SERIAL_MAX = (1 << SERIAL_BITS) - 1
 SEGMENT_ID_BYTES = 16
+CLASS_SHIFT = 56
+CLASS_NUMBER_MAX = 255
 FRAME_INDEX_BYTES_MAX = 28
 """The frame index of the largest chunk: a nonce and eight lengths (`cfs.core.data.frames`)."""
 CHUNK_ID_BYTES = 32
@@ -98,3 +106,8 @@ def session_of_segment(segment: SegmentId) -> SessionId:
 def sequence_of_segment(segment: SegmentId) -> int:
     """Return a data segment's sequence number within its writer's session."""
     return int.from_bytes(segment[8:], "big")
+
+
+def class_of_segment(segment: bytes) -> int:
+    """Return the number of the storage class in which a data segment was written."""
+    return segment[8]

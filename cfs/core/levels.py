@@ -45,6 +45,8 @@ TABLE = {
 }
 OFFICE = 7
 """From this level, one gateway runs Samba, with `fruit`, and NFS lock owners have an address."""
+CLASSES = 7
+"""The feature level for disk classes and storage classes."""
 STALLS = 6
 """From this level, a silent client loses only the leases that others need, and keeps its locks."""
 SITES = 2

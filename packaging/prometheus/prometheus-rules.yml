@@ -368,6 +368,20 @@ groups:
         annotations:
           summary: "A storage node holds no data"
           description: "fill it with cfs admin rebalance, or remove it with cfs admin node remove; cfs status shows the details"
+      - alert: CfsClassWaiting
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="class_waiting"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="class_waiting"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Data cannot move into its storage class, which lacks nodes or space"
+          description: "start the nodes of that class, or add disks; cfs status shows the details"
+      - alert: CfsClassUnusable
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="class_unusable"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="class_unusable"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A storage class is missing or half removed, so its data is in the default class"
+          description: "follow the advice of cfs status; cfs status shows the details"
       - alert: CfsTierFailing
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="tier_failing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="tier_failing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 5m

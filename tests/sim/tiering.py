@@ -80,6 +80,41 @@ async def watermarks(scene: Scene) -> None:
     await scene.verify()
 
 
+async def descent(scene: Scene) -> None:
+    """Cold data passes through the lower storage class, although the tier's age is shorter."""
+
+    async def where(path: str) -> set[tuple[str, bool]]:
+        rows = (await scene.command("explain", path=path))["segments"]
+        return {(row["storage_class"], row["tiered"]) for row in rows}
+
+    async def passes(path: str, last: tuple[str, bool]) -> list[tuple[str, bool]]:
+        places: list[tuple[str, bool]] = []
+        while last not in places:
+            places += await where(path) - set(places)
+            await trio.sleep(2)
+        return places
+
+    await scene.command("class_create", name="cold", disks="any", profile=[1, 2])
+    await scene.command(
+        "class_create", name="hot", disks="ssd", profile=[2, 1], descend_to="cold", after_s=40
+    )
+    await scene.do("class_assign", path="/", name="hot")
+    await scene.add(after_s=10)
+    await scene.write("/file")
+    assert await passes("/file", ("cold", True)) == [
+        ("hot", False),
+        ("cold", False),
+        ("cold", True),
+    ]
+    await scene.verify()
+    await scene.do("class_assign", path="/", name="default")
+    assert await where("/file") == {("cold", True)}, "a change of class recalls nothing"
+    await scene.command("class_set", name="hot", after_s=0)
+    await scene.do("class_remove", name="cold")
+    assert {name for name, _ in await where("/file")} == {"default"}
+    await scene.verify()
+
+
 async def failing_bucket(scene: Scene) -> None:
     paths = [f"/{number}" for number in range(20)]
     await evicted(scene, *paths, size=70_000)
@@ -234,6 +269,7 @@ SCENARIOS = {
         for scenario in (
             cold_hot_and_pinned,
             watermarks,
+            descent,
             failing_bucket,
             lost_objects,
             drain_and_repair,

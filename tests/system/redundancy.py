@@ -37,10 +37,10 @@ def state_of(cluster, name):
     return ""
 
 
-def start(cluster, name):
+def start(cluster, name, role=""):
     """Start a stopped node and wait for its process to appear."""
     directory = cluster.state / name
-    role = name.rstrip("0123456789")
+    role = role or name.rstrip("0123456789")
     args = [sys.executable, "-m", "cfs.cli.main", "serve", role, "--dir", str(directory)]
     with (directory / "log" / "output.log").open("ab") as log:
         subprocess.Popen(args, stdout=log, stderr=log, start_new_session=True)
@@ -67,7 +67,7 @@ def add(cluster, name, *, role="storage", domain="", wait=True):
         domain,
     )
     (directory / "log").mkdir(exist_ok=True)
-    start(cluster, name)
+    start(cluster, name, role)
     if wait:
         until(lambda: state_of(cluster, name) == "in", seconds=180, what=f"{name} is in")
 

@@ -38,7 +38,8 @@ HOSTILE = {
 """File names, and how the page shows them."""
 LEAST_ROLE = {
     "viewer": {
-        "GET": "status performance jobs nodes/maintenance site settings forecast backups session",
+        "GET": "status performance jobs nodes/maintenance site settings forecast backups session "
+        "classes",
         "POST": "session session/revoke",
     },
     "operator": {
@@ -50,10 +51,10 @@ LEAST_ROLE = {
     "administrator": {
         "GET": "tokens audit audit.csv audit/verification",
         "POST": "nodes/remove site/failover settings snapshots/delete trash/retention tokens "
-        "tokens/revoke",
+        "tokens/revoke classes/assign",
     },
 }
-OPEN_VIEWS = ("overview", "nodes", "jobs", "sites", "gateways", "reduction")
+OPEN_VIEWS = ("overview", "nodes", "jobs", "sites", "gateways", "reduction", "classes")
 VIEWS = (*OPEN_VIEWS, "usage", "contention", "snapshots", "trash", "audit", "tokens")
 
 

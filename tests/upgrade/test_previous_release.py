@@ -19,7 +19,10 @@ from tests.upgrade.test_upgrade import assert_whole
 
 LEVEL = levels.newest() - 1
 FIRST, REST = ("meta1", "storage1", "mnt"), ("meta2", "meta3", "storage2", "storage3", "mnt2")
-NEW_COMMANDS = (("node", "maintenance", "storage1", "--for", "1s", "--detach"),)
+NEW_COMMANDS = (
+    ("node", "maintenance", "storage1", "--for", "1s", "--detach"),
+    ("class", "create", "copies", "--disks", "any", "--profile", "1+1"),
+)
 """Commands that the previous level refuses."""
 GROWTH = (
     ("admin", "groups", "set", 64),

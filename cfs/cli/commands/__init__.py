@@ -7,6 +7,7 @@ api_token         admin token
 audit             admin audit
 backup            backup create, list, verify, prune, restore, schedule, status, forget
 bench             bench
+classes           class
 clock             admin clock
 clone             clone
 cluster           cluster init, rotate-ca

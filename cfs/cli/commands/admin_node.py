@@ -31,6 +31,7 @@ from cfs.cli.sections import SectionedGroup
 from cfs.core.api import admin
 from cfs.core.api.root import Status
 from cfs.core.errors import Refused
+from cfs.core.place import classes
 from cfs.core.place.domains import exposure
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import parse_rate
@@ -274,10 +275,12 @@ def list_nodes(
     console = Console(width=WIDTH)
     console.print(table)
     paths = {n.node_id: n.domain for n in status.map.nodes if n.role == "storage"}
-    for line in describe_tolerance(
-        exposure(status.map.placement, paths), status.map.profile.parity
-    ):
-        console.print(line)
+    for pool in classes.pools(status.map, len(status.map.placement)):
+        each = pool.storage_class
+        prefix = f"class {classes.shown(each.name)}: " if status.map.classes else ""
+        levels = exposure(status.map.placement[pool.part], paths)
+        for line in describe_tolerance(levels, each.profile.parity):
+            console.print(prefix + line)
 
 
 def node_rows(status: Status) -> list[dict[str, Any]]:

@@ -97,10 +97,17 @@ def forecast(
     if as_json:
         typer.echo(json.dumps(admin.plain(result), indent=2))
         return
-    growth = result.growth_per_day
-    trend = f", {'+' if growth > 0 else '-'}{size(abs(growth))} a day" if growth else ""
     typer.echo(result.summary)
-    typer.echo(f"raw space: {size(result.used)} used, {size(result.free)} free{trend}")
+    typer.echo(f"raw space: {_usage(result.used, result.free, result.growth_per_day)}")
+    for each in result.classes:
+        usage = _usage(each.used, each.free, each.growth_per_day)
+        typer.echo(f"{each.disks} disks ({', '.join(each.storage_classes)}): {usage}")
+        typer.echo(f"  {each.summary}")
+
+
+def _usage(used: int, free: int, growth: int | None) -> str:
+    trend = f", {'+' if growth > 0 else '-'}{size(abs(growth))} a day" if growth else ""
+    return f"{size(used)} used, {size(free)} free{trend}"
 
 
 @prices_app.command("set")

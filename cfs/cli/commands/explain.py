@@ -50,6 +50,8 @@ def _show(console: Console, path: str, details: admin.Explained) -> None:
         f"shard {details.shard} on {', '.join(details.replicas)}",
         soft_wrap=True,
     )
+    if details.storage_class:
+        console.print(f"  storage class {one_line(details.storage_class)}")
     tiered = sum(row.bytes for row in details.segments or () if row.tiered)
     stored = f"in segments, {size(tiered)} of those below in the tier's bucket" if tiered else ""
     for kind, count in (details.bytes or {}).items():
@@ -93,7 +95,8 @@ def _clients(console: Console, details: admin.Explained) -> None:
 
 def _segments(console: Console, rows: Sequence[admin.SegmentRow]) -> None:
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
-    for column in ("segment", "form", "bytes here", "fragments", "survives the loss of"):
+    first = ("segment", "class") if rows[0].storage_class else ("segment",)
+    for column in (*first, "form", "bytes here", "fragments", "survives the loss of"):
         table.add_column(column)
     for row in rows:
         belongs = row.belongs_on if "+" in row.form else ()
@@ -107,9 +110,8 @@ def _segments(console: Console, rows: Sequence[admin.SegmentRow]) -> None:
         safe = (
             _count(spare, "node") if spare > 0 else styled("none" if spare == 0 else "LOST", "red")
         )
-        table.add_row(
-            row.segment, "tiered" if row.tiered else row.form, size(row.bytes), places, safe
-        )
+        names = (row.segment, row.storage_class) if row.storage_class else (row.segment,)
+        table.add_row(*names, "tiered" if row.tiered else row.form, size(row.bytes), places, safe)
     console.print(table)
 
 

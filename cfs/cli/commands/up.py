@@ -265,9 +265,10 @@ def unapplied_options(
             f"the cluster keeps its {cluster_map.shard_count} shards; add more with "
             "'cfs admin shards set'"
         )
-    if groups not in (None, len(cluster_map.placement)):
+    count = len(cluster_map.placement) // (len(cluster_map.classes) + 1)
+    if groups not in (None, count):
         warnings.append(
-            f"the cluster keeps its {len(cluster_map.placement)} placement groups; split them "
+            f"the cluster keeps its {count} placement groups; split them "
             "with 'cfs admin groups set'"
         )
     if level not in (None, cluster_map.level):

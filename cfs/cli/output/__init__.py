@@ -5,6 +5,7 @@ report      prints a result or error as a sentence or JSON event
 meter       progress of work that a command does locally
 watching    the --watch loop
 overview    the layout of the cluster status
+classes     storage classes
 data_paths  which processes use the native engine
 transports  how many connections use RDMA
 placement   rebalance plans and failure domains

@@ -19,7 +19,7 @@ from rich.console import ConsoleOptions, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from cfs.cli.output import data_paths, gateways, tier, transports
+from cfs.cli.output import classes, data_paths, gateways, tier, transports
 from cfs.cli.output.screen import Console, styled
 from cfs.cli.output.totals import size
 from cfs.core import levels
@@ -98,6 +98,7 @@ class Overview:
             f"metadata {size(bytes_['meta_state'])}, logs {size(bytes_['meta_logs'])}, "
             f"indexes {size(bytes_['store_indexes'])}"
         )
+        yield from (Text(classes.summary(each)) for each in status.classes)
         yield from map(Text, data_paths.lines(status))
         yield from map(Text, transports.lines(status))
         if status.tier is not None:

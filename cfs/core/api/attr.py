@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 
 from cfs.core.api.protection import Protection
-from cfs.core.levels import Since
+from cfs.core.levels import CLASSES, Since
 
 TIME_MAX = (1 << 63) - 1
 """The largest absolute value of a stored timestamp, in nanoseconds since the epoch."""
@@ -70,6 +70,8 @@ class Attr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     protection: Annotated[Protection | None, Since(4)] = None
     """File attributes (chattr), retention and legal hold; see `core.meta.protection`."""
+    storage_class: Annotated[str, Since(CLASSES)] = ""
+    """The name of the storage class for the inode's data; empty for the default class."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

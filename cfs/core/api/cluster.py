@@ -7,11 +7,11 @@ epoch.
 from __future__ import annotations
 
 import enum
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 import msgspec
 
-from cfs.core.levels import META_PROCESSES, RESTORE_HOLD, Since
+from cfs.core.levels import CLASSES, META_PROCESSES, RESTORE_HOLD, Since
 
 
 class NodeState(enum.StrEnum):
@@ -51,6 +51,36 @@ class Profile(msgspec.Struct, frozen=True, array_like=True):
         return self.data + self.parity
 
 
+class StorageClass(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A disk class with an erasure profile; see `cfs.core.place.classes`."""
+
+    LEVEL: ClassVar[int] = CLASSES
+
+    number: int
+    """Identifies the class in segment ids. It is local to a site, and never reused."""
+    name: str
+    """Identifies the class in inodes, and so across sites and backups."""
+    disks: str
+    """The disk class that holds its fragments; empty for any disk."""
+    profile: Profile
+    descend_to: str = ""
+    descend_after_s: int = 0
+    """If not 0, the data of files that were unused for this long belongs in `descend_to`."""
+    closed: bool = False
+    """Whether the class is being removed, and takes no new data."""
+
+
+class DiskLabel(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The class of one disk of a storage node."""
+
+    LEVEL: ClassVar[int] = CLASSES
+
+    disk_id: bytes
+    disk_class: str
+    size: int
+    """The disk's size in bytes, which weights the node's share of a storage class."""
+
+
 class Node(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A metadata or storage node, or a shard process of a metadata node."""
 
@@ -68,6 +98,8 @@ class Node(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The serial number of the node's current certificate."""
     parent: Annotated[int, Since(META_PROCESSES)] = 0
     """For a shard process, the metadata node that runs it; otherwise 0."""
+    labels: Annotated[tuple[DiskLabel, ...], Since(CLASSES)] = ()
+    """The classes of a storage node's disks. A disk without a label has its detected class."""
 
     @property
     def is_meta_node(self) -> bool:
@@ -129,7 +161,8 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The storage nodes of each placement group, in fragment order.
 
     A list has `profile.total` nodes, or fewer while there are fewer failure domains. Empty before
-    any storage node is in.
+    any storage node is in. Every storage class has an equal part of the groups, with its own
+    profile; see `cfs.core.place.classes`.
     """
     revoked: tuple[int, ...] = ()
     """The serial numbers of revoked certificates."""
@@ -148,6 +181,10 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The name of the primary site if this site is read-only, otherwise empty."""
     held: Annotated[bool, Since(RESTORE_HOLD)] = False
     """Whether automatic deletions wait after a restore; see `cfs.core.root.restore_hold`."""
+    classes: Annotated[tuple[StorageClass, ...], Since(CLASSES)] = ()
+    """The storage classes other than the default one, in the order of their placement groups."""
+    last_class: Annotated[int, Since(CLASSES)] = 0
+    """The highest number that any storage class has had."""
 
     def is_pending(self, group: int) -> bool:
         """Return whether a Raft group belongs to a shard that is still being added."""

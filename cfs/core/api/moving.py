@@ -10,6 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from cfs.core.api.cluster import Profile
+from cfs.core.ids import class_of_segment
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
@@ -37,11 +38,14 @@ class Encoding(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     profile: Profile
     replicated_bytes_max: int
+    classes: dict[int, Profile] = {}
+    """The profiles of the storage classes other than the default one, by number."""
 
-    def matches(self, data: int, parity: int, segment_length: int) -> bool:
+    def matches(self, segment: bytes, data: int, parity: int, segment_length: int) -> bool:
         """Return whether a segment with these parameters has the intended encoding."""
-        intended = 1 if segment_length <= self.replicated_bytes_max else self.profile.data
-        return data == intended and parity == self.profile.parity
+        profile = self.classes.get(class_of_segment(segment), self.profile)
+        intended = 1 if segment_length <= self.replicated_bytes_max else profile.data
+        return data == intended and parity == profile.parity
 
 
 class ListHeld(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -60,6 +64,8 @@ class ListHeld(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The approximate number of fragments wanted; 0 for the maximum. Older nodes ignore it."""
     omit: Encoding | None = None
     """Leave out the segments that have this encoding. Older nodes ignore it."""
+    classes: tuple[int, ...] = ()
+    """The storage classes that share the `group_count` groups; see `placement_group_of`."""
 
 
 class ListHeldReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -184,6 +184,18 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
     free: int
 
 
+class DiskClassForecast(msgspec.Struct, frozen=True, kw_only=True):
+    """When the disks of one class will be full, and the storage classes that are kept on them."""
+
+    disks: str
+    storage_classes: tuple[str, ...]
+    summary: str
+    used: int
+    free: int
+    growth_per_day: int | None
+    days_left: float | None
+
+
 class ForecastReport(msgspec.Struct, frozen=True, kw_only=True):
     """When the storage nodes will be full, and the history behind the estimate."""
 
@@ -195,6 +207,7 @@ class ForecastReport(msgspec.Struct, frozen=True, kw_only=True):
     days_left: float | None = None
     full_ms: int | None = None
     history: tuple[Sample, ...] = ()
+    classes: tuple[DiskClassForecast, ...] = ()
 
 
 class WebhookState(msgspec.Struct, frozen=True, kw_only=True):

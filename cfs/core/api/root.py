@@ -273,6 +273,15 @@ class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     heartbeat: Heartbeat | None
 
 
+class ClassSpace(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The capacity and free space of a storage class in logical bytes; see `FreeSpace`."""
+
+    name: str
+    capacity: int
+    free: int
+    known: bool
+
+
 class FreeSpace(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The cluster's capacity and free space in logical bytes, and its number of inodes."""
 
@@ -284,6 +293,23 @@ class FreeSpace(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     age_ms: int
     """The age of the oldest heartbeat that these figures include."""
     full_nodes: tuple[int, ...]
+    classes: tuple[ClassSpace, ...] = ()
+    """The storage classes other than the default one, which the figures above describe."""
+
+
+class ClassStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A storage class as operators see it. Sizes are in logical bytes."""
+
+    name: str
+    disks: str
+    profile: str
+    descend_to: str | None
+    after_s: int
+    capacity: int
+    free: int
+    survives: int | None
+    """How many more storage nodes can fail with all data of the class readable."""
+    closed: bool
 
 
 class GetStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -319,6 +345,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     problem_kinds: tuple[str, ...] = ()
     """The name of each problem's kind; empty if the leader runs an older release."""
     tier: TierSummary | None = None
+    classes: tuple[ClassStatus, ...] = ()
+    """The storage classes, the default one first; empty if there is no other."""
 
     @property
     def weaker(self) -> str:

@@ -162,6 +162,8 @@ class DiskStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     stored: int = 0
     """The bytes of the disk's live fragments; 0 from a node that lacks feature level 7."""
     draining: bool = False
+    detected: str = ""
+    """The disk class that the node detects. A label in the cluster map overrides it."""
 
 
 class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -20,6 +20,9 @@ limiting           applies quota caps, reservations and tree marks
 needs              predicts the quota that a batch lacks
 estimates          quota estimates for each operation type
 totals             quota usage queries and recounts
+class_commands     the storage class commands
+classes            the storage classes of inodes
+misplaced          finds data outside the storage class of its files
 snapshot_commands  the snapshot and trash commands
 trash              retention of deleted inodes
 trash_index        trash entries by former directory and name

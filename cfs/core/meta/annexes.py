@@ -31,7 +31,13 @@ def make(draft: Draft, _session: int, op: MakeAnnex) -> tuple[Attr, ...]:
     protection.check_entries(op.parent, parent, removes=False)
     ino = draft.new_ino()
     inode = new_inode(
-        draft, mode=stat.S_IFDIR | 0o700, uid=0, gid=0, parent=op.parent, project=parent.project
+        draft,
+        mode=stat.S_IFDIR | 0o700,
+        uid=0,
+        gid=0,
+        parent=op.parent,
+        project=parent.project,
+        storage_class=parent.storage_class,
     )
     attr = draft.set_inode(ino, replace(inode, flags=inode.flags | IN_ANNEX))
     set_entry(draft, op.parent, ANNEX, ino, stat.S_IFDIR)

@@ -29,6 +29,7 @@ def initial_fields(
     acl: bytes = b"",
     default_acl: bytes = b"",
     project: int = 0,
+    storage_class: str = "",
 ) -> dict[str, Any]:
     """Return the fields of a new inode, with one link (two for a directory)."""
     return {
@@ -51,6 +52,7 @@ def initial_fields(
         "acl": acl,
         "default_acl": default_acl,
         "project": project,
+        "storage_class": storage_class,
     }
 
 
@@ -109,7 +111,7 @@ def _keeps_mode(op: SetAttr) -> bool:
 
 
 def inherit(parent: Inode | Attr, op: Create | MakeOrphan) -> dict[str, Any]:
-    """Return the mode, owner, ACLs and quota tree of a new inode.
+    """Return the mode, owner, ACLs, quota tree and storage class of a new inode.
 
     A setgid directory passes on its group, and its setgid bit to subdirectories. A default ACL
     takes the place of the umask, and subdirectories inherit it as their default ACL too.
@@ -133,6 +135,7 @@ def inherit(parent: Inode | Attr, op: Create | MakeOrphan) -> dict[str, Any]:
         "acl": acl,
         "default_acl": default,
         "project": parent.project,
+        "storage_class": parent.storage_class,
     }
 
 

@@ -37,6 +37,8 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     Reindex            Done            fsck: correct records of these indexes
     SetCaps            Capped          set the shard's shares of quotas
     MarkTree           Marked          assign a page of a directory to a quota tree
+    AssignClass        Done            set a directory's own storage class, or remove it
+    InheritClass       Done            give inodes the storage class of their directory
     Recount            Reclaimed       fsck: recount quota usage
     Accessed           Done            update access times
     Stage              Done            store records from the primary, not yet visible
@@ -76,6 +78,8 @@ from cfs.core.api.meta import ClientOp as ClientOp
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE, Format
+from cfs.core.meta.class_commands import AssignClass as AssignClass
+from cfs.core.meta.class_commands import InheritClass as InheritClass
 from cfs.core.meta.index_commands import IndexNames as IndexNames
 from cfs.core.meta.index_commands import IndexTrash as IndexTrash
 from cfs.core.meta.index_commands import Reindex as Reindex
@@ -157,6 +161,7 @@ class MakeInode(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
     acl: bytes = b""
     default_acl: bytes = b""
     project: int = 0
+    storage_class: Annotated[str, levels.Since(levels.CLASSES)] = ""
 
 
 class Adjust(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="adjust"):
@@ -493,6 +498,8 @@ Command: TypeAlias = (
     | Reindex
     | SetCaps
     | MarkTree
+    | AssignClass
+    | InheritClass
     | Recount
     | Accessed
     | Stage

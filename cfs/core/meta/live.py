@@ -224,22 +224,37 @@ class _Scan:
 
 def live_page(kv: Reader, query: Live, *, work_max: int = WORK_MAX) -> LiveReply:
     """Return one page of live chunks. Raises Malformed if too many segments are named."""
+    state = read.totals(kv)
+    if state.changes == query.changes:
+        return LiveReply(changes=state.changes)
+    return _reply(*_scan(kv, state, query, work_max), state.changes)
+
+
+def users_page(
+    kv: Reader, query: Live
+) -> tuple[list[tuple[SegmentRef, list[tuple[int, int, list[int]]]]], bytes]:
+    """Return one page of segments with each chunk's offset, length and inodes, and a cursor."""
+    scan, after = _scan(kv, read.totals(kv), query, WORK_MAX)
+    return [
+        (seen.form, [(at, chunk.stored, list(chunk.inos)) for at, chunk in seen.chunks.items()])
+        for seen in scan.seen.values()
+        if seen.chunks
+    ], after
+
+
+def _scan(kv: Reader, state: State, query: Live, work_max: int) -> tuple[_Scan, bytes]:
     if len(query.segments) > SEGMENTS_MAX:
         raise Malformed(f"a query may name at most {SEGMENTS_MAX} segments")
-    state = read.totals(kv)
-    changes = state.changes
-    if changes == query.changes:
-        return LiveReply(changes=changes)
     scan = _Scan(kv, state)
     last = query.after
     for start, end in _ranges(query):
         for key, value in kv.scan(start, end):
             if scan.work >= work_max:
-                return _reply(scan, last, changes)
+                return scan, last
             # the previous reply covered part of the segment at which it stopped
             scan.take(key, COUNT.decode(value).extents, first=key[1:17] == query.after[1:17])
             last = key
-    return _reply(scan, b"", changes)
+    return scan, b""
 
 
 def _ranges(query: Live) -> list[tuple[bytes, bytes]]:

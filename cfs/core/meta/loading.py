@@ -177,6 +177,8 @@ def _emptied(root: Inode) -> Inode:
         acl=b"",
         default_acl=b"",
         protection=None,
+        storage_class="",
+        assigned=False,
         version=root.version + 1,
         data_version=root.data_version + 1,
     )

@@ -181,6 +181,7 @@ def new_inode(
     acl: bytes = b"",
     default_acl: bytes = b"",
     project: int = 0,
+    storage_class: str = "",
 ) -> Inode:
     """Build an inode with one link (two for a directory) and add it to the shard's count."""
     draft.state.inodes += 1
@@ -195,6 +196,7 @@ def new_inode(
         acl=acl,
         default_acl=default_acl,
         project=project,
+        storage_class=storage_class,
     )
     return Inode(**fields, flags=links.BARE, hlc=draft.now)
 

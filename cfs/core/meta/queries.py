@@ -19,10 +19,12 @@ from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import (
     check,
     chunk_search,
+    classes,
     collection,
     index_check,
     keys,
     live,
+    misplaced,
     read,
     reencryption,
     referenced,
@@ -161,6 +163,9 @@ Query = (
     | totals.UsagePage
     | totals.CountPage
     | live.Live
+    | classes.Walk
+    | misplaced.Misplaced
+    | misplaced.Wants
     | reencryption.OldKeyQuery
     | seeding.GetTemplate
     | referenced.ListReferenced
@@ -335,5 +340,8 @@ _HANDLERS: dict[type, Callable[[Reader, Any], Any]] = {
     chunk_search.UsersOf: chunk_search.users_of,
     chunk_search.ChunksIn: chunk_search.chunks_in,
     live.Live: live.live_page,
+    classes.Walk: classes.walk,
+    misplaced.Misplaced: misplaced.misplaced_page,
+    misplaced.Wants: misplaced.wants_page,
     reencryption.OldKeyQuery: reencryption.old_pages,
 }

@@ -76,6 +76,9 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     protection: Annotated[Protection | None, levels.Since(4)] = None
     """The inode's chattr flags, retention and legal hold; see `protection`."""
+    storage_class: Annotated[str, levels.Since(levels.CLASSES)] = ""
+    assigned: Annotated[bool, levels.Since(levels.CLASSES)] = False
+    """Whether the storage class was set on this directory, not inherited; see `classes`."""
 
     def attr(self, ino: int) -> Attr:
         """Return the inode's attributes as `stat` shows them."""
@@ -102,6 +105,7 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             project=self.project,
             charged=self.charged,
             protection=self.protection,
+            storage_class=self.storage_class,
         )
 
 

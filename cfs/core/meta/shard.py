@@ -20,6 +20,7 @@ from cfs.core.levels import Newer
 from cfs.core.machine import decode_committed
 from cfs.core.meta import (
     attributes,
+    classes,
     collection,
     index_check,
     journal,
@@ -47,6 +48,7 @@ from cfs.core.meta.commands import (
     Accessed,
     AddDeleted,
     ApplyStaged,
+    AssignClass,
     BeginLoad,
     ClientOps,
     Collected,
@@ -64,6 +66,7 @@ from cfs.core.meta.commands import (
     ForgetSession,
     IndexNames,
     IndexTrash,
+    InheritClass,
     InitShard,
     Lead,
     LoadRecords,
@@ -174,6 +177,8 @@ _RUN: dict[type[Any], Callable[[Draft, Any], Any]] = {
     Collected: collection.collected,
     SetCaps: limiting.set_caps,
     MarkTree: limiting.mark,
+    AssignClass: classes.assign,
+    InheritClass: classes.inherit,
     Recount: limiting.recount,
     TxnPrepare: transactions.prepare,
     TxnDecide: transactions.decide,

@@ -126,6 +126,7 @@ def apply(draft: Draft, step: Step, new_ino: int) -> int | None:
                 acl=step.acl,
                 default_acl=step.default_acl,
                 project=step.project,
+                storage_class=step.storage_class,
             )
             draft.set_inode(new_ino, inode)
             return new_ino

@@ -1,6 +1,7 @@
 """Placement of fragments and metadata replicas on nodes.
 
 group      maps a segment to its placement group
+classes    storage classes: their groups and their disks
 domains    failure domains (zones, racks, hosts) and their member limits
 shares     each storage node's weighted share of placement slots
 capacity   free space for new data, from the nodes' heartbeats

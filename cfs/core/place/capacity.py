@@ -2,7 +2,8 @@
 
 Free space is the amount of new data that still fits: erasure-coded until one storage node is full,
 given its share of the placement groups, and then as `m + 1` replicas in the failure domains that
-have space.
+have space. Each storage class is measured by its own groups, disks and profile. Classes that share
+disks therefore count the same free space.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from cfs.core.api.cluster import ClusterMap, NodeState, Profile
-from cfs.core.api.root import FreeSpace, NodeStatus
+from cfs.core.api.cluster import ClusterMap, NodeState, Profile, StorageClass
+from cfs.core.api.root import ClassSpace, FreeSpace, NodeStatus
 from cfs.core.api.store import StoreStat
+from cfs.core.place import classes
 
 _SERVING = frozenset({NodeState.IN, NodeState.DRAINING})
 
@@ -21,69 +23,75 @@ class Capacity:
     """Sums the free space of storage nodes, caching their shares of the data for each map epoch."""
 
     def __init__(self) -> None:
-        self._shares: tuple[int, dict[int, float]] = (-1, {})
+        self._shares: tuple[int, dict[int, dict[int, float]]] = (-1, {})
 
     def measure(self, cluster: ClusterMap, nodes: Sequence[NodeStatus], inodes: int) -> FreeSpace:
         """Return the cluster's capacity and free space according to the nodes' last heartbeats."""
+        stores = {n.node_id: n.heartbeat.store for n in nodes if n.heartbeat and n.heartbeat.store}
         shares = self._shares_of(cluster)
-        beats = {n.node_id: n for n in nodes}
-        sharing = Counter(
-            disk.device
-            for node in nodes
-            if node.heartbeat and node.heartbeat.store
-            for disk in node.heartbeat.store.disks
-            if disk.usable
+        default, *others = (
+            _measure(cluster, each, shares[each.number], stores)
+            for each in classes.all_classes(cluster)
         )
-        free: dict[int, float] = {}
-        allocated = 0
-        complete = bool(shares)
-        age_ms = 0
-        for node in (n for n in cluster.nodes if n.node_id in shares):
-            serving = node.state in _SERVING
-            beat = beats.get(node.node_id)
-            store = beat.heartbeat.store if beat and beat.heartbeat else None
-            if beat is None or store is None:
-                complete = complete and not serving
-                store = StoreStat()
-            elif serving:
-                age_ms = max(age_ms, beat.seen_ms_ago or 0)
-            free[node.node_id] = _node_free(store, sharing) if serving and not store.full else 0
-            allocated += store.allocated
-        domains = {n.node_id: n.domain for n in cluster.nodes}
-        up = {n.domain for n in cluster.nodes if n.node_id in shares and n.state in _SERVING}
-        if len(up) <= cluster.profile.parity:
-            complete = False  # too few failure domains are up, which is not the same as full
-        left = _logical_free(free, shares, domains, cluster.profile)
+        serving = {n.node_id for n in cluster.nodes if n.state in _SERVING}
+        counted = serving & stores.keys() & {node for pool in shares.values() for node in pool}
         return FreeSpace(
-            capacity=left + allocated * cluster.profile.data // cluster.profile.total,
-            free=left,
+            capacity=default.capacity,
+            free=default.free,
             inodes=inodes,
-            known=complete,
-            age_ms=age_ms,
-            full_nodes=tuple(
-                n.node_id
-                for n in nodes
-                if n.heartbeat and n.heartbeat.store and n.heartbeat.store.full
-            ),
+            known=default.known,
+            age_ms=max((n.seen_ms_ago or 0 for n in nodes if n.node_id in counted), default=0),
+            full_nodes=tuple(node for node, store in stores.items() if store.full),
+            classes=tuple(others),
         )
 
-    def _shares_of(self, cluster: ClusterMap) -> dict[int, float]:
-        """Return each storage node's fraction of all fragments."""
+    def _shares_of(self, cluster: ClusterMap) -> dict[int, dict[int, float]]:
+        """Return each storage node's fraction of the fragments of each class, by class number."""
         if self._shares[0] != cluster.epoch:
-            counts: dict[int, int] = {}
-            for members in cluster.placement:
-                for node in members:
-                    counts[node] = counts.get(node, 0) + 1
-            total = sum(counts.values())
-            self._shares = (cluster.epoch, {n: c / total for n, c in counts.items()})
+            shares = {}
+            for pool in classes.pools(cluster, len(cluster.placement)):
+                counts = Counter(n for members in cluster.placement[pool.part] for n in members)
+                total = counts.total()
+                shares[pool.storage_class.number] = {n: c / total for n, c in counts.items()}
+            self._shares = (cluster.epoch, shares)
         return self._shares[1]
 
 
-def _node_free(store: StoreStat, sharing: Mapping[str, int]) -> float:
-    """Return a storage node's free bytes; nodes that share a disk each count an equal part."""
-    if not store.disks:
-        return store.free
-    return sum(disk.free / sharing[disk.device] for disk in store.disks if disk.usable)
+def _measure(
+    cluster: ClusterMap,
+    storage_class: StorageClass,
+    shares: Mapping[int, float],
+    stores: Mapping[int, StoreStat],
+) -> ClassSpace:
+    """Measure one storage class. Disks that share a file system each count an equal part of it."""
+    disks = {
+        node.node_id: classes.disks_for(node, stores[node.node_id].disks, storage_class)
+        for node in cluster.nodes
+        if node.node_id in stores
+    }
+    sharing = Counter(disk.device for of_node in disks.values() for disk in of_node)
+    members = [node for node in cluster.nodes if node.node_id in shares]
+    serving = [node for node in members if node.state in _SERVING]
+    free = dict.fromkeys((node.node_id for node in members), 0.0)
+    for node_id in (node.node_id for node in serving):
+        if (store := stores.get(node_id)) is not None and not store.full:
+            parts = (disk.free / sharing[disk.device] for disk in disks[node_id])
+            free[node_id] = sum(parts) if store.disks else store.free
+    allocated = sum(
+        sum(disk.stored for disk in disks[n]) if storage_class.disks else stores[n].allocated
+        for n in free
+        if n in stores
+    )
+    profile = storage_class.profile
+    left = _logical_free(free, shares, {n.node_id: n.domain for n in members}, profile)
+    return ClassSpace(
+        name=storage_class.name,
+        capacity=left + allocated * profile.data // profile.total,
+        free=left,
+        # Too few failure domains that are up is not the same as full.
+        known=all(node.node_id in stores for node in serving)
+        and len({node.domain for node in serving}) > profile.parity,
+    )
 
 
 def _logical_free(

@@ -13,6 +13,8 @@ processes          the number of processes of a metadata node
 rounds             garbage collection rounds
 moves              replacement of placement group members
 splits             splitting of placement groups
+class_commands     the storage class commands
+classes            storage classes and disk labels
 jobs               background job records
 restore_hold       the hold on deletions after a metadata restore
 events             the cluster's event log

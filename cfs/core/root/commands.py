@@ -18,6 +18,10 @@ from cfs.core.formats import UNREADABLE, Format
 from cfs.core.levels import ADOPTION, Since
 from cfs.core.root.audit import Audit as Audit
 from cfs.core.root.audit import AuditWithExpiry as AuditWithExpiry
+from cfs.core.root.class_commands import AddClass as AddClass
+from cfs.core.root.class_commands import DropClass as DropClass
+from cfs.core.root.class_commands import LabelDisks as LabelDisks
+from cfs.core.root.class_commands import SetClass as SetClass
 from cfs.core.root.command import Command
 from cfs.core.root.notes import CloseFindings as CloseFindings
 from cfs.core.root.notes import NoteEvent as NoteEvent
@@ -464,6 +468,10 @@ AnyCommand = (
     | MarkFullyEncoded
     | RemoveNode
     | SetProfile
+    | AddClass
+    | SetClass
+    | DropClass
+    | LabelDisks
     | Set
     | BeginMoves
     | SwitchMoves

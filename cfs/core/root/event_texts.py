@@ -104,6 +104,10 @@ PROFILE_SET = _derived(
     "the erasure profile is {} from now on",
     now="the erasure profile was set to {}",
 )
+CLASS_ADDED = _derived("class_added", "config", "the storage class {} was created")
+CLASS_CHANGED = _derived("class_changed", "config", "the storage class {} was changed")
+CLASS_REMOVED = _derived("class_removed", "config", "the storage class {} was removed")
+DISKS_LABELLED = _derived("disks_labelled", "config", "{}: the classes of its disks are {}")
 SHARDS_ADDED = _derived("shards_added", "config", "the cluster has {} shards")
 SETTING_SET = _derived("setting_set", "config", "{} set to {}")
 JOB_STARTED = _derived("job_started", "job", "job {} ({}) started by {}")

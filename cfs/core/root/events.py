@@ -190,6 +190,14 @@ _DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[Event]]] = {
     commands.SetProfile: lambda _kv, c, _: [
         texts.PROFILE_SET(f"{c.profile.data}+{c.profile.parity}")
     ],
+    commands.AddClass: lambda _kv, c, _: [texts.CLASS_ADDED(c.storage_class.name)],
+    commands.SetClass: lambda _kv, c, _: [texts.CLASS_CHANGED(c.storage_class.name)],
+    commands.DropClass: lambda _kv, c, _: [texts.CLASS_REMOVED(c.name)],
+    commands.LabelDisks: lambda kv, c, _: [
+        texts.DISKS_LABELLED(
+            _node(kv, c.node_id), ", ".join(sorted({label.disk_class for label in c.labels}))
+        )
+    ],
     commands.ActivateShards: lambda _kv, c, _: [texts.SHARDS_ADDED(c.count)],
     commands.Set: lambda _kv, c, _: [texts.SETTING_SET(c.name, f"{c.value:g}")],
     commands.StartJob: lambda _kv, c, value: [texts.JOB_STARTED(value, c.kind, c.started_by)],

@@ -24,6 +24,7 @@ from cfs.core.levels import Newer
 from cfs.core.machine import decode_committed
 from cfs.core.root import (
     audit,
+    classes,
     commands,
     events,
     findings,
@@ -404,6 +405,10 @@ _APPLY: dict[type, Any] = {
     commands.RemoveNode: nodes.remove_node,
     commands.MarkFullyEncoded: nodes.mark_fully_encoded,
     commands.SetProfile: nodes.set_profile,
+    commands.AddClass: classes.add,
+    commands.SetClass: classes.change,
+    commands.DropClass: classes.drop,
+    commands.LabelDisks: classes.label,
     commands.Set: settings.set_setting,
     commands.BeginMoves: moves.begin,
     commands.SwitchMoves: moves.switch,

@@ -51,4 +51,6 @@ def read_map(kv: Reader) -> ClusterMap | None:
         level=counters.level,
         follows=sites.follows(kv),
         held=counters.level >= levels.RESTORE_HOLD and restore_hold.is_held(kv),
+        classes=cluster.classes,
+        last_class=cluster.last_class,
     )

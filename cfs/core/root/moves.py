@@ -18,6 +18,7 @@ import msgspec
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.errors import NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
+from cfs.core.place import classes
 from cfs.core.root import commands, records
 from cfs.core.root.records import MoveRecord, NodeRecord, PlacementRecord, get, number_key
 
@@ -68,13 +69,14 @@ def cut(kv: Writer, command: commands.CutLists) -> int:
     """Atomically start removing the last member of placement groups that have too many."""
     cluster = get(kv, records.ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
+    profiles = classes.profiles(cluster, cluster.group_count)
     epoch = records.get_counters(kv).epoch + 1
     changed: dict[int, PlacementRecord] = {}
     for number in command.groups:
         record = _require(kv, number)
         if record.move is not None:
             raise Retryable(f"a member of placement group {number} is being moved already")
-        if len(record.members) <= cluster.profile.total:
+        if len(record.members) <= profiles[number].total:
             raise Retryable(f"placement group {number} is no longer than the profile needs")
         *staying, source = record.members
         leaving = MoveRecord(position=len(staying), source=source, target=0, switched=True)

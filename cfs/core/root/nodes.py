@@ -10,9 +10,10 @@ from typing import Any
 
 import msgspec
 
-from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
+from cfs.core.api.cluster import Node, NodeState, Profile, Role, ShardPlacement
 from cfs.core.errors import Malformed, NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
+from cfs.core.place import classes
 from cfs.core.root import commands, records
 from cfs.core.root.records import (
     ClusterRecord,
@@ -52,7 +53,7 @@ def set_states(kv: Writer, command: commands.SetStates) -> int:
     if changed:
         records.bump(kv, placed=True)
     if any(r.node.role == Role.STORAGE and r.node.state in _OFFLINE for r in changed):
-        _note_degraded(kv)
+        note_degraded(kv)
     return len(changed)
 
 
@@ -78,10 +79,11 @@ def set_node(kv: Writer, command: commands.SetNode) -> int:
 
 def place(kv: Writer, command: commands.Place) -> int:
     """Set the storage nodes of placement groups."""
-    counters = _check_plan(kv, command.placement_epoch)
+    counters = check_plan(kv, command.placement_epoch)
     cluster = get(kv, ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     nodes = {r.node.node_id: r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)}
+    profiles = classes.profiles(cluster, cluster.group_count)
     for number, members in command.lists:
         before = get(kv, PlacementRecord, number_key(records.PLACEMENT_PREFIX, number))
         if before is None:
@@ -90,21 +92,19 @@ def place(kv: Writer, command: commands.Place) -> int:
             raise Refused(f"placement group {number} may hold data: it can only grow")
         if before.move is not None:
             raise Retryable(f"a member of placement group {number} is being moved")
-        if len(members) > cluster.profile.total:
+        if len(members) > profiles[number].total:
             raise Malformed(f"placement group {number} would have {len(members)} members")
-        _check_members(nodes, number, members, len(before.members) if counters.written else 0)
+        check_members(nodes, number, members, len(before.members) if counters.written else 0)
     for number, members in command.lists:
         _put_members(kv, counters, number, members)
     if command.lists:
         records.bump(kv, placed=True)
         if counters.written:  # lists were short: what was written to them is replicated
-            _note_degraded(kv)
+            note_degraded(kv)
     return len(command.lists)
 
 
-def _check_members(
-    by_id: dict[int, Node], number: int, members: tuple[int, ...], held: int
-) -> None:
+def check_members(by_id: dict[int, Node], number: int, members: tuple[int, ...], held: int) -> None:
     """Check that a placement group's new members are storage nodes in distinct failure domains.
 
     The first `held` members may have come to share a domain.
@@ -127,7 +127,7 @@ def _put_members(kv: Writer, counters: Counters, number: int, members: tuple[int
 
 def place_groups(kv: Writer, command: commands.PlaceGroups) -> int:
     """Set the replicas of Raft groups."""
-    _check_plan(kv, command.placement_epoch)
+    check_plan(kv, command.placement_epoch)
     nodes = {r.node.node_id: r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)}
     for group in command.groups:
         if get(kv, ShardPlacement, number_key(records.GROUP_PREFIX, group.group)) is None:
@@ -144,7 +144,8 @@ def place_groups(kv: Writer, command: commands.PlaceGroups) -> int:
     return len(command.groups)
 
 
-def _check_plan(kv: Reader, placement_epoch: int) -> Counters:
+def check_plan(kv: Reader, placement_epoch: int) -> Counters:
+    """Return the counters. Raises Retryable if the placement has changed since a plan."""
     counters = get_counters(kv)
     if counters.placement_epoch != placement_epoch:
         raise Retryable(
@@ -209,14 +210,27 @@ def remove_node(kv: Writer, command: commands.RemoveNode) -> int:
     return node.node_id
 
 
-def set_profile(kv: Writer, command: commands.SetProfile) -> int:
-    """Change the erasure profile for new writes."""
-    profile = command.profile
+def check_profile(profile: Profile) -> None:
+    """Raise Malformed for an erasure profile that is out of range."""
     if not (1 <= profile.data <= PROFILE_DATA_MAX and 1 <= profile.parity <= PROFILE_PARITY_MAX):
         raise Malformed(
             f"{profile.data}+{profile.parity} is not a usable erasure profile: use 1 to "
             f"{PROFILE_DATA_MAX} data and 1 to {PROFILE_PARITY_MAX} parity fragments"
         )
+
+
+def fence_groups(kv: Writer, groups: range) -> None:
+    """Make placement groups refuse writers whose map is older than the next one."""
+    epoch = get_counters(kv).epoch + 1
+    lists = records.get_all(kv, PlacementRecord, records.PLACEMENT_PREFIX)
+    for number in groups:
+        records.put_list(kv, number, msgspec.structs.replace(lists[number], epoch=epoch))
+
+
+def set_profile(kv: Writer, command: commands.SetProfile) -> int:
+    """Change the erasure profile of the default storage class for new writes."""
+    profile = command.profile
+    check_profile(profile)
     cluster = get(kv, ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     nodes = [r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)]
@@ -229,13 +243,9 @@ def set_profile(kv: Writer, command: commands.SetProfile) -> int:
     if profile != cluster.profile:
         changed = msgspec.structs.replace(cluster, profile=profile)
         kv.put(records.CLUSTER_KEY, records.encode(changed))
-        # Fence writers whose map still has the old profile.
-        epoch = get_counters(kv).epoch + 1
-        lists = records.get_all(kv, PlacementRecord, records.PLACEMENT_PREFIX)
-        for number, record in enumerate(lists):
-            records.put_list(kv, number, msgspec.structs.replace(record, epoch=epoch))
+        fence_groups(kv, range(cluster.placement_count))
         records.bump(kv, placed=True)
-        _note_degraded(kv)
+        note_degraded(kv)
     return profile.total
 
 
@@ -255,7 +265,8 @@ def degraded_since(kv: Reader) -> int:
     return 0 if record is None else record.epoch
 
 
-def _note_degraded(kv: Writer) -> None:
+def note_degraded(kv: Writer) -> None:
+    """Record that segments may deviate from their erasure profile from now on."""
     record = records.DegradedRecord(epoch=get_counters(kv).epoch)
     kv.put(records.DEGRADED_KEY, records.encode(record))
 

@@ -37,7 +37,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 from cfs.core import levels
-from cfs.core.api.cluster import Node, NodeState, Profile, ShardPlacement
+from cfs.core.api.cluster import Node, NodeState, Profile, ShardPlacement, StorageClass
 from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import Corrupt
 from cfs.core.formats import Format
@@ -84,12 +84,20 @@ class ClusterRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     site: int
     shard_count: int
     placement_count: int
+    """The number of placement groups of each storage class."""
     profile: Profile
     ca_bundle: bytes
     """The certificates of all trusted CAs, in PEM format."""
     created_ms: int
     authority: int = 0
     """A counter of changes to the CA or the trust bundle."""
+    classes: Annotated[tuple[StorageClass, ...], Since(levels.CLASSES)] = ()
+    last_class: Annotated[int, Since(levels.CLASSES)] = 0
+
+    @property
+    def group_count(self) -> int:
+        """The number of placement groups of all storage classes together."""
+        return self.placement_count * (len(self.classes) + 1)
 
 
 class Counters(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

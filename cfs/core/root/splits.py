@@ -3,7 +3,7 @@
 A segment's group is a hash modulo the group count. When the count grows from `n` to a multiple of
 `n`, every segment of the new group `g` comes from the old group `g % n`, whose members and list
 epoch `g` inherits. The maps before and after a split therefore place every segment identically: no
-data moves, and no writer needs to be fenced.
+data moves, and no writer needs to be fenced. The groups of all storage classes split together.
 
 Only the meaning of a group number changes, so a split is refused while moves or jobs hold one.
 """
@@ -25,7 +25,7 @@ GROUP_JOBS = frozenset({"repair", "drain", "rebalance", "tidy", "shorten", "reen
 """The kinds of job that hold group numbers while they run.
 
 A paused or failed job reads the groups again when it resumes. A cursor that ascends through the
-groups stays valid, because all new groups come after it.
+groups stays valid, because no group gets a lower number.
 """
 
 
@@ -36,32 +36,37 @@ def split(kv: Writer, command: commands.SplitGroups) -> int:
     old, new = cluster.placement_count, command.count
     if new == old:
         return 0
-    check_count(old, new)
+    check_count(old, new, limit(cluster))
     if reason := obstacle(kv):
         raise Refused(
             f"placement groups cannot be split while {reason}: try again when the job has ended "
             "(cfs admin jobs)"
         )
     parents = records.get_all(kv, PlacementRecord, records.PLACEMENT_PREFIX)
-    for group in range(old, new):
-        records.put_list(kv, group, parents[group % old])
+    for group in range(old, new * (len(cluster.classes) + 1)):
+        records.put_list(kv, group, parents[group // new * old + group % old])
     grown = msgspec.structs.replace(cluster, placement_count=new)
     kv.put(records.CLUSTER_KEY, records.encode(grown))
     records.bump(kv, placed=True)
     return new - old
 
 
-def check_count(old: int, new: int) -> None:
+def limit(cluster: ClusterRecord) -> int:
+    """Return the most groups that a split can give each storage class."""
+    return GROUPS_MAX // (len(cluster.classes) + 1)
+
+
+def check_count(old: int, new: int, most: int = GROUPS_MAX) -> None:
     """Raise Refused unless `old` placement groups can be split into `new` ones."""
     if new < old:
         problem = "groups cannot be merged"
-    elif new > GROUPS_MAX:
-        problem = f"the limit for a split is {GROUPS_MAX} groups"
+    elif new > most:
+        problem = f"the limit for a split is {most} groups"
     elif new % old:
         problem = "every group must split into equal parts"
     else:
         return
-    advice = f"use a multiple of {old}, such as {2 * old}" if 2 * old <= GROUPS_MAX else "keep them"
+    advice = f"use a multiple of {old}, such as {2 * old}" if 2 * old <= most else "keep them"
     raise Refused(f"the {old} placement groups cannot become {new}, because {problem}: {advice}")
 
 
@@ -74,10 +79,10 @@ def obstacle(kv: Reader) -> str:
     return "a stopped job has unfinished moves" if any(group.move for group in groups) else ""
 
 
-def target_count(count: int, nodes: int, groups_per_node: int) -> int:
+def target_count(count: int, nodes: int, groups_per_node: int, most: int = GROUPS_MAX) -> int:
     """Return the group count that automatic splitting aims for, which is at least `count`."""
     needed = nodes * groups_per_node
     if needed > SMALL_CLUSTER_GROUPS:
-        while count < needed and 2 * count <= GROUPS_MAX:
+        while count < needed and 2 * count <= most:
             count *= 2
     return count

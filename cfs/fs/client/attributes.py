@@ -263,17 +263,16 @@ class Attributes:
         return True
 
     async def statfs(self, ino: int = 0) -> Totals:
-        """Return the cluster's capacity and free space in bytes, and its inode counts."""
+        """Return the capacity and free bytes of an inode's storage class, and the inode counts."""
         client = self.client
         totals = await client.space.totals()
-        free = max(0, totals.free - client.buffer.used)
-        totals = msgspec.structs.replace(totals, free=free, available=free)
         attr = client.cache.attr(ino)
         if attr is None and ino:
-            try:
+            with contextlib.suppress(FsError):  # removed in the meantime, or in a snapshot
                 attr = await self._names.getattr(ino)
-            except FsError:  # removed in the meantime, or in a snapshot
-                return totals
+        space = client.space.of_class(attr.storage_class if attr else "")
+        free = max(0, space.free - client.buffer.used)
+        totals = msgspec.structs.replace(totals, capacity=space.capacity, free=free, available=free)
         if attr is None or not attr.project:
             return totals
         return await client.quotas.cap_totals(totals, attr.project, client.deadline())

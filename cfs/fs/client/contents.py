@@ -483,7 +483,7 @@ class Contents:
             file.inode.writable
             and client.session.trusted(file.inode.shard)
             and client.buffer.admits(count, file)
-            and client.space.admits(count)
+            and client.space.admits(count, file.storage_class)
             and not client.session.is_full(file.inode.shard)
             and client.quotas.admits(file, _end(file, at, count))
         )
@@ -514,7 +514,7 @@ class Contents:
                     await client.buffer.wait()
             elif not client.quotas.admits(file, _end(file, at, count)):
                 await client.quotas.reserve(file, _end(file, at, count), deadline)
-            elif not await client.space.check(count):
+            elif not await client.space.check(count, file.storage_class):
                 raise FsError(errno.ENOSPC)
 
 

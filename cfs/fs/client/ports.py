@@ -37,12 +37,14 @@ class Uploads(Protocol):
     """
 
     async def write(
-        self, runs: Sequence[Run], *, avoid: Collection[bytes] = ()
+        self, runs: Sequence[Run], *, avoid: Collection[bytes] = (), storage_class: str = ""
     ) -> list[list[Extent]]:
         """Store byte ranges durably and return one list of extents per range. Raises NoSpace."""
         ...
 
-    async def stream(self, feed: Feed, *, avoid: Collection[bytes] = ()) -> None:
+    async def stream(
+        self, feed: Feed, *, avoid: Collection[bytes] = (), storage_class: str = ""
+    ) -> None:
         """Upload a stream of file data, reporting its extents as they become durable.
 
         Raises NoSpace.

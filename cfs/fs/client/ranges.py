@@ -86,7 +86,7 @@ class Ranges:
         if mode in {0, KEEP_SIZE}:
             attr = await self._names.getattr(file.ino)
             protection.check_write(file.ino, attr.protection, appends=True)
-            await self._check_space(stop - max(offset, attr.size))
+            await self._check_space(stop - max(offset, attr.size), attr.storage_class)
         if mode == KEEP_SIZE:
             return
         handle.report()
@@ -110,9 +110,13 @@ class Ranges:
 
         await self._change(handle, operation)
 
-    async def _check_space(self, count: int) -> None:
+    async def _check_space(self, count: int, storage_class: str) -> None:
         space = self.client.space
-        if count > 0 and not space.admits(count) and not await space.check(count):
+        if (
+            count > 0
+            and not space.admits(count, storage_class)
+            and not await space.check(count, storage_class)
+        ):
             raise FsError(errno.ENOSPC, f"not enough free space for {count} bytes")
 
     async def _punch(self, handle: Handle, mode: int, offset: int, stop: int) -> bool:

@@ -22,14 +22,21 @@ import msgspec
 from cfs.core.api import admin, audit
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, NotFound, Refused, Retryable
 from cfs.fs.console import manual_site, openapi
-from cfs.fs.console.api import access, data, files, health, operations
+from cfs.fs.console.api import access, classes, data, files, health, operations
 from cfs.fs.console.cluster import QUICK_S, Cluster
 from cfs.fs.console.local_tokens import LocalTokens
 from cfs.fs.console.routing import Call, Explanation, Failure, Route
 from cfs.net.http.message import BadRequest, Request, Response
 from cfs.net.log import LOG
 
-ROUTES = (*health.routes, *operations.routes, *files.routes, *data.routes, *access.routes)
+ROUTES = (
+    *health.routes,
+    *operations.routes,
+    *files.routes,
+    *data.routes,
+    *classes.routes,
+    *access.routes,
+)
 STATIC = Path(__file__).with_name("static")
 BODY_MAX = 64 << 10
 CHECK_S = 30.0

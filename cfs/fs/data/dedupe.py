@@ -22,6 +22,7 @@ from cfs.core import levels
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.encryption import index_fits
 from cfs.core.errors import CfsError
+from cfs.core.place import classes
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.references import References
@@ -88,6 +89,15 @@ class Dedupe:
                     nursery.start_soon(self._query, node, ids, avoid, hits)
         self.hits += len(hits)
         return hits
+
+    def protects(self, ref: ChunkRef, storage_class: str) -> bool:
+        """Return whether a stored chunk is in a storage class, or in a stronger one."""
+        cluster_map = self._nodes.map
+        if not cluster_map.classes:
+            return True
+        held = classes.of_segment(cluster_map, ref.segment)
+        wanted = classes.by_name(cluster_map, storage_class)
+        return held == wanted or (classes.is_stronger(held, wanted) and not held.closed)
 
     def remember(self, refs: Iterable[ChunkRef]) -> None:
         """Cache references to chunks that have just become durable."""
@@ -161,7 +171,7 @@ class Dedupe:
         owners: dict[tuple[int, ...], int | None] = {}
 
         def owner_of(chunk_id: bytes) -> int | None:
-            members = self._nodes.members(chunk_id[:16])
+            members = self._nodes.index_members(chunk_id)
             if members not in owners:
                 owners[members] = self._first_live(members)
             return owners[members]

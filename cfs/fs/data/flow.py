@@ -102,6 +102,7 @@ class Flow:
         repair: bool = False,
         fast: bool = False,
         framed: bool = False,
+        storage_class: str = "",
         settled: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up an upload pipeline; `fast` and `framed` are as in `ChunkCipher.encrypt`.
@@ -112,6 +113,7 @@ class Flow:
         self._settled = settled
         self._avoid = avoid
         self._repair = repair
+        self._storage_class = storage_class
         self.refs: dict[bytes, ChunkRef] = {}
         self._seen: set[bytes] = set()
         self._held = 0
@@ -168,7 +170,7 @@ class Flow:
         Raises NoSpace.
         """
         unique = list({chunk.chunk_id: chunk for chunk in sealed}.values())
-        hits = await self._engine.dedupe.find([c.chunk_id for c in unique], self._avoid)
+        hits = await self._duplicates([c.chunk_id for c in unique])
         for chunk in unique:
             ref = hits.get(chunk.chunk_id)
             same = ref is not None and (ref.raw, ref.key_version) == (chunk.raw, chunk.key_version)
@@ -185,6 +187,12 @@ class Flow:
         finally:
             self._end()
         self._raise()
+
+    async def _duplicates(self, chunk_ids: Sequence[bytes]) -> dict[bytes, ChunkRef]:
+        """Find the chunks that are stored already, with the protection that this upload needs."""
+        dedupe = self._engine.dedupe
+        hits = await dedupe.find(chunk_ids, self._avoid)
+        return {c: ref for c, ref in hits.items() if dedupe.protects(ref, self._storage_class)}
 
     def _end(self) -> None:
         """Release an upload's share of the in-flight byte limit, and drop its progress callback."""
@@ -236,7 +244,7 @@ class Flow:
             self._gathered = _Batch([], 0)
 
     async def _encrypt(self, cipher: ChunkCipher, batch: _Batch) -> None:
-        hits = await self._engine.dedupe.find([c.chunk_id for c in batch.cuts], self._avoid)
+        hits = await self._duplicates([c.chunk_id for c in batch.cuts])
         missing = []
         for cut in batch.cuts:
             ref = hits.get(cut.chunk_id)
@@ -287,7 +295,9 @@ class Flow:
 
     async def _send(self, chunks: list[EncryptedChunk], held: int) -> None:
         try:
-            refs = await self._engine.sender.send(chunks, repair=self._repair)
+            refs = await self._engine.sender.send(
+                chunks, repair=self._repair, storage_class=self._storage_class
+            )
         except CfsError as error:
             self._error = error
             self._nursery.cancel_scope.cancel()

@@ -17,6 +17,7 @@ import trio
 from cfs.core.api.cluster import ClusterMap, Role
 from cfs.core.api.meta import Extent
 from cfs.core.data.pipeline import ChunkCipher
+from cfs.core.place import classes
 from cfs.fs.data.nodes import SERVING
 from cfs.net import engine_events
 from cfs.net.certificates import member_uri
@@ -74,7 +75,10 @@ class NativeReader:
             for n in cluster_map.nodes
             if n.role == Role.STORAGE and n.state in SERVING
         ]
-        self.engine.set_map(nodes, cluster_map.placement)
+        if cluster_map.classes:
+            self.engine.set_map(nodes, cluster_map.placement, classes.numbers(cluster_map))
+        else:
+            self.engine.set_map(nodes, cluster_map.placement)
 
     def share_keys(self) -> None:
         """Pass the client's current volume keys to the engine."""

@@ -10,12 +10,13 @@ These are only preferences: readers still try a suspect node if no other can ser
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 import trio
 
 from cfs.core.api.cluster import ClusterMap, Move, Node, NodeState
-from cfs.core.ids import SegmentId
+from cfs.core.place import classes
 from cfs.core.place.group import placement_group_of
 
 SUSPECT_S = 3.0
@@ -33,7 +34,9 @@ class Nodes:
         self._moves: dict[int, Move] = {}
         self._serving: frozenset[int] = frozenset()
         self._suspect_until: dict[int, float] = {}
-        self._full_until: dict[int, float] = {}
+        self._full_until: defaultdict[int, dict[int, float]] = defaultdict(dict)
+        """By storage class and node: a node's other disks may have space."""
+        self._classes: list[int] = []
         self._spared: frozenset[int] = frozenset()
 
     @property
@@ -43,6 +46,7 @@ class Nodes:
         if current is not self._map:
             self._map = current
             self._by_id = {node.node_id: node for node in current.nodes}
+            self._classes = classes.numbers(current)
             self._moves = {move.group: move for move in current.moves}
             self._serving = frozenset(n.node_id for n in current.nodes if n.state in SERVING)
         return current
@@ -55,14 +59,22 @@ class Nodes:
         placement = self.map.placement
         if not placement:
             return ()
-        return placement[placement_group_of(SegmentId(segment), len(placement))]
+        return placement[placement_group_of(segment, len(placement), self._classes)]
+
+    def index_members(self, chunk_id: bytes) -> tuple[int, ...]:
+        """Return the nodes that can hold a chunk's dedupe entry, whatever its storage class."""
+        placement = self.map.placement
+        if not placement:
+            return ()
+        count = len(placement) // (len(self._classes) + 1)
+        return placement[placement_group_of(chunk_id[:16], count)]
 
     def candidates(self, segment: bytes) -> tuple[int, ...]:
         """Return all nodes that may hold a segment's fragments, including during a migration."""
         members = self.members(segment)
         if not self.map.moves:
             return members
-        group = placement_group_of(SegmentId(segment), len(self.map.placement))
+        group = placement_group_of(segment, len(self.map.placement), self._classes)
         move = self._moves.get(group)
         if move is None:
             return members
@@ -74,13 +86,13 @@ class Nodes:
             self.map  # noqa: B018 - reading it brings `_serving` up to date
         return node in self._serving and not _marked(self._suspect_until, node)
 
-    def writable(self, node: int) -> bool:
+    def writable(self, node: int, storage_class: int = 0) -> bool:
         """Return whether a node is live and has not recently reported NoSpace."""
-        return self.live(node) and not _marked(self._full_until, node)
+        return self.live(node) and not _marked(self._full_until[storage_class], node)
 
-    def has_space(self, node: int) -> bool:
+    def has_space(self, node: int, storage_class: int = 0) -> bool:
         """Return whether a node is writable and not nearly full."""
-        return node not in self._spared and self.writable(node)
+        return node not in self._spared and self.writable(node, storage_class)
 
     def spare(self, nodes: Iterable[int]) -> None:
         """Set the nodes that receive writes only when there is no alternative."""
@@ -90,21 +102,24 @@ class Nodes:
         """Avoid a node for a few seconds after a failed call."""
         self._suspect_until[node] = trio.current_time() + SUSPECT_S
 
-    def full(self, node: int) -> None:
+    def full(self, node: int, storage_class: int = 0) -> None:
         """Avoid writing to a node for a few seconds after it reported NoSpace."""
-        self._full_until[node] = trio.current_time() + FULL_S
+        self._full_until[storage_class][node] = trio.current_time() + FULL_S
 
-    def live_domains(self) -> tuple[int, int]:
+    def live_domains(self, storage_class: int = 0) -> tuple[int, int]:
         """Return how many failure domains have a live node, and how many may have free space.
 
         A suspect node counts towards the second number, because it is retried shortly.
         """
-        placed = {node for group in self.map.placement for node in group}
+        placement = self.map.placement
+        pools = classes.pools(self.map, len(placement))
+        pool = next((p for p in pools if p.storage_class.number == storage_class), pools[0])
+        placed = {node for group in placement[pool.part] for node in group}
         live = {self._by_id[node].domain for node in placed if self.live(node)}
         with_space = {
             self._by_id[node].domain
             for node in placed & self._serving
-            if not _marked(self._full_until, node)
+            if not _marked(self._full_until[storage_class], node)
         }
         return len(live), len(with_space)
 

@@ -18,7 +18,8 @@ from dataclasses import dataclass
 
 import trio
 
-from cfs.core.api.cluster import Profile
+from cfs.core.api.cluster import Profile, StorageClass
+from cfs.core.api.moving import Encoding
 from cfs.core.api.store import ChunkRef, PutFragment
 from cfs.core.code import erasure
 from cfs.core.data.encryption import frame_index
@@ -31,7 +32,8 @@ from cfs.core.errors import (
     StaleEpoch,
     Unavailable,
 )
-from cfs.core.ids import SegmentId, SessionId, make_segment_id
+from cfs.core.ids import CLASS_SHIFT, SegmentId, SessionId, class_of_segment, make_segment_id
+from cfs.core.place import classes
 from cfs.core.segment import container
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.nodes import Nodes
@@ -105,33 +107,36 @@ class Sender:
         self._threads = threads
         self._session = session
         self._refresh = refresh
-        self._sequence = 0
+        self._sequences: dict[int, int] = {}
+        """The last sequence number used in each storage class."""
         self._next_log_at = 0.0
         self.counters = SendCounters()
         self.waits = Waits()
 
     async def send(
-        self, chunks: Sequence[EncryptedChunk], *, repair: bool = False
+        self, chunks: Sequence[EncryptedChunk], *, repair: bool = False, storage_class: str = ""
     ) -> list[ChunkRef]:
         """Store the chunks durably as one data segment, and return their references in order.
 
         Raises NoSpace. A cancelled send leaves fragments that nothing refers to.
         """
         with self.waits.waiting():
-            return await self._send(chunks, repair=repair)
+            return await self._send(chunks, storage_class, repair=repair)
 
-    async def _send(self, chunks: Sequence[EncryptedChunk], *, repair: bool) -> list[ChunkRef]:
+    async def _send(
+        self, chunks: Sequence[EncryptedChunk], storage_class: str, *, repair: bool
+    ) -> list[ChunkRef]:
         blob_bytes = sum(len(chunk.blob) for chunk in chunks)
         length = container.built_length(len(chunks), blob_bytes)
         raw = sum(chunk.raw for chunk in chunks)
         encodings: dict[Profile, Encoded] = {}
         delay_s = _RETRY_S_MIN
         while True:
-            plan = self.plan(length)
+            plan = self.plan(length, storage_class)
             if plan is None:
                 if delay_s == _RETRY_S_MAX:
-                    self._log_waiting()
-                await self._refresh_quietly()
+                    self._log_waiting(storage_class)
+                await self.refresh_quietly()
                 await trio.sleep(delay_s)
                 delay_s = min(delay_s * 2, _RETRY_S_MAX)
                 continue
@@ -149,7 +154,7 @@ class Sender:
         self.counters.replicated += plan.profile.data == 1
         return refs_of(plan.segment, plan.profile, chunks, encoded)
 
-    def plan(self, segment_length: int) -> Plan | None:
+    def plan(self, segment_length: int, storage_class: str = "") -> Plan | None:
         """Choose the id and storage nodes of a new data segment; None if the write must wait.
 
         Raises NoSpace.
@@ -157,36 +162,43 @@ class Sender:
         nodes = self._nodes
         if not nodes.map.placement:
             return None
+        chosen = classes.by_name(nodes.map, storage_class)
         for usable in (nodes.has_space, nodes.writable):
-            if (plan := self._find(segment_length, usable)) is not None:
+            if (plan := self._find(segment_length, chosen, usable)) is not None:
                 return plan
-        copies = nodes.map.profile.parity + 1
-        live, with_space = nodes.live_domains()
+        copies = chosen.profile.parity + 1
+        live, with_space = nodes.live_domains(chosen.number)
         if live >= copies and with_space < live:
+            where = f" in the storage class {chosen.name}" if chosen.name else ""
             raise NoSpace(
-                f"{with_space} of {live} live failure domains have free space, but {copies} "
+                f"{with_space} of {live} live failure domains have free space{where}, but {copies} "
                 "are needed; delete files or add storage"
             )
         return None
 
-    def _find(self, segment_length: int, is_usable: Callable[[int], bool]) -> Plan | None:
+    def _find(
+        self,
+        segment_length: int,
+        storage_class: StorageClass,
+        is_usable: Callable[[int, int], bool],
+    ) -> Plan | None:
         """Choose a data segment id whose placement group has enough usable nodes."""
         nodes = self._nodes
-        profile = nodes.map.profile
+        profile, number = storage_class.profile, storage_class.number
         copies = profile.parity + 1
         coded = profile.data > 1 and segment_length > REPLICATE_BYTES_MAX
         session = SessionId(self._session())
         fallback: tuple[int, Plan] | None = None
-        sequence = self._sequence
+        sequence = self._sequences.get(number, number << CLASS_SHIFT)
         for trial in range(max(TRIALS, 4 * len(nodes.map.placement))):
             if trial >= TRIALS and fallback is not None:
                 break
             sequence += 1
             segment = make_segment_id(session, sequence)
             members = nodes.members(segment)
-            usable = tuple(node for node in members[: profile.total] if is_usable(node))
+            usable = tuple(node for node in members[: profile.total] if is_usable(node, number))
             if coded and len(usable) == profile.total:
-                self._sequence = sequence
+                self._sequences[number] = sequence
                 return Plan(segment, profile, usable, nodes.map.epoch)
             if fallback is None and len(usable) >= copies:
                 plan = Plan(segment, Profile(1, profile.parity), usable[:copies], nodes.map.epoch)
@@ -195,7 +207,7 @@ class Sender:
                     break
         if fallback is None:
             return None
-        self._sequence, chosen = fallback
+        self._sequences[number], chosen = fallback
         return chosen
 
     async def _store(
@@ -225,7 +237,7 @@ class Sender:
                     await self._client.put(node, header, fragments[index], timeout_s=PUT_TIMEOUT_S)
             except CfsError as error:
                 failed.append(error)
-                self._mark_node(node, error)
+                self._mark_node(node, plan, error)
                 grace = trio.current_time() + FAILURE_GRACE_S
                 scope = nursery.cancel_scope
                 scope.deadline = min(scope.deadline, grace)
@@ -242,34 +254,44 @@ class Sender:
         if final:
             raise final.pop()
         if is_stale:
-            await self._refresh_quietly()
+            await self.refresh_quietly()
             await trio.sleep(_RETRY_S_MIN)
         return False
 
-    def _mark_node(self, node: int, error: CfsError) -> None:
+    def _mark_node(self, node: int, plan: Plan, error: CfsError) -> None:
         match error:
             case NoSpace():
-                self._nodes.full(node)
+                self._nodes.full(node, class_of_segment(plan.segment))
             case StaleEpoch() | Refused() | Malformed():
                 pass
             case _:
                 self._nodes.suspect(node)
 
-    def _log_waiting(self) -> None:
+    def _log_waiting(self, storage_class: str) -> None:
         now = trio.current_time()
         if now >= self._next_log_at:
             self._next_log_at = now + LOG_INTERVAL_S
-            live, _ = self._nodes.live_domains()
-            needed = self._nodes.map.profile.parity + 1
+            chosen = classes.by_name(self._nodes.map, storage_class)
+            live, _ = self._nodes.live_domains(chosen.number)
+            needed = chosen.profile.parity + 1
             LOG.warning("writes_wait_for_storage", live_domains=live, needed=needed)
 
-    async def _refresh_quietly(self) -> None:
+    async def refresh_quietly(self) -> None:
         """Try to refresh the cluster map, keeping the current one on failure."""
         try:
             with trio.move_on_after(_RETRY_S_MAX):
                 await self._refresh()
         except CfsError:
             pass
+
+
+def intended_encoding(cluster: classes.Cluster) -> Encoding:
+    """Return the encoding that segments get while all nodes are up."""
+    return Encoding(
+        profile=cluster.profile,
+        replicated_bytes_max=REPLICATE_BYTES_MAX,
+        classes={c.number: c.profile for c in cluster.classes},
+    )
 
 
 def encode(chunks: Sequence[EncryptedChunk], profile: Profile) -> Encoded:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from functools import partial
 
 import trio
 
@@ -17,6 +18,7 @@ from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
+from cfs.core.place import classes
 from cfs.fs.data.dedupe import Dedupe
 from cfs.fs.data.flow import Cut, Engine, Flow, Limits
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
@@ -77,13 +79,16 @@ class Uploader:
             limits=limits or Limits(),
             published=self._published,
         )
-        self._batcher = WriteBatcher(self._write)
+        self._batchers: dict[str, WriteBatcher] = {}
+        """One for each storage class, because a segment belongs to one."""
+        self._unknown: dict[str, int] = {}
+        """The names that are no storage class, with the epoch of the map that showed it."""
         self._nursery = nursery
         self._keep = keep
         self._publishing = 0
 
     async def write(
-        self, runs: Sequence[Run], *, avoid: Collection[bytes] = ()
+        self, runs: Sequence[Run], *, avoid: Collection[bytes] = (), storage_class: str = ""
     ) -> list[list[Extent]]:
         """Store byte ranges durably and return each range's extents, in order.
 
@@ -91,16 +96,30 @@ class Uploader:
         domains are live. Raises NoSpace. A cancelled or failed write leaves only unreferenced data.
         """
         size = sum(len(run.data) for run in runs)
+        name = await self._known(storage_class)
         if avoid or size > SMALL_BYTES_MAX:
-            return await self._write(runs, avoid)
-        return await self._batcher.write(runs, size)
+            return await self._write(runs, avoid, name)
+        if name not in self._batchers:
+            self._batchers[name] = WriteBatcher(partial(self._write, storage_class=name))
+        return await self._batchers[name].write(runs, size)
+
+    async def _known(self, storage_class: str) -> str:
+        """Return the class that takes the data for a name, which may be newer than the map."""
+        if not storage_class or classes.by_name(self.nodes.map, storage_class).name:
+            return storage_class
+        if self._unknown.get(storage_class) != self.nodes.map.epoch:
+            await self.sender.refresh_quietly()
+            self._unknown[storage_class] = self.nodes.map.epoch
+        return classes.by_name(self.nodes.map, storage_class).name
 
     async def _write(
-        self, runs: Sequence[Run], avoid: Collection[bytes] = ()
+        self, runs: Sequence[Run], avoid: Collection[bytes] = (), storage_class: str = ""
     ) -> list[list[Extent]]:
         assert self.cipher is not None
         fast = sum(len(run.data) for run in runs) >= _STREAM_BYTES
-        flow = Flow(self._engine, avoid, fast=fast, framed=self._framed)
+        flow = Flow(
+            self._engine, avoid, fast=fast, framed=self._framed, storage_class=storage_class
+        )
         cuts: list[Cut] = []
         await flow.write(self.cipher, Runs(runs, self._engine.limits.batch_bytes), cuts)
         extents: list[list[Extent]] = [[] for _ in runs]
@@ -111,7 +130,9 @@ class Uploader:
                 self._keep(cut.chunk_id, bytes(cut.plain))
         return extents
 
-    async def stream(self, feed: Feed, *, avoid: Collection[bytes] = ()) -> None:
+    async def stream(
+        self, feed: Feed, *, avoid: Collection[bytes] = (), storage_class: str = ""
+    ) -> None:
         """Upload a stream of file data, reporting its extents as they become durable.
 
         Otherwise as `write`.
@@ -126,7 +147,14 @@ class Uploader:
             if durable:
                 feed.on_durable(durable)
 
-        flow = Flow(self._engine, avoid, fast=True, framed=self._framed, settled=report_durable)
+        flow = Flow(
+            self._engine,
+            avoid,
+            fast=True,
+            framed=self._framed,
+            storage_class=await self._known(storage_class),
+            settled=report_durable,
+        )
         await flow.write(self.cipher, Stream(feed, self._engine.limits.batch_bytes), cuts)
         report_durable()  # the last chunks may all be duplicates of chunks stored earlier
         assert not cuts
@@ -137,13 +165,16 @@ class Uploader:
         *,
         avoid: Collection[bytes] = (),
         accept: Callable[[ChunkRef], bool] = lambda _ref: True,
+        storage_class: str = "",
     ) -> list[ChunkRef]:
         """Store already encrypted chunks durably and return their references, in order.
 
         Needs no key. Compaction passes the segments that it is emptying in `avoid`. A dedupe hit is
         used only if `accept` allows it. Raises as `write`.
         """
-        flow = Flow(self._engine, avoid, repair=True)
+        flow = Flow(
+            self._engine, avoid, repair=True, storage_class=await self._known(storage_class)
+        )
         await flow.pack(encrypted, accept)
         return [flow.refs[chunk.chunk_id] for chunk in encrypted]
 

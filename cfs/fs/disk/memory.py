@@ -176,6 +176,10 @@ class MemoryDirectory:
         """Return the identifier of the simulated file system."""
         return f"memory {id(self):x}"
 
+    def disk_class(self) -> str:
+        """Return the kind of the simulated device."""
+        return "ssd"
+
     def usage(self) -> tuple[int, int]:
         """Return the total and the free bytes of the simulated disk."""
         self.touch()

@@ -101,6 +101,10 @@ class Directory(Protocol):
         """Return a unique identifier of the underlying file system."""
         ...
 
+    def disk_class(self) -> str:
+        """Return the kind of the underlying device: `ssd`, `hdd` or `unknown`."""
+        ...
+
     def usage(self) -> tuple[int, int]:
         """Return the file system's total bytes and the bytes available to non-root users."""
         ...

@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from cfs.core.errors import Refused
+from cfs.fs.disk import media
 from cfs.net import pages
 
 IOV_MAX = 1024
@@ -249,6 +250,10 @@ class RealDirectory:
         """Return a unique identifier of the underlying file system."""
         info = os.fstatvfs(self._descriptor)
         return f"{_machine()} {os.fstat(self._descriptor).st_dev:x} {info.f_fsid:x}"
+
+    def disk_class(self) -> str:
+        """Return the kind of the underlying device: `ssd`, `hdd` or `unknown`."""
+        return media.detect(os.fstat(self._descriptor).st_dev)
 
     def usage(self) -> tuple[int, int]:
         """Return the file system's total bytes and the bytes available to non-root users."""

@@ -2,5 +2,6 @@
 
 escaping   keeps untrusted names from controlling a terminal or a shell
 totals     cluster-wide totals from a status
+classes    the disks of a status, with their classes
 audit_log  verifies and formats the audit log
 """

@@ -13,10 +13,13 @@ from typing import NamedTuple
 import msgspec
 from blake3 import blake3
 
-from cfs.core.api.cluster import ClusterMap, MapDelta
+from cfs.core import levels
+from cfs.core.api.cluster import ClusterMap, MapDelta, Node
 
 STEPS_MAX = 64
 """The number of map changes remembered. A process that is further behind gets the entire map."""
+_DIGEST_LEVEL_MIN = 6
+"""The digest covers the fields of this feature level, even in a cluster at a lower one."""
 
 
 class _Step(NamedTuple):
@@ -93,5 +96,9 @@ def apply_delta(old: ClusterMap, delta: MapDelta) -> ClusterMap | None:
 
 
 def _digest(cluster_map: ClusterMap) -> bytes:
-    tables = cluster_map.nodes, cluster_map.placement, cluster_map.list_epochs
+    # Processes of the previous release compute it too, without the fields that they lack.
+    level = max(cluster_map.level, _DIGEST_LEVEL_MIN)
+    unknown = sum(since > level for since in levels.later_fields(Node).values())
+    nodes = [msgspec.structs.astuple(node)[: -unknown or None] for node in cluster_map.nodes]
+    tables = nodes, cluster_map.placement, cluster_map.list_epochs
     return blake3(msgspec.msgpack.encode(tables)).digest(16)

@@ -593,7 +593,7 @@ class MetaService:
                 if not leader.barrier.closed:
                     await leader.barrier.close(leader)
                 _, (result,) = await leader.propose(command)
-            case commands.MarkTree():
+            case commands.MarkTree() | commands.AssignClass() | commands.InheritClass():
                 result = await participant.mark(leader, command)
             case commands.SetTrash():
                 result = await trash.set_retention(leader, command)

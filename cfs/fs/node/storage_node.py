@@ -10,7 +10,7 @@ import trio
 from cfs.core import levels
 from cfs.core.api.moving import Encoding
 from cfs.fs.data.repacker import Repacker
-from cfs.fs.data.sender import REPLICATE_BYTES_MAX
+from cfs.fs.data.sender import intended_encoding
 from cfs.fs.gateway import supervisor
 from cfs.fs.membership.heartbeat import HeartbeatSender
 from cfs.fs.metrics import nodes
@@ -153,7 +153,7 @@ class StorageNode:
         cluster_map = self.process.view.map
         if cluster_map.level < levels.DISTRIBUTED_JOBS:
             return None
-        return Encoding(profile=cluster_map.profile, replicated_bytes_max=REPLICATE_BYTES_MAX)
+        return intended_encoding(cluster_map)
 
     def _tier_service(self, peers: Peers) -> TierService:
         process = self.process

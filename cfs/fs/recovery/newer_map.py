@@ -33,7 +33,8 @@ def adopt_map(state: Writer, newer: ClusterMap, now_ms: int) -> None:
             f"the map belongs to another cluster ({newer.name}): "
             "use the map of a storage node of the cluster that was backed up"
         )
-    if newer.epoch < counters.epoch or len(newer.placement) < cluster.placement_count:
+    count = len(newer.placement) // (len(newer.classes) + 1)
+    if newer.epoch < counters.epoch or count < cluster.placement_count:
         raise Refused(
             f"the map (epoch {newer.epoch}) is older than the backup (epoch {counters.epoch}): "
             "use the map of a storage node that ran until the metadata nodes were lost"
@@ -42,8 +43,14 @@ def adopt_map(state: Writer, newer: ClusterMap, now_ms: int) -> None:
     _adopt_nodes(state, newer, now_ms)
     _adopt_revocations(state, newer, now_ms)
     _adopt_groups(state, newer)
+    for removed in range(len(newer.placement), cluster.group_count):
+        state.delete(records.number_key(records.PLACEMENT_PREFIX, removed))
     cluster = msgspec.structs.replace(
-        cluster, placement_count=len(newer.placement), profile=newer.profile
+        cluster,
+        placement_count=count,
+        profile=newer.profile,
+        classes=newer.classes,
+        last_class=newer.last_class,
     )
     state.put(records.CLUSTER_KEY, records.encode(cluster))
     # The map does not show whether re-encoding had finished.
@@ -64,7 +71,7 @@ def _check_consistent(state: Writer, newer: ClusterMap, old_count: int) -> None:
         not storage
         or not members <= storage
         or any(node.role != Role.STORAGE and node.node_id in storage for node in known)
-        or len(newer.placement) % old_count
+        or len(newer.placement) % (old_count * (len(newer.classes) + 1))
     ):
         raise Refused(
             "the map's nodes or placement groups are inconsistent: use another storage node's map"

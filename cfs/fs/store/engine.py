@@ -24,6 +24,7 @@ counts as a corrupt read. The operator replaces a fenced disk or reopens it.
 from __future__ import annotations
 
 import errno
+import functools
 import threading
 from collections.abc import Sequence
 
@@ -230,6 +231,11 @@ class Disk:
     def device(self) -> str:
         """Return the identifier of the disk's file system."""
         return self._directory.device()
+
+    @functools.cached_property
+    def detected_class(self) -> str:
+        """The disk class according to the operating system."""
+        return self._directory.disk_class()
 
     def space(self) -> tuple[int, int]:
         """Return the total bytes and the free bytes above the reserve (may be negative)."""

@@ -11,6 +11,7 @@ Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
     O segment(16) index(2)       empty: a fragment with another encoding than `M encoding` (level 5)
     M encoding                   data(2) parity(2) longest replicated segment(4); while `O` is being
                                  built, followed by the `F` key at which that continues
+    M classes                    the same for each storage class: number(1) data(2) parity(2)
     M tiered                     stubs(8), and for those of fragment 0: segments(8) bytes(8)
     M position                   volume(4) offset(8): the index holds every record before it
     M corrupt, M lost            counters(8)
@@ -70,6 +71,7 @@ _POSITION, _CORRUPT, _SCRUB = b"Mposition", b"Mcorrupt", b"Mscrub"
 _LOST, _LOST_MS, _FORMAT_KEY = b"Mlost", b"Mlostms", b"Mformat"
 _TIERED, _tiered = b"Mtiered", struct.Struct(">QQQ")
 _ENCODING, _encoding = b"Mencoding", struct.Struct(">HHI")
+_CLASSES, _class = b"Mclasses", struct.Struct(">BHH")
 _VERSION, _STUB_VERSION = 1, 2
 _encode_ref = packer(ChunkRef)
 _decode_ref = msgspec.msgpack.Decoder(ChunkRef).decode
@@ -98,7 +100,12 @@ class FragmentIndex:
         """The encoding that the `O` keys refer to, and the key from which they are outdated."""
         if stored := self._get(_ENCODING):
             data, parity, longest = _encoding.unpack_from(stored)
-            encoding = Encoding(profile=Profile(data, parity), replicated_bytes_max=longest)
+            rows = _class.iter_unpack(self._get(_CLASSES) or b"")
+            encoding = Encoding(
+                profile=Profile(data, parity),
+                replicated_bytes_max=longest,
+                classes={number: Profile(*profile) for number, *profile in rows},
+            )
             self._tracked = encoding, stored[_encoding.size :]
         position = self._get(_POSITION)
         self.position: tuple[int, int] | None = _location.unpack(position) if position else None
@@ -157,7 +164,7 @@ class FragmentIndex:
         with self._lock:
             self._pending[b"F" + segment + _u16.pack(index)] = value
             self._count(index, entry, 1)
-            if self._tracked and _differs(entry, self._tracked[0]):
+            if self._tracked and _differs(segment, entry, self._tracked[0]):
                 self._pending[b"O" + segment + _u16.pack(index)] = b""
 
     def remove(
@@ -176,7 +183,7 @@ class FragmentIndex:
             if was_read:
                 self._pending[b"H" + segment] = None
             self._count(index, entry, -1)
-            if self._tracked and (self._tracked[1] or _differs(entry, self._tracked[0])):
+            if self._tracked and (self._tracked[1] or _differs(segment, entry, self._tracked[0])):
                 self._pending[b"O" + segment + _u16.pack(index)] = None
         if keep != (entry.volume, entry.offset):
             self.add_dead(entry.volume, entry.offset, entry.span)
@@ -262,12 +269,14 @@ class FragmentIndex:
         page = list(islice(self._scan(start, b"G"), limit + 1))
         changes: dict[bytes, bytes | None] = {}
         for key, value in page[:limit]:
-            mark = b"" if _differs(_decode(value), encoding) else None
+            mark = b"" if _differs(key[1:17], _decode(value), encoding) else None
             if self._get(b"O" + key[1:]) != mark:
                 changes[b"O" + key[1:]] = mark
         resume = page[limit][0] if len(page) > limit else b""
         profile, longest = encoding.profile, encoding.replicated_bytes_max
         changes[_ENCODING] = _encoding.pack(profile.data, profile.parity, longest) + resume
+        rows = (_class.pack(n, p.data, p.parity) for n, p in encoding.classes.items())
+        changes[_CLASSES] = b"".join(rows) or None
         with self._lock:
             self._pending.update(changes)
             self._tracked = encoding, resume
@@ -450,8 +459,8 @@ class FragmentIndex:
 _USE_FIELDS = ("fragments", "stored", "raw", "sealed")
 
 
-def _differs(entry: Entry, encoding: Encoding) -> bool:
-    return not encoding.matches(entry.data, entry.parity, entry.segment_length)
+def _differs(segment: bytes, entry: Entry, encoding: Encoding) -> bool:
+    return not encoding.matches(segment, entry.data, entry.parity, entry.segment_length)
 
 
 def _encode(entry: Entry) -> bytes:

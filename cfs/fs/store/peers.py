@@ -26,8 +26,7 @@ from cfs.core.api.store import GetFragment, PutFragment
 from cfs.core.api.tier import Restore
 from cfs.core.code import erasure
 from cfs.core.errors import CfsError, Corrupt, DeadlineExceeded, NotFound, Tiered, Unavailable
-from cfs.core.ids import SegmentId
-from cfs.core.place.group import placement_group_of
+from cfs.core.place.classes import group_of_segment
 from cfs.core.segment.stub import Stub
 from cfs.net.handlers import Handler
 from cfs.net.ports import Calls
@@ -63,10 +62,10 @@ class Peers:
 
     def members(self, segment: bytes) -> tuple[int, ...]:
         """Return the nodes that should hold a segment's fragments, in fragment order."""
-        placement = self._map().placement
-        if not placement:
+        cluster_map = self._map()
+        if not cluster_map.placement:
             return ()
-        return placement[placement_group_of(SegmentId(segment), len(placement))]
+        return cluster_map.placement[group_of_segment(cluster_map, segment)]
 
     def serving(self) -> list[int]:
         """Return the storage nodes that are in service or draining."""

@@ -1,9 +1,12 @@
 """The storage node's RPC service: serves `store.*` over all its disks.
 
 A fragment goes to the disk that already has it, or else to one chosen by a hash weighted by free
-space, so that disks fill evenly and work in parallel. The node accepts a fragment if it is in the
-placement group, or if the put is a repair (a move copies data before the map changes). A failed
-disk is fenced or left out and reported in the warnings, while the others keep serving.
+space, so that disks fill evenly and work in parallel. Only the disks of the segment's storage class
+are considered.
+
+The node accepts a fragment if it is in the placement group, or if the put is a repair (a move
+copies data before the map changes). A failed disk is fenced or left out and reported in the
+warnings, while the others keep serving.
 
 Requests that need no waiting are served inline. A read of up to `INLINE_BYTES_MAX` first tries the
 page cache (RWF_NOWAIT): 64 KiB take 14 us that way and 69 us through a thread. Longer reads would
@@ -19,6 +22,7 @@ from typing import Any
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
 from cfs.core.api.meta import Empty
 from cfs.core.api.methods import (
@@ -54,8 +58,8 @@ from cfs.core.errors import (
     StaleEpoch,
     Unavailable,
 )
-from cfs.core.ids import CHUNK_ID_BYTES, SEGMENT_ID_BYTES, SegmentId
-from cfs.core.place.group import placement_group_of
+from cfs.core.ids import CHUNK_ID_BYTES, SEGMENT_ID_BYTES, SegmentId, class_of_segment
+from cfs.core.place import classes
 from cfs.core.segment.record import PAYLOAD_BYTES_MAX, aligned, record_length
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
@@ -170,6 +174,19 @@ class StorageService:
         if not self._committers:
             raise Unavailable("the disks are not open")
         return self._committers
+
+    def disks_for(self, segment: bytes) -> list[Committer]:
+        """Return the usable disks of a segment's storage class, or all if the node has none."""
+        usable = [c for c in self.committers() if c.disk.usable]
+        cluster_map = self._cluster_map()
+        if cluster_map is None or not (wanted := classes.of_segment(cluster_map, segment).disks):
+            return usable
+        node = cluster_map.node(self._node_id)
+        return [
+            c
+            for c in usable
+            if classes.disk_class_of(node, c.disk.disk_id, c.disk.detected_class) == wanted
+        ] or usable
 
     def stat(self) -> StoreStat:
         """Return the node's statistics, at the cost of a few system calls per disk."""
@@ -383,8 +400,12 @@ class StorageService:
         if cluster_map is None:
             raise Unavailable("this node has no cluster map yet")
         placement = cluster_map.placement
-        if placement:
-            group = placement_group_of(segment, len(placement))
+        number = class_of_segment(segment)
+        is_removed_or_new = number != classes.by_number(cluster_map, number).number and (
+            number <= cluster_map.last_class or epoch > cluster_map.epoch
+        )
+        if placement and not (is_removed_or_new and cluster_map.level >= levels.CLASSES):
+            group = classes.group_of_segment(cluster_map, segment)
             since = cluster_map.list_epochs[group] if cluster_map.list_epochs else 0
             if self._node_id in placement[group] and (epoch >= since or epoch == 0):
                 return
@@ -402,10 +423,10 @@ class StorageService:
         best_score = math.inf
         for committer in among:
             disk = committer.disk
-            if not disk.usable:
-                continue
-            if disk.find(segment, index) is not None:
+            if disk.usable and disk.find(segment, index) is not None:
                 return committer
+        for committer in self.disks_for(segment):
+            disk = committer.disk
             try:
                 free = disk.space()[1] - committer.queued_bytes - span
             except OSError:

@@ -38,6 +38,7 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
                 usable=disk.usable,
                 stored=disk.counts().total.stored,
                 draining=committer.draining,
+                detected=disk.detected_class,
             )
         )
         if committer.draining:

@@ -45,7 +45,8 @@ from cfs.core.errors import (
     Refused,
     Unavailable,
 )
-from cfs.core.ids import SEGMENT_ID_BYTES, SegmentId
+from cfs.core.ids import SEGMENT_ID_BYTES
+from cfs.core.place.classes import group_of_segment
 from cfs.core.place.group import placement_group_of
 from cfs.core.segment.stub import Stub
 from cfs.fs.store.committer import Committer
@@ -123,7 +124,9 @@ class Transfers:
     # --- listing
 
     async def _held(self, _context: Context, request: ListHeld, _payload: Buffer) -> ListHeldReply:
-        if request.group_count < 1 or (request.after and len(request.after) != SEGMENT_ID_BYTES):
+        if request.group_count <= len(request.classes) or (
+            request.after and len(request.after) != SEGMENT_ID_BYTES
+        ):
             raise Malformed("the list of placement groups is invalid")
         rows: dict[_Key, Held] = {}
         stops: list[_Key] = []
@@ -320,7 +323,7 @@ class Transfers:
         cluster_map = self._cluster_map()
         if cluster_map is None or not cluster_map.placement:
             raise Unavailable("this node has no cluster map yet")
-        group = placement_group_of(SegmentId(segment), len(cluster_map.placement))
+        group = group_of_segment(cluster_map, segment)
         incoming = any(m.group == group and m.target == self._node_id for m in cluster_map.moves)
         if incoming or self._node_id in cluster_map.placement[group]:
             raise Refused(f"this node is a member of placement group {group}: nothing is dropped")
@@ -335,8 +338,13 @@ def page_of(disk: Disk, request: ListHeld, limit: int) -> tuple[list[Held], _Key
     scan = disk.index.misencoded if tracked else disk.index.after
     entries = scan(request.after, request.after_index)
     for scanned, (segment, index, entry) in enumerate(entries, start=1):
-        omitted = omit is not None and omit.matches(entry.data, entry.parity, entry.segment_length)
-        if not omitted and placement_group_of(SegmentId(segment), request.group_count) in groups:
+        omitted = omit is not None and omit.matches(
+            segment, entry.data, entry.parity, entry.segment_length
+        )
+        if (
+            not omitted
+            and placement_group_of(segment, request.group_count, request.classes) in groups
+        ):
             rows.append(
                 Held(
                     segment=segment,

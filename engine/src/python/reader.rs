@@ -41,10 +41,16 @@ impl Reader {
         self.inner.completions.as_fd().as_raw_fd()
     }
 
-    fn set_map(&self, nodes: Vec<(u64, String, u16, String)>, placement: Vec<Vec<u64>>) {
+    #[pyo3(signature = (nodes, placement, classes = Vec::new()))]
+    fn set_map(
+        &self,
+        nodes: Vec<(u64, String, u16, String)>,
+        placement: Vec<Vec<u64>>,
+        classes: Vec<u8>,
+    ) {
         let nodes =
             nodes.into_iter().map(|(id, host, port, uri)| (id, Endpoint { host, port, uri }));
-        self.inner.fetcher.nodes.set_map(nodes.collect(), placement);
+        self.inner.fetcher.nodes.set_map(nodes.collect(), placement, classes);
     }
 
     fn set_keys(&self, keys: Vec<(u32, PyRef<'_, VolumeKey>)>) {

@@ -23,6 +23,8 @@ const IDLE_MAX: usize = 256;
 struct Map {
     nodes: HashMap<u64, Arc<Node>>,
     placement: Vec<Vec<u64>>,
+    /// The numbers of the storage classes, in the order in which their groups follow the default's.
+    classes: Vec<u8>,
 }
 
 pub struct Nodes {
@@ -35,21 +37,26 @@ impl Nodes {
         Self { trust, map: RwLock::default() }
     }
 
-    /// Adopt a cluster map: the serving nodes, and the members of each placement group.
-    pub fn set_map(&self, endpoints: Vec<(u64, Endpoint)>, placement: Vec<Vec<u64>>) {
+    /// Adopt a cluster map: the serving nodes, the members of each placement group, and the classes.
+    pub fn set_map(
+        &self,
+        endpoints: Vec<(u64, Endpoint)>,
+        placement: Vec<Vec<u64>>,
+        classes: Vec<u8>,
+    ) {
         let mut map = self.map.write();
         let nodes = endpoints.into_iter().map(|(id, endpoint)| {
             let known = map.nodes.get(&id).filter(|node| node.endpoint == endpoint).cloned();
             (id, known.unwrap_or_else(|| Arc::new(Node { endpoint, state: Mutex::default() })))
         });
-        *map = Map { nodes: nodes.collect(), placement };
+        *map = Map { nodes: nodes.collect(), placement, classes };
     }
 
     /// Return the members of a segment's placement group, with `None` for unusable ones.
     pub fn members(&self, segment: &SegmentId) -> Vec<Option<Arc<Node>>> {
         let map = self.map.read();
         let usable = |id| map.nodes.get(id).filter(|node| node.is_usable()).cloned();
-        placement_group_of(segment, map.placement.len())
+        placement_group_of(segment, map.placement.len(), &map.classes)
             .map(|group| map.placement[group].iter().map(usable).collect())
             .unwrap_or_default()
     }
@@ -108,8 +115,10 @@ impl Node {
 }
 
 /// The frozen function of `cfs.core.place.group`.
-fn placement_group_of(segment: &SegmentId, group_count: usize) -> Option<usize> {
+fn placement_group_of(segment: &SegmentId, group_count: usize, classes: &[u8]) -> Option<usize> {
     let hash = blake2b_simd::Params::new().hash_length(8).hash(segment);
     let number = u64::from_be_bytes(hash.as_bytes().try_into().ok()?);
-    number.checked_rem(group_count as u64)?.try_into().ok()
+    let count = group_count / (classes.len() + 1);
+    let position = classes.iter().position(|&class| class == segment[8]).map_or(0, |at| at + 1);
+    Some(position * count + usize::try_from(number.checked_rem(count as u64)?).ok()?)
 }

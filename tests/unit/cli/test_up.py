@@ -46,7 +46,7 @@ def test_a_port_is_found_even_if_all_ports_are_ephemeral(tmp_path, monkeypatch):
 )
 def test_options_that_an_existing_cluster_cannot_apply_cause_warnings(wishes, expected):
     cluster_map = SimpleNamespace(
-        profile=Profile(2, 1), shard_count=8, placement=[()] * 128, level=6
+        classes=(), profile=Profile(2, 1), shard_count=8, placement=[()] * 128, level=6
     )
     warnings = up.unapplied_options(cluster_map, *wishes)
     assert len(warnings) == len(expected)

@@ -4,6 +4,7 @@
     api_tokens   the tokens of the admin API and the console
     audit        the audit log
     backups      full backups
+    classes      storage classes and disk classes
     clock        the cluster's time
     collection   garbage collection
     diagnostics  findings, events, request statistics and `cfs explain`
@@ -48,6 +49,7 @@ a missing, unknown or invalid argument, and the errors of any call to a leader.
 from cfs.core.api.admin.api_tokens import *
 from cfs.core.api.admin.audit import *
 from cfs.core.api.admin.backups import *
+from cfs.core.api.admin.classes import *
 from cfs.core.api.admin.clock import *
 from cfs.core.api.admin.collection import *
 from cfs.core.api.admin.diagnostics import *

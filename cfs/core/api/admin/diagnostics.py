@@ -170,6 +170,8 @@ class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
     """How many more fragments may be lost; negative if the segment is unreadable now."""
     tiered: bool = False
     """Whether the data is in the tier's bucket, with stubs in place of fragments."""
+    storage_class: str | msgspec.UnsetType = msgspec.UNSET
+    """The storage class that holds the segment, if the cluster has classes."""
 
 
 class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -197,6 +199,8 @@ class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     slow: dict[str, float | None] | None = None
     waiters: tuple[Waiter, ...] | None = None
     handovers: tuple[Handovers, ...] | None = None
+    storage_class: str | None = None
+    """The inode's storage class, if it names one or the cluster has classes."""
 
 
 class Explain(Request[Explained], frozen=True, kw_only=True):

@@ -96,6 +96,7 @@ class File:
         "protection",
         "rolled_back",
         "size",
+        "storage_class",
         "stream",
         "synced_epoch",
         "tiles",
@@ -127,9 +128,8 @@ class File:
         self.size = self.mtime_ns = 0
         self.written_ns = 0
         """Time of the last local write; `mtime_ns` may have been set explicitly since."""
-        self.base_version = 0
-        self.base_size = 0
-        """The file's committed size, valid under the WRITE lease; set with `base_version`."""
+        self.base_version = self.base_size = 0
+        """The file's committed data version and size, valid under the WRITE lease."""
         self.charged = 0
         """The size up to which the file may grow on quota reserved under its WRITE lease.
 
@@ -137,6 +137,7 @@ class File:
         """
         self.protection: Protection | None = None
         """The file's retention and flags; they cannot change while the WRITE lease is held."""
+        self.storage_class = ""  # nor can the storage class
         self.version = 0
         """The newest attribute version returned for a commit or resize by this client."""
         self.changes = 0
@@ -231,6 +232,7 @@ class File:
         lost = self.unclean and (self.forfeited or not (own and allowed))
         self.forfeited = False
         self.protection = attr.protection
+        self.storage_class = attr.storage_class
         if not self.unclean or lost:
             self.size = attr.size
             self.mtime_ns = attr.mtime_ns

@@ -105,7 +105,8 @@ class Space:
         self._sampled_at = -math.inf
         self._lock = trio.Lock()
         self._capacity = Capacity()
-        self._full_until = -math.inf
+        self._classes: dict[str, root.ClassSpace] = {}
+        self._full_until: dict[str, float] = {}
         self._nursery: trio.Nursery | None = None
         self._stored: deque[tuple[float, int]] = deque()
         self._stored_bytes = 0
@@ -114,14 +115,14 @@ class Space:
         """Enable background refresh of the free-space statistics."""
         self._nursery = nursery
 
-    def admits(self, count: int) -> bool:
+    def admits(self, count: int, storage_class: str = "") -> bool:
         """Return whether recent free-space statistics show space for `count` more bytes."""
         now = trio.current_time()
-        age_s = (now - self._seen_at) / lifetime_factor(self._totals.free)
-        if age_s >= STALE_S or now < self._full_until:
+        age_s = (now - self._seen_at) / lifetime_factor(self.of_class(storage_class).free)
+        if age_s >= STALE_S or now < self._full_until.get(storage_class, -math.inf):
             return False
         self._forget_stored()
-        left = self._headroom() - self._stored_bytes - count
+        left = self._headroom(storage_class) - self._stored_bytes - count
         if age_s < self._limits.space_age_s:
             return left >= 0
         if left < AMPLE:
@@ -147,11 +148,15 @@ class Space:
         while self._stored and self._stored[0][0] < included_until:
             self._stored_bytes -= self._stored.popleft()[1]
 
-    def refused(self) -> None:
-        """Treat the cluster as full for a second after a storage node reported no space."""
-        self._full_until = trio.current_time() + 1.0
+    def of_class(self, storage_class: str) -> Totals | root.ClassSpace:
+        """Return the last known space of the class that takes the data for a class's name."""
+        return self._classes.get(storage_class, self._totals)
 
-    async def check(self, count: int) -> bool:
+    def refused(self, storage_class: str = "") -> None:
+        """Treat a storage class as full for a second after a storage node reported no space."""
+        self._full_until[storage_class] = trio.current_time() + 1.0
+
+    async def check(self, count: int, storage_class: str = "") -> bool:
         """Refresh stale free-space statistics, then return whether `count` bytes may be buffered.
 
         If the result depends on recently stored data, which may be counted twice, this waits for
@@ -166,20 +171,21 @@ class Space:
                 )
             await trio.sleep(UNKNOWN_RETRY_S)
         until = trio.current_time() + SETTLED_S
-        while not (admitted := self.admits(count)):
-            if trio.current_time() >= until or self._headroom() < count:
+        while not (admitted := self.admits(count, storage_class)):
+            if trio.current_time() >= until or self._headroom(storage_class) < count:
                 break
             await trio.sleep(UNKNOWN_RETRY_S)
             await self.totals()
         return admitted
 
-    def _headroom(self) -> int:
+    def _headroom(self, storage_class: str) -> int:
         """Return the cluster's reported free space minus a margin and this client's dirty data.
 
         That much may be buffered if the statistics include all stored data.
         """
-        margin = min(self._limits.space_margin, self._totals.capacity // 50)
-        return self._totals.free - margin - self._buffer.used
+        space = self.of_class(storage_class)
+        margin = min(self._limits.space_margin, space.capacity // 50)
+        return space.free - margin - self._buffer.used
 
     async def totals(self) -> Totals:
         """Return the cluster's space statistics.
@@ -198,6 +204,11 @@ class Space:
                     raise
             else:
                 self._spare(space.full_nodes)
+                self._classes = {
+                    c.name: c if c.known else self._classes[c.name]
+                    for c in space.classes
+                    if c.known or c.name in self._classes
+                }
                 totals = Totals(
                     capacity=space.capacity,
                     free=space.free,

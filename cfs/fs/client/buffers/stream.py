@@ -97,7 +97,9 @@ class Stream:
             nursery.start_soon(self._commit_all, nursery.cancel_scope)
             try:
                 # A finished upload may linger in a reference cycle and must not retain the data.
-                await uploads.stream(weakref.proxy(self), avoid=avoid)
+                await uploads.stream(
+                    weakref.proxy(self), avoid=avoid, storage_class=self._file.storage_class
+                )
             except CfsError as error:
                 self._errors = self._errors or [error]
             self._ended = True

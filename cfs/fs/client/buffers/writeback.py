@@ -385,7 +385,11 @@ class Writeback:
             # A finished upload may linger in a reference cycle and must not retain the data.
             views = [(at, stack.enter_context(memoryview(data))) for at, data in taken.joined()]
             runs = [Run(offset, view) for offset, view in views]
-            lists = await self._uploads.write(runs, avoid=avoid) if runs else []
+            lists = (
+                await self._uploads.write(runs, avoid=avoid, storage_class=file.storage_class)
+                if runs
+                else []
+            )
         return taken.with_holes([extent for run in lists for extent in run])
 
     def _inline(self, taken: Dirty) -> list[Extent]:
@@ -402,10 +406,10 @@ class Writeback:
         file.flush_after = trio.current_time() + RETRY_S
         match error:
             case NoSpace():
-                self._space.refused()
+                self._space.refused(file.storage_class)
             case FsError() | Refused() | Malformed():
                 if error.errno == errno.ENOSPC:
-                    self._space.refused()
+                    self._space.refused(file.storage_class)
                     return
                 if file.opens or error.errno != errno.ENOENT:
                     self._ownership.fail(file, error)

@@ -7,5 +7,6 @@ health      status, performance and events
 operations  jobs, nodes, sites, gateways and settings
 files       snapshots and the trash
 data        top consumers, contention, cost, forecast and backups
+classes     storage classes
 access      sessions, tokens and the audit log
 """

@@ -10,6 +10,7 @@ import { clock, sentence } from "./format.js";
 import { currentLocation, link } from "./location.js";
 import { banner, code, empty, failure, icon, note } from "./widgets.js";
 import * as audit from "./views/audit.js";
+import * as classes from "./views/classes.js";
 import * as contention from "./views/contention.js";
 import * as gateways from "./views/gateways.js";
 import * as jobs from "./views/jobs.js";
@@ -24,7 +25,7 @@ import * as usage from "./views/usage.js";
 
 const SECTIONS = {
   Cluster: { overview, nodes, jobs, sites, gateways },
-  Data: { usage, contention, reduction, snapshots, trash },
+  Data: { usage, contention, reduction, classes, snapshots, trash },
   Access: { audit, tokens },
 };
 const VIEWS = new Map(Object.values(SECTIONS).flatMap(Object.entries));

@@ -8,12 +8,14 @@ segment. A log entry then switches the file's extents, if they have not changed.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Protocol
 
 import trio
 
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
+from cfs.core.errors import NoSpace
 from cfs.core.ids import ChunkId
 from cfs.core.meta import commands, read, results
 from cfs.core.times import is_future
@@ -26,6 +28,7 @@ BATCH_CHUNKS = 1024
 BATCH_BYTES = 3 << 20
 """The encrypted bytes of inline data moved per packing round, sized to fit one segment."""
 PAUSE_S = 2.0
+CLASS_WAIT_S = 30.0
 COMMANDS_MAX = 16
 """The number of files switched from inline data to a segment in one Raft log entry.
 
@@ -39,7 +42,9 @@ class Packs(Protocol):
     `cfs.fs.data.uploader.Uploader` implements it.
     """
 
-    async def pack(self, sealed: Sequence[EncryptedChunk]) -> list[ChunkRef]:
+    async def pack(
+        self, sealed: Sequence[EncryptedChunk], *, storage_class: str = ""
+    ) -> list[ChunkRef]:
         """Store encrypted chunks durably and return their locations."""
         ...
 
@@ -91,6 +96,25 @@ class Packer:
             batch.append(candidate)
         if not batch:
             return False
+        by_class: dict[str, list[read.InlineCandidate]] = {}
+        for candidate in batch:
+            inode = read.inode(leader.group.state, candidate.ino)
+            by_class.setdefault(inode.storage_class if inode else "", []).append(candidate)
+        replaced = 0
+        for name, chunks in by_class.items():
+            # One class that is full or lacks nodes must not hold up the queue of all others. Its
+            # chunks go to the default class, and move on when they can.
+            with trio.move_on_after(CLASS_WAIT_S), suppress(NoSpace):
+                if name:
+                    replaced += await self._pack(leader, chunks, name)
+                    continue
+            replaced += await self._pack(leader, chunks, "")
+        return replaced > 0
+
+    async def _pack(
+        self, leader: ShardLeader, batch: list[read.InlineCandidate], storage_class: str
+    ) -> int:
+        """Move the inline chunks of one storage class into a segment; return how many moved."""
         sealed = [
             EncryptedChunk(
                 chunk_id=ChunkId(c.chunk_id),
@@ -100,7 +124,7 @@ class Packer:
             )
             for c in batch
         ]
-        refs = await self._uploader.pack(sealed)
+        refs = await self._uploader.pack(sealed, storage_class=storage_class)
         by_ino: dict[int, list[tuple[int, ChunkRef]]] = {}
         for candidate, ref in zip(batch, refs, strict=True):
             by_ino.setdefault(candidate.ino, []).append((candidate.inline_id, ref))
@@ -110,4 +134,4 @@ class Packer:
             _, done = await leader.work(*packs[start : start + COMMANDS_MAX])
             replaced += sum(r.replaced for r in done if isinstance(r, results.Packed))
         self.packed_chunks += replaced
-        return replaced > 0
+        return replaced

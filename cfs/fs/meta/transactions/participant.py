@@ -53,19 +53,22 @@ async def prepare(leader: ShardLeader, command: commands.TxnPrepare) -> results.
     return result
 
 
-async def mark(leader: ShardLeader, command: commands.MarkTree) -> results.Result:
-    """Recall a directory's leases and delegation, then assign its contents to a quota tree."""
-    keys = {ino_key(command.ino): False}
-    leader.table.mark_pending(NO_SESSION, (command.ino,))
+async def mark(
+    leader: ShardLeader, command: commands.MarkTree | commands.AssignClass | commands.InheritClass
+) -> results.Result:
+    """Recall the leases and delegations of inodes, then set their quota tree or storage class."""
+    inos = command.inos if isinstance(command, commands.InheritClass) else (command.ino,)
+    keys = {ino_key(ino): False for ino in inos}
+    leader.table.mark_pending(NO_SESSION, inos)
     try:
         await leader.latches.take(keys)
         try:
-            await leader.recalls.clear(NO_SESSION, (command.ino,))
+            await leader.recalls.clear(NO_SESSION, inos)
             return await _propose(leader, command)
         finally:
             leader.latches.release(keys)
     finally:
-        leader.table.clear_pending(NO_SESSION, (command.ino,))
+        leader.table.clear_pending(NO_SESSION, inos)
 
 
 async def decide(leader: ShardLeader, command: commands.TxnDecide) -> results.Result:

@@ -18,8 +18,8 @@ from cfs.core.api.admin import Explained, SegmentRow
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.methods import META_LAYOUT, STORE_LIST
 from cfs.core.errors import CfsError
-from cfs.core.ids import Ino, SegmentId, group_of, shard_of
-from cfs.core.place.group import placement_group_of
+from cfs.core.ids import Ino, group_of, shard_of
+from cfs.core.place import classes
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.paths import Paths
 from cfs.fs.root.runtime.sweep import Shards
@@ -67,6 +67,7 @@ class Explainer:
         shard = shard_of(Ino(ino))
         attr = await self._paths.attributes(ino, snapshot)
         group = next(g for g in self._view.map.groups if g.group == group_of(shard))
+        has_class = attr.storage_class or self._view.map.classes
         report = Explained(
             ino=ino,
             kind=_KINDS[stat.S_IFMT(attr.mode)],
@@ -78,6 +79,7 @@ class Explainer:
             replicas=tuple(self._described(v) for v in group.voters),
             holders=(),
             waits=(),
+            storage_class=classes.shown(attr.storage_class) if has_class else None,
         )
         return await self._contents(report, snapshot) if stat.S_ISREG(attr.mode) else report
 
@@ -156,8 +158,8 @@ class Explainer:
     def _row(self, segment: bytes, state: _Segment) -> SegmentRow:
         copies = state.data == 1
         available = sum(map(len, state.held.values())) if copies else len(state.held)
-        placement = self._view.map.placement
-        members = placement[placement_group_of(SegmentId(segment), len(placement))]
+        cluster_map = self._view.map
+        members = cluster_map.placement[classes.group_of_segment(cluster_map, segment)]
         total = state.data + state.parity
         return SegmentRow(
             segment=segment.hex(),
@@ -172,6 +174,9 @@ class Explainer:
             if state.stubs
             else available - state.data,
             tiered=bool(state.stubs),
+            storage_class=classes.shown(classes.of_segment(cluster_map, segment).name)
+            if cluster_map.classes
+            else msgspec.UNSET,
         )
 
     def _described(self, node: int) -> str:

@@ -16,7 +16,7 @@ from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.reports.files import FileCommands
 from cfs.fs.root.reports.forecast import Forecaster
 from cfs.fs.root.reports.insight import Insight
-from cfs.fs.root.reports.stored import HISTORY, NOTIFIED, SETTINGS
+from cfs.fs.root.reports.stored import CLASS_HISTORY, HISTORY, NOTIFIED, SETTINGS
 from cfs.fs.root.reports.usage import ClusterUsage
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
 from cfs.fs.root.runtime.problems import Kind, Problem
@@ -50,7 +50,10 @@ class Reports:
         self.index = files.index
         self.costs = Costs(self.index, settings, status.build)
         self.forecaster = Forecaster(
-            replica, Stored(HISTORY, replica, vault), lambda: space.measure(status.nodes())
+            replica,
+            Stored(HISTORY, replica, vault),
+            lambda: space.with_disk_classes(status.nodes(), runtime.view.map),
+            Stored(CLASS_HISTORY, replica, vault),
         )
         self._alerter = Alerter(
             node=node,
@@ -74,7 +77,7 @@ class Reports:
         self.features = (
             Feature(commands=insight.table),
             Feature(
-                tables=[SETTINGS, HISTORY, NOTIFIED],
+                tables=[SETTINGS, HISTORY, CLASS_HISTORY, NOTIFIED],
                 commands={
                     **files.table,
                     **self.costs.table,

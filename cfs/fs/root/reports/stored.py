@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.api.reports import REPORTS_LEVEL, IndexMode, Prices, Sample, Severity
 from cfs.core.formats import Format
 from cfs.fs.root.runtime.tables import StoredTable
 
 _FORMAT = Format(
     "the state of reports and alerts", "reports and the webhook fail", levels=(REPORTS_LEVEL,)
+)
+_CLASS_FORMAT = Format(
+    "the capacity history of disk classes", "the forecast fails", levels=(levels.CLASSES,)
 )
 
 
@@ -32,6 +36,12 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     samples: tuple[Sample, ...] = ()
 
 
+class ClassHistory(msgspec.Struct, frozen=True, kw_only=True):
+    """Capacity samples by disk class, oldest first."""
+
+    samples: dict[str, tuple[Sample, ...]] = {}
+
+
 class Notified(msgspec.Struct, frozen=True, kw_only=True):
     """The alerts that the webhook last accepted, so that the next leader can resolve them."""
 
@@ -44,4 +54,5 @@ class Notified(msgspec.Struct, frozen=True, kw_only=True):
 
 SETTINGS = StoredTable("reports", Settings, _FORMAT)
 HISTORY = StoredTable("capacity", History, _FORMAT)
+CLASS_HISTORY = StoredTable("class-capacity", ClassHistory, _CLASS_FORMAT)
 NOTIFIED = StoredTable("alerts", Notified, _FORMAT)

@@ -1,7 +1,7 @@
 """Copies chunks from the primary site, and points the replicated extents at the local copies.
 
 Ciphertext is copied unchanged, because both sites have the same volume keys. New segments use this
-site's erasure profile and placement.
+site's erasure profile and placement, in the storage class with the same name as at the primary.
 
 A chunk that this site has is not transferred. The dedupe index knows most of them. Tiered chunks
 are found in the same file here, or in the files that share their segment at the primary.
@@ -94,10 +94,11 @@ class Chunks:
         users: Callable[[Sequence[bytes]], Awaitable[Sequence[FileRange]]],
         losses: Losses,
         number: int,
+        class_of: Callable[[bytes], str],
     ) -> None:
         """`users` returns the file ranges that refer to segments of the primary.
 
-        `number` identifies the pass.
+        `number` identifies the pass, and `class_of` names the storage class of such a segment.
         """
         self._remote = remote
         self._uploader = uploader
@@ -105,6 +106,7 @@ class Chunks:
         self._users = users
         self._losses = losses
         self._number = number
+        self._class_of = class_of
         self._refs: dict[bytes, ChunkRef] = {}
         self._gone: set[bytes] = set()
         self._missing: set[bytes] = set()
@@ -213,22 +215,27 @@ class Chunks:
         return exists and (ref.raw, ref.key_version) == (extent.raw, extent.key_version)
 
     async def _transfer(self, extents: Iterable[Extent]) -> None:
-        by_segment: dict[bytes, list[ChunkRef]] = {}
+        by_class: dict[str, dict[bytes, list[ChunkRef]]] = {}
         for extent in extents:
             if extent.chunk_id not in self._gone and not extent.segment.startswith(MISSING):
+                by_segment = by_class.setdefault(self._class_of(extent.segment), {})
                 by_segment.setdefault(extent.segment, []).append(ref_of(extent))
+        for name, by_segment in by_class.items():
+            await self._transfer_into(name, by_segment.values())
+
+    async def _transfer_into(self, storage_class: str, segments: Iterable[list[ChunkRef]]) -> None:
         batch: list[EncryptedChunk] = []
         size = 0
-        for refs in by_segment.values():
+        for refs in segments:
             chunks = await self._remote.read_copies(refs)
             self._gone |= {ref.chunk_id for ref in refs} - {chunk.chunk_id for chunk in chunks}
             batch += chunks
             size += sum(len(chunk.blob) for chunk in chunks)
             if size >= BATCH_BYTES:
-                await self._store(batch)
+                await self._store(batch, storage_class)
                 batch, size = [], 0
         if batch:
-            await self._store(batch)
+            await self._store(batch, storage_class)
 
     async def _salvage(self, lost: Mapping[bytes, Sequence[Extent]]) -> None:
         """Search here for chunks that the primary has lost, and check what the rest replace."""
@@ -254,8 +261,8 @@ class Chunks:
             )
         self._losses.marked |= bool(left)
 
-    async def _store(self, batch: Sequence[EncryptedChunk]) -> None:
-        refs = await self._uploader.pack(batch)
+    async def _store(self, batch: Sequence[EncryptedChunk], storage_class: str = "") -> None:
+        refs = await self._uploader.pack(batch, storage_class=storage_class)
         self._refs |= {bytes(ref.chunk_id): ref for ref in refs}
         self.carried += sum(len(chunk.blob) for chunk in batch)
 

@@ -45,6 +45,7 @@ from cfs.core.errors import (
 )
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
+from cfs.core.place import classes
 from cfs.core.root import commands, rounds
 from cfs.core.root import event_texts as texts
 from cfs.core.root.machine import read_secret
@@ -596,6 +597,7 @@ class Follower:
             users=partial(self._users, link),
             losses=self._losses,
             number=self._number,
+            class_of=lambda segment: classes.of_segment(link.map, segment).name,
         )
         self._checkpoints.begin(site)
         since = site.moment if site.arrived_ms else 0  # see `sites.require_full_copy`

@@ -6,5 +6,6 @@ disk_drain     empties and removes one disk of a node
 placement/     placement, repair and movement of fragments
 segments/      garbage collection, compaction and rewriting of segments
 checks/        consistency checks: scrub and fsck
+classes/       storage classes, and moving data between them
 tier/          tiering of cold segments to an S3 bucket
 """

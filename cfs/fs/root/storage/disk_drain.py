@@ -21,6 +21,7 @@ from cfs.core.api.disks import DrainDisk, DrainedDisk
 from cfs.core.api.methods import STORE_DRAIN_DISK
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.errors import CfsError, Malformed, NotFound, Refused, Unavailable
+from cfs.core.place import classes
 from cfs.core.root import commands
 from cfs.core.root.rates import default_rate
 from cfs.core.root.records import JobState
@@ -97,6 +98,15 @@ class DiskDrains:
             raise Malformed(f"{node.name} has no disk with that id: use cfs node drain --disk")
         share_max = read_settings(self._replica.state).critical_share
         check_room(node.name, disk, [d for d in disks.values() if d.usable], share_max)
+        for each in self._replica.cluster().classes:
+            if each.disks and classes.disks_for(node, [disk], each):
+                if not (others := classes.disks_for(node, disks.values(), each)):
+                    raise Refused(
+                        f"{disk.name} is the last {each.disks} disk of {node.name}, and the "
+                        f"storage class {each.name} uses it: add another, or first move that class "
+                        f"to other nodes (cfs class label {node.name} spare --disk {disk.name})"
+                    )
+                check_room(node.name, disk, others, share_max)
 
     async def _run(self, job: Job, context: JobContext) -> dict[str, Any]:
         node, disk_id = self._node(job.spec["node"]), bytes.fromhex(job.spec["disk_id"])

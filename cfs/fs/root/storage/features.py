@@ -19,6 +19,7 @@ from cfs.fs.root.storage.checks.fsck import FsckJob
 from cfs.fs.root.storage.checks.replicas import Replicas
 from cfs.fs.root.storage.checks.scrub import ScrubJob
 from cfs.fs.root.storage.checks.stripes import Stripes
+from cfs.fs.root.storage.classes.service import StorageClasses
 from cfs.fs.root.storage.disk_drain import DiskDrains
 from cfs.fs.root.storage.node_commands import NodeCommands
 from cfs.fs.root.storage.placement.balancer import Balancer
@@ -126,8 +127,9 @@ class Storage:
             ),
             Feature(tables=[KEPT], commands=retained.table, notes=self._kept_problems),
             self.tiering.feature,
-            *([] if data is None else [self._rewriting(data), self._compaction(data)]),
         ]
+        if data is not None:
+            self.features += self._rewriting(data), self._compaction(data), self._classes(data)
 
     def capacity(self) -> int | None:
         """Return this site's data capacity in bytes; None until all storage nodes report.
@@ -268,6 +270,19 @@ class Storage:
             held=lambda: self._collection_suspended() or bool(runtime.jobs.active("reencode")),
         )
         return Feature(workers=[Duty(worker, compactor.run, Scope.PRIMARY)])
+
+    def _classes(self, data: DataPath) -> Feature:
+        return StorageClasses(
+            self._runtime,
+            detector=self._detector,
+            mover=self._mover,
+            fragments=self._fragments,
+            relocator=Relocator(shards=self._runtime.shards, data=data),
+            store_of=self.scheduler.store_of,
+            free=self.collector.free,
+            tiered=self.tiering.tiered_among,
+            held=self._collection_suspended,
+        ).feature
 
     def _collection_suspended(self) -> bool:
         runtime = self._runtime

@@ -159,7 +159,9 @@ class NodeCommands:
             bytes=sum(weights[old] for _, old, _ in plan.moves),
             crowded=plan.crowded,
             parity=self._replica.cluster().profile.parity,
-            levels=tuple(domains.exposure(plan.lists, paths)),
+            levels=tuple(
+                domains.exposure(plan.lists[: self._replica.cluster().placement_count], paths)
+            ),
             replicas=0 if changed is None else await self._plans.replicas(changed),
         )
 

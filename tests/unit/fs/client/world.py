@@ -193,7 +193,9 @@ class Data:
         self.session = 900
         self.prefetched = 0
 
-    async def write(self, runs: Any, *, avoid: Any = ()) -> list[list[Extent]]:
+    async def write(
+        self, runs: Any, *, avoid: Any = (), storage_class: str = ""
+    ) -> list[list[Extent]]:
         await trio.sleep(0.002)
         if self.fail:
             raise self.fail.pop(0)
@@ -208,7 +210,7 @@ class Data:
             )
         return out
 
-    async def stream(self, feed: Any, *, avoid: Any = ()) -> None:
+    async def stream(self, feed: Any, *, avoid: Any = (), storage_class: str = "") -> None:
         rest, offset = b"", feed.offset
         while (part := await feed.next()) is not None:
             rest += bytes(part.slab[part.start : part.stop])

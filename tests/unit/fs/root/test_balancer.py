@@ -61,7 +61,7 @@ class Cluster:
         ]
 
     def cluster(self) -> Any:
-        return SimpleNamespace(profile=SimpleNamespace(total=3, parity=1))
+        return SimpleNamespace(profile=SimpleNamespace(total=3, parity=1), classes=())
 
     def lists(self) -> list[Any]:
         return [SimpleNamespace(members=members) for members in LISTS]

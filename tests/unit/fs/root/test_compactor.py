@@ -67,7 +67,7 @@ class Cluster:
     # --- the compactor's dependencies
 
     def cluster(self) -> Any:
-        return SimpleNamespace(profile=Profile(2, 1), shard_count=2)
+        return SimpleNamespace(profile=Profile(2, 1), shard_count=2, classes=())
 
     def degraded(self) -> int:
         return 0
@@ -242,7 +242,7 @@ def test_a_segment_that_is_mostly_header_is_not_compacted() -> None:
 
 def test_compaction_backs_off_when_full_disks_force_replication() -> None:
     cluster = Cluster()
-    cluster.cluster = lambda: SimpleNamespace(profile=Profile(4, 1), shard_count=2)
+    cluster.cluster = lambda: SimpleNamespace(profile=Profile(4, 1), shard_count=2, classes=())
     cluster.form = Profile(1, 1)
     world, (here, there) = cluster.world, cluster.written(2 * CHUNK, 2 * CHUNK)
     commit(world, file(world), here)

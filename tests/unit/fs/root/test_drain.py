@@ -62,7 +62,7 @@ class Cluster:
         ]
 
     def cluster(self) -> Any:
-        return SimpleNamespace(profile=Profile(2, 1))
+        return SimpleNamespace(profile=Profile(2, 1), classes=())
 
     def lists(self) -> list[Any]:
         return []

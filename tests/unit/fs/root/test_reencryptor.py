@@ -73,7 +73,7 @@ class Cluster:
         return SimpleNamespace(level=2)
 
     def cluster(self) -> Any:
-        return SimpleNamespace(shard_count=2)
+        return SimpleNamespace(shard_count=2, profile=None, classes=())
 
     async def read(self) -> MemoryStore:
         await trio.lowlevel.checkpoint()

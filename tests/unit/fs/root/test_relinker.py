@@ -54,7 +54,7 @@ class Cluster(test_compactor.Cluster):
             shards=me,
             data=DataPath(me, me, self.ready),
         )
-        self.shard_count, self.placement = 2, [(1, 2, 3)] * 8
+        self.shard_count, self.placement, self.classes = 2, [(1, 2, 3)] * 8, ()
 
     async def store_call(
         self, node: int, method: str, request: Any, *, timeout_s: float

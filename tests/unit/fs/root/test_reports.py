@@ -11,6 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from cfs.core.api.cluster import Profile, StorageClass
 from cfs.core.api.reports import Budget, Consumer, Prices, Sample
 from cfs.core.errors import Malformed, Refused
 from cfs.core.levels import Newer
@@ -103,7 +104,7 @@ def test_history_is_hourly_and_bounded_and_skips_incomplete_totals(monkeypatch):
         hour = int(trio.current_time() / 3600)
         return Space(capacity=100, used=hour, free=100 - hour, missing=("s",) * (hour == 35))
 
-    forecaster = forecast.Forecaster(leader(), history, space)
+    forecaster = forecast.Forecaster(leader(), history, space, None)
 
     async def story():
         with trio.move_on_after(40.1 * 3600):
@@ -216,3 +217,28 @@ def test_https_needs_a_trusted_certificate(tmp_path, monkeypatch):
         monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "cert"))
         trio.run(webhook.post, server.url, b'{"alerts": []}')
     assert len(server.requests) == 1
+
+
+def test_a_disk_class_that_fills_is_reported_although_the_cluster_has_space(monkeypatch):
+    monkeypatch.setattr(forecast, "POLL_S", 900)
+    replica = leader()
+    fast = StorageClass(number=1, name="fast", disks="ssd", profile=Profile(2, 1))
+    replica.cluster = lambda: Mock(created_ms=0, classes=(fast,))
+
+    def space():
+        hour = int(trio.current_time() / 3600)
+        ssd = Space(capacity=100, used=hour, free=100 - hour)
+        return Space(capacity=10**6, used=hour, free=10**6 - hour, disk_classes={"ssd": ssd})
+
+    history = Memory(stored.ClassHistory())
+    forecaster = forecast.Forecaster(replica, Memory(stored.History()), space, history)
+
+    async def story():
+        with trio.move_on_after(40.1 * 3600):
+            await forecaster.run()
+
+    simulate(story)
+    assert [s.used for s in history.value.samples["ssd"]] == list(range(0, 41, 4))
+    (problem,) = forecaster.problems()
+    assert "the ssd disks will be full in 2.5 days" in problem
+    assert forecaster.latest.classes[0].storage_classes == ("fast",)

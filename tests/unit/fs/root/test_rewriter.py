@@ -72,7 +72,10 @@ class Cluster:
         return 0
 
     def cluster(self) -> Any:
-        return SimpleNamespace(profile=Profile(2, 2), shard_count=1)
+        return SimpleNamespace(profile=Profile(2, 2), shard_count=1, classes=())
+
+    def widths(self) -> list[int]:
+        return [4] * 64
 
     def nodes(self) -> list[Any]:
         return []

@@ -74,7 +74,7 @@ class Cluster:
             for n, s in self.states.items()
         ]
         return SimpleNamespace(
-            map=SimpleNamespace(nodes=nodes, placement=MEMBERS),
+            map=SimpleNamespace(nodes=nodes, placement=MEMBERS, classes=()),
             node={n.node_id: n for n in nodes}.get,
         )
 

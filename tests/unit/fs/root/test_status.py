@@ -224,7 +224,9 @@ class World:
         return SimpleNamespace(extents=extents, end=GROUPS)
 
     async def attributes(self, _ino: int, _snapshot: int) -> Any:
-        return SimpleNamespace(mode=stat.S_IFREG, target=b"", size=GROUPS, allocated=0, nlink=1)
+        return SimpleNamespace(
+            mode=stat.S_IFREG, target=b"", size=GROUPS, allocated=0, nlink=1, storage_class=""
+        )
 
     async def observe(self) -> tuple[root.Status, Explained]:
         """Return the cluster status, and the redundancy report of a file on all placement groups.

@@ -71,6 +71,9 @@ VALUES = {
     "kept-segments": retained.Kept(generation=2, wanted=True, segments={b"s": 1}, everything=2),
     "reports": stored.Settings(prices=reports.Prices(disk_tb_month=1.5), webhook_url="u"),
     "capacity": stored.History(samples=(reports.Sample(at_ms=1, used=2, free=3),)),
+    "class-capacity": stored.ClassHistory(
+        samples={"ssd": (reports.Sample(at_ms=1, used=2, free=3),)}
+    ),
     "alerts": stored.Notified(started_ms={"k": 1}, counts={"k": 2}, at_ms=3),
 }
 TABLES = {
@@ -90,6 +93,7 @@ TABLES = {
         windows.WINDOWS,
         stored.SETTINGS,
         stored.HISTORY,
+        stored.CLASS_HISTORY,
         stored.NOTIFIED,
     )
 }

@@ -73,7 +73,9 @@ def test_the_shortcuts_agree_with_a_full_scan_through_changes_and_crashes(seed):
             encoding = rng.choice(ENCODINGS)
         held = {name: (e.data, e.parity, e.segment_length) for name, _, e in index.after(b"", 0)}
         for any_encoding in ENCODINGS:
-            expected = [name for name, form in held.items() if not any_encoding.matches(*form)]
+            expected = [
+                name for name, form in held.items() if not any_encoding.matches(name, *form)
+            ]
             assert listed(index, any_encoding) == expected
         asked = set(map(segment_of, rng.sample(range(1, 32), 9)))
         assert asked & held.keys() <= set(index.holding(asked)) <= asked

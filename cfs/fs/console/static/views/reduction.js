@@ -27,9 +27,13 @@ function stages(bytes, profile) {
 
 function forecast({ report, reason }) {
   const summary = sentence(report?.summary ?? reason);
-  if (!report || report.history.length < 2) return empty("overview", "No forecast yet", summary);
+  const classes = (report?.classes ?? []).map((each) =>
+    note(code(each.disks), ` disks, ${size(each.free)} free: ${each.summary}`));
+  if (!report || report.history.length < 2) {
+    return [empty("overview", "No forecast yet", summary), classes];
+  }
   const axes = { format: size, binary: true, when: day, gapMs: Infinity };
-  return [chart(report.history, { used: "Used" }, axes), note(summary)];
+  return [chart(report.history, { used: "Used" }, axes), note(summary), classes];
 }
 
 const tiering = (tier) =>

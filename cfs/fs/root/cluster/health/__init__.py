@@ -6,6 +6,7 @@ status           builds the cluster status from the modules below
 conditions       detects problems and describes each in one sentence
 kinds            the kinds of problems, from which alerts are generated
 survival         how many more node failures the cluster can survive
+storage_classes  the space, redundancy and problems of each storage class
 lag              detects lagging metadata replicas
 skew             detects clock skew
 replication_lag  the state of replication between sites

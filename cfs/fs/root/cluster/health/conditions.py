@@ -393,11 +393,14 @@ def versions(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
 
 def reencoding_pending(cluster_map: ClusterMap) -> Problem:
     """Report that some data may not be encoded with the current erasure profile."""
+    profile = f"{cluster_map.profile.data}+{cluster_map.profile.parity}"
+    if cluster_map.classes:
+        profile = "of its storage class"
     return Problem(
         kinds.PROFILE_UNFINISHED,
         (
             "some data may not use the erasure profile "
-            f"{cluster_map.profile.data}+{cluster_map.profile.parity} yet and may survive fewer "
+            f"{profile} yet and may survive fewer "
             "failures: it is re-encoded once all nodes are up (cfs admin jobs)"
         ),
     )

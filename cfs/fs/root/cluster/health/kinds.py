@@ -333,6 +333,23 @@ NODE_EMPTY = Kind(
     action="fill it with cfs admin rebalance, or remove it with cfs admin node remove",
 )
 
+# --- storage classes
+
+CLASS_WAITING = Kind(
+    name="class_waiting",
+    severity=WARNING,
+    after_s=HOUR_S,
+    fact="data cannot move into its storage class, which lacks nodes or space",
+    action="start the nodes of that class, or add disks",
+)
+CLASS_UNUSABLE = Kind(
+    name="class_unusable",
+    severity=WARNING,
+    after_s=HOUR_S,
+    fact="a storage class is missing or half removed, so its data is in the default class",
+    action="follow the advice of cfs status",
+)
+
 # --- tiering
 
 TIER_FAILING = Kind(

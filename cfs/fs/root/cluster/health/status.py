@@ -28,7 +28,7 @@ from cfs.core.root.jobs import read_jobs
 from cfs.core.root.settings import read_settings
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster import upgrade
-from cfs.fs.root.cluster.health import conditions, replication_lag, survival
+from cfs.fs.root.cluster.health import conditions, replication_lag, storage_classes, survival
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.skew import future_time, skews
 from cfs.fs.root.runtime.dispatcher import Table
@@ -122,6 +122,11 @@ class StatusBuilder:
         troubles += conditions.worker_failures(state, workers, now_ms)
         troubles += conditions.expiring(state, nodes, now_ms)
         troubles += tuple(self._troubles())
+        classes: tuple[root.ClassStatus, ...] = ()
+        if cluster_map.classes:
+            space = self._capacity.measure(cluster_map, nodes, 0)
+            classes = storage_classes.describe(cluster_map, space, absent)
+            troubles += tuple(storage_classes.troubles(cluster_map, space))
         notes = (
             conditions.notices(cluster_map, self._outgrown)
             + conditions.versions(nodes)
@@ -159,6 +164,7 @@ class StatusBuilder:
             problem_kinds=tuple(problem.kind.name for problem in self.problems),
             workers=workers,
             tier=self._tier(),
+            classes=classes,
             sessions=records.get_counters(state).next_session - 1,
             survives=survival.data_survives(cluster_map, absent),
             meta_survives=min(survival.voters_left(cluster_map, nodes).values(), default=None),

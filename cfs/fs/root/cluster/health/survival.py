@@ -16,6 +16,7 @@ import msgspec
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
 from cfs.core.api.root import NodeStatus
+from cfs.core.place import classes
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.cluster.health import kinds
@@ -72,12 +73,18 @@ def spares(cluster_map: ClusterMap, absent: Iterable[int]) -> list[int]:
 
     Erasure-coded and replicated segments both survive as many failures as the profile has parity.
     """
+    return list(spares_by_group(cluster_map, absent).values())
+
+
+def spares_by_group(cluster_map: ClusterMap, absent: Iterable[int]) -> dict[int, int]:
+    """Return the same as `spares`, by the number of the group."""
     lost = frozenset(absent)
-    return [
-        min(cluster_map.profile.parity, len(members) - 1) - len(lost.intersection(members))
-        for members in cluster_map.placement
+    profiles = classes.profiles(cluster_map, len(cluster_map.placement))
+    return {
+        group: min(profiles[group].parity, len(members) - 1) - len(lost.intersection(members))
+        for group, members in enumerate(cluster_map.placement)
         if members
-    ]
+    }
 
 
 def data_survives(cluster_map: ClusterMap, absent: Iterable[int]) -> int | None:
@@ -94,13 +101,14 @@ def tolerates(cluster_map: ClusterMap, failed: Collection[int]) -> bool:
         2 * sum(voter not in failed for voter in group.voters) > len(group.voters)
         for group in cluster_map.groups
     )
-    writable = {
-        node.domain
-        for node in cluster_map.nodes
-        if node.role == Role.STORAGE and node.state != NodeState.OUT and node.node_id not in failed
-    }
+    left = [node for node in cluster_map.nodes if node.node_id not in failed]
+    states = set(NodeState) - {NodeState.OUT}
+    writable = all(
+        len(classes.domains_for(left, each, *states)) > each.profile.parity
+        for each in classes.all_classes(cluster_map)
+    )
     readable = min(spares(cluster_map, failed), default=0) >= 0
-    return has_quorum and readable and len(writable) > cluster_map.profile.parity
+    return has_quorum and readable and writable
 
 
 def endangered(cluster_map: ClusterMap, absent: Mapping[int, Absence]) -> tuple[Problem, ...]:

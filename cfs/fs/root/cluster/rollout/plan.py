@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from cfs.core.api.cluster import ClusterMap, NodeState
 from cfs.core.api.rollout import Report
 from cfs.core.errors import Refused
+from cfs.core.place import classes
 from cfs.core.place.domains import SEPARATOR
 from cfs.core.releases import is_older
 from cfs.fs.root.cluster.health.conditions import join_names
@@ -68,8 +69,10 @@ class _Planner:
         quorum = all(
             2 * len(nodes.intersection(g.voters)) < len(g.voters) for g in self._map.groups
         )
+        profiles = classes.profiles(self._map, len(self._map.placement))
         writable = all(
-            len(set(members) - nodes) > self._map.profile.parity for members in self._map.placement
+            len(set(members) - nodes) > profile.parity
+            for members, profile in zip(self._map.placement, profiles, strict=True)
         )
         return quorum and writable and (data_survives(self._map, nodes) or 0) >= 0
 

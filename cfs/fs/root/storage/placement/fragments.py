@@ -27,7 +27,7 @@ from cfs.core.api.moving import (
 from cfs.core.api.store import ListFragments
 from cfs.core.code.erasure import fragment_length
 from cfs.core.errors import CfsError, Unavailable
-from cfs.core.place import repair
+from cfs.core.place import classes, repair
 from cfs.core.place.repair import owner_of
 from cfs.core.segment.record import ALIGNMENT
 from cfs.fs.membership.view import ClusterView
@@ -97,16 +97,18 @@ class Fragments:
             for node in set(nodes):
                 groups_of.setdefault(node, []).append(group)
         serving = {node: groups for node, groups in groups_of.items() if self.is_up(node)}
-        count = len(self._view.map.placement)
-        return await list_window(self._list_node, serving, count, after, omit)
+        count, numbers = len(self._view.map.placement), classes.numbers(self._view.map)
+        return await list_window(self._list_node, serving, count, after, omit, numbers)
 
     async def occupied(self, node: int, groups: Iterable[int]) -> set[int]:
         """Return those of the placement groups of which a node holds a fragment."""
         wanted, found = set(groups), set[int]()
-        count = len(self._view.map.placement)
+        count, numbers = len(self._view.map.placement), classes.numbers(self._view.map)
         after: bytes | None = b""
         while after is not None and (left := sorted(wanted - found)):
-            listing, after = await list_window(self._list_node, {node: left}, count, after, None)
+            listing, after = await list_window(
+                self._list_node, {node: left}, count, after, None, numbers
+            )
             found.update(listing)
         return found
 

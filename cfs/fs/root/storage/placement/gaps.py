@@ -16,8 +16,7 @@ import msgspec
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.methods import STORE_LIST
 from cfs.core.api.store import FragmentInfo, ListFragments
-from cfs.core.ids import SegmentId
-from cfs.core.place.group import placement_group_of
+from cfs.core.place.classes import group_of_segment
 from cfs.fs.membership.view import ClusterView
 from cfs.net.ports import Calls
 from cfs.net.tasks import run_all
@@ -88,8 +87,7 @@ class Gaps:
         missing = first.data + first.parity - len({info.index for _, info in held})
         if missing <= 0 or max(info.age_s for _, info in held) < WRITTEN_S:
             return False
-        placement = self._view.map.placement
-        members = placement[placement_group_of(SegmentId(segment), len(placement))]
+        members = self._view.map.placement[group_of_segment(self._view.map, segment)]
         holders = {node for node, _ in held}
         serving = {n.node_id for n in self._view.map.nodes if n.state in _SERVING}
         if nodes and not any(n in nodes and n not in holders for n in members):

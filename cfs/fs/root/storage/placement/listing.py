@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 import trio
 
 from cfs.core.api.moving import Encoding, Held, ListHeld, ListHeldReply
-from cfs.core.ids import SEGMENT_ID_BYTES, SegmentId
+from cfs.core.ids import SEGMENT_ID_BYTES
 from cfs.core.place.group import placement_group_of
 from cfs.core.place.repair import Copies
 from cfs.net.tasks import run_all
@@ -36,6 +36,7 @@ async def list_window(
     group_count: int,
     after: bytes,
     omit: Encoding | None,
+    classes: Sequence[int] = (),
 ) -> Window:
     """List the next fragments of each node's placement groups. Raises the errors of `list_node`."""
     memberships = sum(map(len, groups_of.values()))
@@ -54,6 +55,7 @@ async def list_window(
                 after_index=cursor[1],
                 limit=member_rows * len(groups),
                 omit=omit,
+                classes=tuple(classes),
             )
             reply = await list_node(node, request)
             pages[node] += reply.fragments
@@ -65,10 +67,12 @@ async def list_window(
 
     await run_all(read_page, groups_of)
     last = min(ends, default=None)
-    return await _merge(pages, last, group_count), last
+    return await _merge(pages, last, group_count, classes), last
 
 
-async def _merge(pages: Mapping[int, list[Held]], last: bytes | None, group_count: int) -> Listing:
+async def _merge(
+    pages: Mapping[int, list[Held]], last: bytes | None, group_count: int, classes: Sequence[int]
+) -> Listing:
     listing: Listing = {}
     segments: dict[bytes, Copies] = {}
     for node, page in pages.items():
@@ -79,7 +83,7 @@ async def _merge(pages: Mapping[int, list[Held]], last: bytes | None, group_coun
             copies = segments.get(row.segment)
             if copies is None:
                 copies = segments[row.segment] = Copies(held=[])
-                group = placement_group_of(SegmentId(row.segment), group_count)
+                group = placement_group_of(row.segment, group_count, classes)
                 listing.setdefault(group, {})[row.segment] = copies
             copies.held.append((node, row))
     return listing

@@ -34,7 +34,7 @@ import trio
 
 from cfs.core.api.cluster import NodeState
 from cfs.core.errors import Unavailable
-from cfs.core.place import repair
+from cfs.core.place import classes, repair
 from cfs.core.root import commands, records
 from cfs.core.root.commands import Replacement
 from cfs.core.root.records import MoveRecord, PlacementRecord
@@ -85,16 +85,27 @@ class Mover:
             self._lists = epoch, placements
         return list(self._lists[1])
 
+    def widths(self) -> list[int]:
+        """Return the number of members that each placement group's erasure profile needs."""
+        cluster = self._replica.cluster()
+        return [profile.total for profile in classes.profiles(cluster, cluster.group_count)]
+
     def open_moves(self) -> _Moves:
         """Return the moves in progress, by placement group."""
         lists = enumerate(self.lists())
         return {number: r.move for number, r in lists if r.move is not None}
 
     def risks(self) -> list[int]:
-        """Return the number of unresponsive members of each placement group."""
+        """Return the number of unresponsive members of each placement group.
+
+        A group that has any also counts the parity that it lacks compared with the strongest class.
+        """
         nodes = (record.node.node_id for record in self._replica.nodes())
         silent = {node for node in nodes if not self._fragments.is_up(node)}
-        return [len(silent.intersection(record.members)) for record in self.lists()]
+        lost = [len(silent.intersection(record.members)) for record in self.lists()]
+        parities = [p.parity for p in classes.profiles(self._replica.cluster(), len(lost))]
+        most = max(parities, default=0)
+        return [n and n + most - parity for n, parity in zip(lost, parities, strict=True)]
 
     async def move(
         self,

@@ -8,13 +8,14 @@ metadata node is down, replicas move only if some must.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 
 import structlog
 
-from cfs.core.api.cluster import ClusterMap, NodeState, Role, ShardPlacement
+from cfs.core.api.cluster import ClusterMap, Node, NodeState, Role, ShardPlacement, StorageClass
 from cfs.core.errors import Retryable
-from cfs.core.place import planner, replicas
+from cfs.core.place import classes, planner, replicas
 from cfs.core.place.planner import Target
 from cfs.core.root import commands, records
 from cfs.core.root.map import read_map
@@ -108,29 +109,39 @@ def plan_lists(
 
     `written` means that data may exist.
     """
-    storage = [n for n in cluster_map.nodes if n.role == Role.STORAGE]
-    targets = [
-        Target(node_id=n.node_id, domain=n.domain, weight=n.weight)
-        for n in storage
-        if n.state == NodeState.IN
-    ]
-    if not written:
-        fresh = planner.fresh(targets, len(cluster_map.placement), cluster_map.profile.total)
-        return tuple(
-            (number, members)
-            for number, members in enumerate(fresh)
-            if members != cluster_map.placement[number]
-        )
-    if all(len(members) >= cluster_map.profile.total for members in cluster_map.placement):
-        return ()
-    targets += [
-        Target(node_id=n.node_id, domain=n.domain, weight=0.0)
-        for n in storage
-        if n.state != NodeState.IN
-    ]
     moving = {move.group for move in cluster_map.moves}
-    grown = planner.fill(cluster_map.placement, targets, cluster_map.profile.total)
-    return tuple((group, members) for group, members in grown.items() if group not in moving)
+    return tuple(
+        (pool.groups[index], members)
+        for pool in classes.pools(cluster_map, len(cluster_map.placement))
+        for index, members in _plan_pool(cluster_map, pool, written=written).items()
+        if not written or pool.groups[index] not in moving
+    )
+
+
+def _plan_pool(cluster_map: ClusterMap, pool: classes.Pool, *, written: bool) -> planner.Changes:
+    lists, total = cluster_map.placement[pool.part], pool.storage_class.profile.total
+    targets = targets_in(cluster_map.nodes, pool.storage_class)
+    if not written:
+        fresh = planner.fresh([t for t in targets if t.weight], len(lists), total)
+        return {index: members for index, members in enumerate(fresh) if members != lists[index]}
+    if all(len(members) >= total for members in lists):
+        return {}
+    return planner.fill(lists, targets, total)
+
+
+def targets_in(nodes: Iterable[Node], storage_class: StorageClass) -> list[Target]:
+    """Return the storage nodes as candidates for a class; those that take none of it weigh 0."""
+    storage = sorted(
+        (n for n in nodes if n.role == Role.STORAGE), key=lambda n: n.state != NodeState.IN
+    )
+    return [
+        Target(
+            node_id=node.node_id,
+            domain=node.domain,
+            weight=classes.weight_in(node, storage_class) if node.state == NodeState.IN else 0.0,
+        )
+        for node in storage
+    ]
 
 
 def plan_groups(

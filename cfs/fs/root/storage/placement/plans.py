@@ -7,11 +7,12 @@ the `Balancer`, which starts a rebalance when the cluster is uneven.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from typing import NamedTuple
 
 import msgspec
 
-from cfs.core.api.cluster import Node, NodeState, Role
-from cfs.core.place import planner
+from cfs.core.api.cluster import Node, NodeState, Role, StorageClass
+from cfs.core.place import classes, planner
 from cfs.core.place.planner import Moves, Target
 from cfs.core.root.map import read_map
 from cfs.core.root.settings import read_settings
@@ -34,11 +35,28 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     lists: list[tuple[int, ...]]
     crowded: int
     """The number of placement groups with more members than necessary in one failure domain."""
+    uneven: float
+    """The largest relative deviation of a node's load from its fair share of a storage class."""
 
-    @property
-    def uneven(self) -> float:
-        """The largest relative deviation of a node's load from its fair share."""
-        return max((abs(then - now) / then for now, then in self.loads.values() if then), default=0)
+
+class _Pool(NamedTuple):
+    """The planner's input for the placement groups of one storage class."""
+
+    first: int
+    lists: list[tuple[int, ...]]
+    targets: list[Target]
+    slots: int
+    unfit: set[int]
+    """The nodes in service that have no disk of the class."""
+
+    def numbered(self, moves: Moves) -> Moves:
+        return [(self.first + group, old, new) for group, old, new in moves]
+
+    def even(self) -> Moves:
+        """Plan one round of a rebalance, which first replaces the members without a disk."""
+        lists, targets, slots = self.lists, self.targets, self.slots
+        moves = planner.replace(lists, targets, slots, self.unfit, len(lists)) if self.unfit else []
+        return moves or planner.even(lists, targets, slots, len(lists))
 
 
 class Plans:
@@ -57,26 +75,31 @@ class Plans:
 
         Call this in a thread.
         """
-        lists = self._lists()
         down = [r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.DOWN]
-        return planner.replace(
-            lists, self._targets(), self._slots(lists), nodes, len(lists), silent=down
-        )
+        return [
+            move
+            for pool in self._pools()
+            for move in pool.numbered(
+                planner.replace(
+                    pool.lists, pool.targets, pool.slots, nodes, len(pool.lists), silent=down
+                )
+            )
+        ]
 
     def basis(self) -> tuple[object, ...]:
-        """Return each node's failure domain, state and weight, to detect stale rebalance plans."""
-        return tuple((r.node.domain, r.node.state, r.node.weight) for r in self._replica.nodes())
+        """Return each node's failure domain, state, weight and disks, to detect stale plans."""
+        return tuple(
+            (r.node.domain, r.node.state, r.node.weight, r.node.labels)
+            for r in self._replica.nodes()
+        )
 
     def even(self) -> Moves:
         """Return the next moves of a rebalance. Call this in a thread."""
-        lists = self._lists()
-        return planner.even(lists, self._targets(NodeState.DOWN), self._slots(lists), len(lists))
+        return [move for pool in self._pools(NodeState.DOWN) for move in pool.numbered(pool.even())]
 
     async def rebalance(self, changed: Node | None = None) -> Plan:
         """Plan a complete data rebalance, optionally with a hypothetical change to one node."""
-        lists = self._lists()
-        targets = self._targets(NodeState.DOWN, changed=changed)
-        return await self._threads.run(_full_plan, lists, targets, self._slots(lists))
+        return await self._threads.run(_full_plan, self._pools(NodeState.DOWN, changed=changed))
 
     async def replicas(self, changed: Node) -> int:
         """Count the metadata replicas that a hypothetical change to one node would move."""
@@ -106,7 +129,20 @@ class Plans:
     def _lists(self) -> list[tuple[int, ...]]:
         return [r.members for r in self._mover.lists()]
 
-    def _targets(self, *also: NodeState, changed: Node | None = None) -> list[Target]:
+    def _pools(self, *also: NodeState, changed: Node | None = None) -> list[_Pool]:
+        lists = self._lists()
+        serving = {r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.IN}
+        pools = []
+        for pool in classes.pools(self._replica.cluster(), len(lists)):
+            own, targets = lists[pool.part], self._targets(pool.storage_class, also, changed)
+            slots = max([pool.storage_class.profile.total, *map(len, own)])
+            unfit = {t.node_id for t in targets if not t.weight and t.node_id in serving}
+            pools.append(_Pool(pool.groups.start, own, targets, slots, unfit))
+        return pools
+
+    def _targets(
+        self, storage_class: StorageClass, also: Collection[NodeState], changed: Node | None
+    ) -> list[Target]:
         """Return all storage nodes as placement candidates; those taking no data have weight 0.
 
         Such nodes keep their failure domain. A node that was in and is now in one of the states
@@ -119,29 +155,34 @@ class Plans:
                 node = changed
             if node.role == Role.STORAGE:
                 was_in = node.state in also and record.resting == NodeState.IN
-                weight = node.weight if node.state == NodeState.IN or was_in else 0.0
+                serves = node.state == NodeState.IN or was_in
+                weight = classes.weight_in(node, storage_class) if serves else 0.0
                 targets.append(Target(node_id=node.node_id, domain=node.domain, weight=weight))
         return targets
 
-    def _slots(self, lists: _Lists) -> int:
-        total = self._replica.cluster().profile.total
-        return max([total, *(len(members) for members in lists)])
 
-
-def _full_plan(lists: list[tuple[int, ...]], targets: list[Target], slots: int) -> Plan:
-    before = _loads(lists)
-    crowded = planner.crowded(lists, targets, slots)
+def _full_plan(pools: Sequence[_Pool]) -> Plan:
+    before = _loads([members for pool in pools for members in pool.lists])
+    crowded = sum(planner.crowded(pool.lists, pool.targets, pool.slots) for pool in pools)
     moves: Moves = []
-    for _ in range(PLAN_STEPS_MAX):
-        step = planner.even(lists, targets, slots, len(lists))
-        if not step:
-            break
-        moves += step
-        for group, old, new in step:
-            lists[group] = tuple(new if m == old else m for m in lists[group])
+    uneven = 0.0
+    for pool in pools:
+        now = _loads(pool.lists)
+        for _ in range(PLAN_STEPS_MAX):
+            if not (step := pool.even()):
+                break
+            moves += pool.numbered(step)
+            for group, old, new in step:
+                pool.lists[group] = tuple(new if m == old else m for m in pool.lists[group])
+        then = _loads(pool.lists)
+        deviations = [abs(load - now.get(node, 0)) / load for node, load in then.items()]
+        uneven = max([uneven, *deviations, *(1.0 for node in now if node not in then)])
+    lists = [members for pool in pools for members in pool.lists]
     after = _loads(lists)
-    loads = {t.node_id: (before.get(t.node_id, 0), after.get(t.node_id, 0)) for t in targets}
-    return Plan(moves=moves, loads=loads, lists=lists, crowded=crowded)
+    loads = {
+        t.node_id: (before.get(t.node_id, 0), after.get(t.node_id, 0)) for t in pools[0].targets
+    }
+    return Plan(moves=moves, loads=loads, lists=lists, crowded=crowded, uneven=uneven)
 
 
 def _loads(lists: _Lists) -> dict[int, int]:

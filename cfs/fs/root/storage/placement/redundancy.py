@@ -20,6 +20,7 @@ import trio
 from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
+from cfs.core.place import classes
 from cfs.core.place.planner import Moves
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import commands, records
@@ -231,13 +232,15 @@ class Redundancy:
                 )
             return
         lists = self._mover.lists()
-        needed = max([self._replica.cluster().profile.total, *(len(r.members) for r in lists)])
-        domains = len({n.domain for n in left})
-        if domains < needed:
-            profile = self._replica.cluster().profile.total
-            requirement = (
-                "the profile needs" if needed <= profile else "groups of an earlier profile need"
-            )
+        for pool in classes.pools(self._replica.cluster(), len(lists)):
+            each = pool.storage_class
+            needed = max([each.profile.total, *(len(r.members) for r in lists[pool.part])])
+            domains = len({n.domain for n in left if classes.weight_in(n, each)})
+            if domains >= needed or (each.disks and not classes.weight_in(node, each)):
+                continue
+            subject = f"the storage class {each.name}" if each.name else "the profile"
+            is_earlier = needed > each.profile.total
+            requirement = "groups of an earlier profile need" if is_earlier else f"{subject} needs"
             raise Refused(
                 f"without {node.name}, {domains} failure domains are available, and "
                 f"{requirement} {needed}{advice}add storage nodes first (cfs admin node add)"

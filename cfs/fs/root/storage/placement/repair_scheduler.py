@@ -15,6 +15,7 @@ import trio
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import Refused, Retryable
+from cfs.core.place import classes
 from cfs.core.root import commands, jobs
 from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState, NodeRecord, get_counters
@@ -52,7 +53,8 @@ class _Summary(NamedTuple):
 
     epoch: int = -1
     members: frozenset[int] = frozenset()
-    widths: frozenset[int] = frozenset()
+    surpluses: frozenset[int] = frozenset()
+    """How many more members the groups have than their profiles need."""
     has_moves: bool = False
 
 
@@ -116,8 +118,9 @@ class RepairScheduler:
         if self._summary.epoch != epoch:
             lists = [record.members for record in self._mover.lists()]
             members = frozenset(node for nodes in lists for node in nodes)
-            widths = frozenset(map(len, lists))
-            self._summary = _Summary(epoch, members, widths, bool(self._mover.open_moves()))
+            widths = zip(lists, self._mover.widths(), strict=True)
+            surpluses = frozenset(len(nodes) - width for nodes, width in widths)
+            self._summary = _Summary(epoch, members, surpluses, bool(self._mover.open_moves()))
         return self._summary
 
     async def _check_encoding(self, nodes: list[NodeRecord]) -> None:
@@ -126,15 +129,17 @@ class RepairScheduler:
         Placement groups with more members than the profile needs are shortened afterwards.
         """
         now = trio.current_time()
-        total = self._replica.cluster().profile.total
-        serving = [r.node for r in nodes if r.node.state == NodeState.IN]
+        known = [r.node for r in nodes]
         stable = (
-            len({n.domain for n in serving}) >= total
+            all(
+                len(classes.domains_for(known, c, NodeState.IN)) >= c.profile.total
+                for c in classes.all_classes(self._replica.cluster())
+            )
             and not any(r.node.state == NodeState.DOWN for r in nodes)
-            and all(width >= total for width in self._placement().widths)
+            and all(surplus >= 0 for surplus in self._placement().surpluses)
             and not self.moving()
         )
-        wide = any(width > total for width in self._placement().widths)
+        wide = any(surplus > 0 for surplus in self._placement().surpluses)
         if not stable or not (self._replica.degraded() or wide):
             self._stable_since = now
         elif now - self._stable_since >= STABLE_S:

@@ -60,19 +60,21 @@ class Shortener:
         needed: set[int] = set()
         """The placement groups whose surplus members cannot be removed yet."""
         while True:
-            total = self._replica.cluster().profile.total
+            widths = self._mover.widths()
             long = {
                 group: record.members
                 for group, record in enumerate(self._mover.lists())
-                if len(record.members) > total and group not in needed
+                if len(record.members) > widths[group] and group not in needed
             }
-            context.total = context.done + sum(len(members) - total for members in long.values())
+            context.total = context.done + sum(
+                len(members) - widths[g] for g, members in long.items()
+            )
             if not long:
                 return {"members": context.done, "groups_left": len(needed)}
             context.message = f"{len(long)} groups have more members than the profile needs"
             left = 0
             for batch in batched(long, GROUPS_AT_ONCE):
-                ready = await self._ready({g: long[g] for g in batch}, total, needed)
+                ready = await self._ready({g: long[g] for g in batch}, widths, needed)
                 if ready:
                     removed = await self._mover.cut(context, ready)
                     context.advance(removed)
@@ -84,7 +86,7 @@ class Shortener:
                 await trio.sleep(WAIT_S)
 
     async def _ready(
-        self, groups: dict[int, tuple[int, ...]], total: int, needed: set[int]
+        self, groups: dict[int, tuple[int, ...]], widths: list[int], needed: set[int]
     ) -> list[int]:
         """Return the placement groups with no segment wider than the current erasure profile.
 
@@ -98,7 +100,7 @@ class Shortener:
             for group, segments in listing.items():
                 for segment, copies in segments.items():
                     first = copies.held[0][1]
-                    if first.data > 1 and first.data + first.parity > total:
+                    if first.data > 1 and first.data + first.parity > widths[group]:
                         wide[segment] = group
             garbage = await self._fragments.garbage(list(wide))
             self._free(garbage)

@@ -59,6 +59,7 @@ class Splitter:
 
     def _status(self) -> admin.PlacementGroups:
         count = self._replica.cluster().placement_count
+        limit = splits.limit(self._replica.cluster())
         per_node = read_settings(self._replica.state).groups_per_node
         nodes = sum(
             r.node.role == Role.STORAGE
@@ -66,10 +67,10 @@ class Splitter:
             and r.node.state != NodeState.OUT
             for r in self._replica.nodes()
         )
-        target = splits.target_count(count, nodes, per_node)
+        target = splits.target_count(count, nodes, per_node, limit)
         return admin.PlacementGroups(
             groups=count,
-            limit=splits.GROUPS_MAX,
+            limit=limit,
             storage_nodes=nodes,
             groups_per_node=per_node,
             target=target,

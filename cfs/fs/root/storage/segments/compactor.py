@@ -30,6 +30,8 @@ import trio
 from cfs.core.api.cluster import Profile
 from cfs.core.api.repack import Source
 from cfs.core.errors import CfsError, Malformed
+from cfs.core.ids import class_of_segment
+from cfs.core.place import classes
 from cfs.core.root.rates import Rate, default_rate, growth
 from cfs.core.segment.container import SEGMENT_BYTES_MAX, built_length
 from cfs.fs.data.sender import REPLICATE_BYTES_MAX
@@ -267,7 +269,7 @@ class Compactor:
         """
         name, now = usage.segment.segment_id, trio.current_time()
         cost = _raw_bytes(usage.segment.length, usage.segment.profile)
-        profile = self._write_profile()
+        profile = self._write_profile(name)
         is_needed = usage.full or 3 * _raw_bytes(usage.needed, profile) > 2 * cost
         if is_needed or not _is_gain(_raw_bytes(usage.live, profile), cost):
             self._candidates.pop(name, None)
@@ -277,7 +279,7 @@ class Compactor:
             if len(self._candidates) >= CANDIDATES_MAX:
                 return
             candidate = self._candidates[name] = _Candidate(live=usage.live, cost=cost, since=now)
-        candidate.is_worth_it = self._frees(usage.live, cost)
+        candidate.is_worth_it = self._frees(name, usage.live, cost)
         candidate.nearly_dead = NEARLY_DEAD_RATIO * usage.live <= usage.segment.length
         if usage.live > candidate.live or (
             usage.live < candidate.live and not candidate.nearly_dead
@@ -298,9 +300,9 @@ class Compactor:
                 thin = _Thin(wasted, now, thin.tries)  # it is in use
             self._thin[ino] = thin
 
-    def _write_profile(self) -> Profile:
-        """Return the erasure profile with which new segments are currently written."""
-        profile = self._replica.cluster().profile
+    def _write_profile(self, segment: bytes) -> Profile:
+        """Return the erasure profile with which a segment's storage class is currently written."""
+        profile = classes.of_segment(self._replica.cluster(), segment).profile
         return Profile(1, profile.parity) if self._replica.degraded() else profile
 
     # --- compacting
@@ -320,10 +322,13 @@ class Compactor:
         width = self._relocator.width
         if self._nearly_full():  # the reserves have room for about one new fragment each
             width = max(1, width // self._replica.cluster().profile.total)
-        queue = deque(name for _, name in nsmallest(width * BATCH_SEGMENTS, due))
+        queues: dict[int, deque[bytes]] = {}
+        for _, name in nsmallest(width * BATCH_SEGMENTS, due):
+            queues.setdefault(class_of_segment(name), deque()).append(name)
         batches: list[list[bytes]] = []
-        while queue and len(batches) < width and (batch := self._take_batch(queue)):
-            batches.append(batch)
+        for queue in queues.values():  # a new segment belongs to one storage class
+            while queue and len(batches) < width and (batch := self._take_batch(queue)):
+                batches.append(batch)
         return batches
 
     def _take_batch(self, queue: deque[bytes]) -> list[bytes]:
@@ -336,14 +341,14 @@ class Compactor:
                 break
             batch.append(queue.popleft())
             live, cost = live + candidate.live, cost + candidate.cost
-        return batch if self._frees(live, cost) else []
+        return batch if self._frees(batch[0], live, cost) else []
 
-    def _frees(self, live: int, cost: float) -> bool:
+    def _frees(self, segment: bytes, live: int, cost: float) -> bool:
         """Return whether rewriting a data segment's referenced bytes on their own saves space.
 
         `live` is their number, and `cost` the space that the segment takes now.
         """
-        profile = self._write_profile()
+        profile = self._write_profile(segment)
         if live <= REPLICATE_BYTES_MAX:
             profile = Profile(1, profile.parity)
         return _is_gain(_raw_bytes(built_length(0, live), profile), cost)

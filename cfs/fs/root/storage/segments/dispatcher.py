@@ -25,6 +25,8 @@ from cfs.core.api.methods import STORE_REPACK
 from cfs.core.api.repack import SOURCES_MAX, Repack, Repacked, Source, Unreadable
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import CfsError, Unavailable
+from cfs.core.ids import class_of_segment
+from cfs.core.place import classes
 from cfs.core.segment import container
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.root.runtime.jobs.pace import NodePace
@@ -79,10 +81,20 @@ class Dispatcher:
         live = sum(n.role == Role.STORAGE and nodes.live(n.node_id) for n in nodes.map.nodes)
         return max(1, min(live, AT_ONCE_MAX))
 
-    async def copy(self, sources: Sequence[Source], pace: NodePace) -> Copied:
-        """Store the chunks of `sources` durably in new segments. Raises Unavailable, NoSpace."""
+    async def copy(
+        self, sources: Sequence[Source], pace: NodePace, into: str | None = None
+    ) -> Copied:
+        """Store the chunks of `sources` durably in new segments. Raises Unavailable, NoSpace.
+
+        They stay in their storage classes, unless `into` names another.
+        """
+        by_class: dict[str, list[Source]] = {}
+        for source in sources:
+            name = classes.of_segment(self._nodes.map, source.segment).name
+            by_class.setdefault(name if into is None else into, []).append(source)
         copied = Copied()
-        await self._copy(sources, pace, copied)
+        for name, of_class in by_class.items():
+            await self._copy(of_class, name, pace, copied)
         await self._publish(copied.all_refs())
         return copied
 
@@ -98,11 +110,13 @@ class Dispatcher:
                 self._unpublished = []
             await self._uploader.dedupe.publish(batch)
 
-    async def _copy(self, sources: Sequence[Source], pace: NodePace, copied: Copied) -> None:
+    async def _copy(
+        self, sources: Sequence[Source], into: str, pace: NodePace, copied: Copied
+    ) -> None:
         while sources:
             length = container.built_length(0, sum(source.size for source in sources))
             fits = len(sources) <= SOURCES_MAX and length <= container.SEGMENT_BYTES_MAX
-            reply = await self._build(sources, length, pace) if fits else None
+            reply = await self._build(sources, into, length, pace) if fits else None
             if reply is not None and reply.refs:
                 copied.refs.update(zip((s.segment for s in sources), reply.refs, strict=True))
                 return
@@ -110,19 +124,21 @@ class Dispatcher:
                 copied.unreadable += reply.unreadable
                 sources = [s for s in sources if s.segment not in _unreadable(reply)]
             elif half := len(sources) // 2:
-                await self._copy(sources[:half], pace, copied)
+                await self._copy(sources[:half], into, pace, copied)
                 sources = sources[half:]
             else:
                 error = "its chunks do not fit into a segment: run cfs admin scrub --deep"
                 copied.unreadable.append(Unreadable(segment=sources[0].segment, error=error))
                 return
 
-    async def _build(self, sources: Sequence[Source], length: int, pace: NodePace) -> Repacked:
+    async def _build(
+        self, sources: Sequence[Source], into: str, length: int, pace: NodePace
+    ) -> Repacked:
         """Build one segment remotely, trying other nodes after a failure."""
         reason = "too few storage nodes are in service"
         for attempt in range(ATTEMPTS):
             await trio.sleep(attempt * RETRY_S)
-            if (plan := self._uploader.sender.plan(length)) is None:
+            if (plan := self._uploader.sender.plan(length, into)) is None:
                 continue
             request = Repack(
                 sources=tuple(sources),
@@ -144,7 +160,7 @@ class Dispatcher:
         built = await self._call(builder, request, pace)
         if full := [node for node in request.nodes if node in built.full]:
             for node in full:
-                self._nodes.full(node)
+                self._nodes.full(node, class_of_segment(request.segment))
             raise Unavailable(f"{self._name(full[0])} has no free space")
         if others := [node for node in request.nodes if node != builder]:  # none under 1+0
             verifier = min(others, key=self._load.__getitem__)

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -34,6 +34,7 @@ from cfs.core.levels import Newer
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import queries
 from cfs.core.meta.reencryption import OldKeyQuery, OldPage
+from cfs.core.place import classes
 from cfs.core.root import commands, restore_hold
 from cfs.core.root.records import get_counters
 from cfs.core.root.settings import read_settings
@@ -194,8 +195,7 @@ class Reencryptor:
             damaged = {bytes(chunk.chunk_id) for chunk in encrypted} - reencrypted.keys()
             work.unreadable |= damaged
             work.context.findings += len(damaged)
-            refs = await self._uploader.pack(list(reencrypted.values()))
-            work.cache.update(zip(reencrypted, refs, strict=True))
+            work.cache.update(await self._store(reencrypted, extents))
             work.chunks += len(reencrypted)
             work.context.advance(sum(len(chunk.blob) for chunk in encrypted))
         chunks = tuple((c, work.cache[c]) for c in extents if c in work.cache)
@@ -211,6 +211,22 @@ class Reencryptor:
             self._uploader.forget(error.detail.get("segments", ()))
             raise Unavailable("a new segment was collected meanwhile: retrying") from error
         return len(chunks)
+
+    async def _store(
+        self, reencrypted: Mapping[bytes, EncryptedChunk], extents: Mapping[bytes, Extent]
+    ) -> dict[bytes, ChunkRef]:
+        """Store chunks, which are keyed by their old ids, in the classes of their old segments."""
+        cluster = self._replica.cluster()
+        by_class: dict[str, list[bytes]] = {}
+        for old in reencrypted:
+            segment = extents[old].segment
+            name = classes.of_segment(cluster, segment).name if segment else ""
+            by_class.setdefault(name, []).append(old)
+        stored: dict[bytes, ChunkRef] = {}
+        for name, ids in by_class.items():
+            refs = await self._uploader.pack([reencrypted[old] for old in ids], storage_class=name)
+            stored.update(zip(ids, refs, strict=True))
+        return stored
 
     async def _read(self, work: _Work, extents: Iterable[Extent]) -> list[EncryptedChunk]:
         """Read encrypted chunks, reporting unreadable ones as problems of the job."""

@@ -46,10 +46,10 @@ from cfs.core.api.methods import (
 )
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Condemned, Corrupt, NotFound, Unavailable
-from cfs.core.ids import SegmentId, ShardId, group_of
+from cfs.core.ids import ShardId, group_of
 from cfs.core.kv import Writer
 from cfs.core.meta import queries
-from cfs.core.place.group import placement_group_of
+from cfs.core.place.classes import group_of_segment
 from cfs.core.root import jobs, records, rounds
 from cfs.core.root.records import JobRecord, JobState, Phase
 from cfs.core.root.settings import read_settings
@@ -438,7 +438,7 @@ class Relinker:
         """Return whether a data segment has enough fragments, on its members or on other nodes."""
         name = segment.segment_id
         lists = self._view.map.placement
-        members = set(lists[placement_group_of(SegmentId(name), len(lists))])
+        members = set(lists[group_of_segment(self._view.map, name)])
         nodes = self._nodes()
         state = {name: _Referred(segment.profile.data)}
         before = (int.from_bytes(name, "big") - 1).to_bytes(len(name), "big")

@@ -40,6 +40,7 @@ class Packs(Protocol):
         *,
         avoid: Collection[bytes] = (),
         accept: Callable[[ChunkRef], bool] = ...,
+        storage_class: str = "",
     ) -> list[ChunkRef]:
         """Store encrypted chunks durably and return their locations."""
         ...
@@ -97,6 +98,11 @@ class Relocator(SegmentReader):
             for segment, of_segment in chunks.items()
         }
         return Copied(refs, unreadable)
+
+    async def move(self, sources: Sequence[Source], storage_class: str, pace: NodePace) -> Copied:
+        """Store the chunks of some segments in another storage class. Raises as `copy`."""
+        assert self._dispatcher is not None
+        return await self._dispatcher.copy(sources, pace, storage_class)
 
     async def switch(self, copied: Copied, shards: Callable[[bytes], Iterable[int]]) -> None:
         """Update the file extents in the metadata shards to the new locations of copied chunks.

@@ -14,22 +14,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import filterfalse
 from typing import Any
 
 import structlog
 import trio
 
 from cfs.core.api.cluster import Profile
-from cfs.core.api.moving import Encoding
 from cfs.core.api.repack import Source
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import BucketUnavailable, Unavailable
+from cfs.core.place import classes
 from cfs.core.root import commands
 from cfs.core.root.rates import default_rate
 from cfs.core.root.records import get_counters
 from cfs.core.segment.container import built_length
 from cfs.fs.data.fragments import Segment
-from cfs.fs.data.sender import REPLICATE_BYTES_MAX
+from cfs.fs.data.sender import REPLICATE_BYTES_MAX, intended_encoding
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
@@ -120,8 +121,8 @@ class Rewriter:
 
     def _require_members(self) -> None:
         """Raise Unavailable while placement groups have too few members for the erasure profile."""
-        total = self._replica.cluster().profile.total
-        short = sum(len(record.members) < total for record in self._mover.lists())
+        groups = zip(self._mover.lists(), self._mover.widths(), strict=True)
+        short = sum(len(record.members) < width for record, width in groups)
         if short:
             raise Unavailable(f"{short} groups have fewer members than the profile needs")
 
@@ -166,9 +167,8 @@ class Rewriter:
 
         Each comes with its placement group.
         """
-        profile = self._replica.cluster().profile
         lists = self._mover.lists()
-        current = Encoding(profile=profile, replicated_bytes_max=REPLICATE_BYTES_MAX)
+        current = intended_encoding(self._replica.cluster())
         parties = {group: lists[group].members for group in groups}
         listing, last = await self._fragments.window(parties, after, current)
         old: dict[bytes, tuple[int, Segment]] = {}
@@ -176,7 +176,7 @@ class Rewriter:
             for name, copies in segments.items():
                 first = copies.held[0][1]
                 actual = Profile(first.data, first.parity)
-                if actual != profile_for(first.segment_length, profile):
+                if not current.matches(name, first.data, first.parity, first.segment_length):
                     old[name] = group, Segment(name, actual, first.segment_length)
         return old, last
 
@@ -192,8 +192,8 @@ class Rewriter:
             work.unreadable.add(source.segment)
             work.context.findings += 1
             work.context.last_error = f"segment {source.segment.hex()}: {source.error}"
-        if not all(map(self._has_current_profile, copied.all_refs())):
-            profile = self._replica.cluster().profile
+        for ref in filterfalse(self._has_current_profile, copied.all_refs()):
+            profile = classes.of_segment(self._replica.cluster(), ref.segment).profile
             raise Unavailable(
                 f"{profile.data}+{profile.parity} cannot be written now: nodes are missing, or "
                 "groups wait for members"
@@ -206,7 +206,8 @@ class Rewriter:
                 raise BucketUnavailable(source.error)
 
     def _has_current_profile(self, ref: ChunkRef) -> bool:
-        expected = profile_for(ref.segment_length, self._replica.cluster().profile)
+        profile = classes.of_segment(self._replica.cluster(), ref.segment).profile
+        expected = profile_for(ref.segment_length, profile)
         return (ref.data, ref.parity) == _pair(expected)
 
 

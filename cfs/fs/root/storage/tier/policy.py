@@ -3,6 +3,9 @@
 A pass first walks the pinned trees. If a node is above its high watermark, one scan then builds a
 histogram of idle times, which gives the idle time that frees enough space without sorting the
 segments. A second scan evicts. Nothing is stored: a new leader starts a new pass.
+
+Age does not evict from a storage class that descends, since its data goes to the lower class first.
+A watermark evicts only from the classes that use the full disks.
 """
 
 from __future__ import annotations
@@ -20,6 +23,8 @@ from cfs.core.api.methods import STORE_STAT
 from cfs.core.api.store import StoreStat
 from cfs.core.api.tier import TierConfig, TierPolicy, TierState
 from cfs.core.errors import BucketUnavailable, NoSpace
+from cfs.core.ids import class_of_segment
+from cfs.core.place import classes
 from cfs.core.root.settings import read_settings
 from cfs.core.times import past_ms
 from cfs.fs.root.cluster.health.detector import Detector, used_of
@@ -43,10 +48,16 @@ class _Pass:
     began: float
     pinned: SegmentFilter
     cold_s: float
+    descending: Collection[int]
+    """The numbers of the storage classes whose cold data moves to another class."""
     thresholds: dict[int, int] = field(default_factory=dict)
     """For each node under pressure, the lowest idle class that must be evicted."""
     moved: Moved = field(default_factory=Moved)
     pins_fit: bool = True
+
+    def is_cold(self, located: Located) -> bool:
+        descends = class_of_segment(located.segment) in self.descending
+        return located.idle_s >= self.cold_s and not descends
 
     def may_evict(self, located: Located) -> bool:
         if self.config.pins and located.age_s < trio.current_time() - self.began + COMMIT_S:
@@ -73,6 +84,8 @@ class Policy:
         self._moves = moves
         self._excess: dict[int, float] = {}
         """The bytes above the low watermark, for each node that has passed the high one."""
+        self._pressed: dict[int, set[str]] = {}
+        """The classes of the disks that are above the low watermark, for each of those nodes."""
         self._revision = 0
         self._due_at = self._rested_at = -math.inf
         self.pins_fit = True
@@ -115,6 +128,7 @@ class Policy:
             trio.current_time(),
             SegmentFilter(str(now_ms).encode()),
             cold_s=after_s if 0 < after_s <= tracked_s else math.inf,
+            descending={c.number for c in self._replica.cluster().classes if c.descend_after_s},
         )
         await TreeWalk(self._shards, partial(self._keep, state)).run(p.ino for p in config.pins)
         self.pins_fit = state.pins_fit
@@ -140,7 +154,7 @@ class Policy:
 
         async def count(page: list[Located]) -> None:
             for located in filter(state.may_evict, page):
-                for node, _ in located.local:
+                for node in self._relieved(located):
                     histograms[node][idle_class(located.idle_s)] += (
                         located.length // located.profile.data
                     )
@@ -163,36 +177,45 @@ class Policy:
                 await trio.sleep_until(began + sum(located.length for located in batch) / rate)
 
     def _wanted(self, state: _Pass, segments: Sequence[Located]) -> list[Located]:
-        def relieves(node: int, located: Located) -> bool:
-            cold = idle_class(located.idle_s) >= state.thresholds.get(node, math.inf)
-            return cold and node in self._excess
+        def relieves(located: Located) -> bool:
+            idle = idle_class(located.idle_s)
+            return any(idle >= state.thresholds.get(n, math.inf) for n in self._relieved(located))
 
-        return [
-            located
-            for located in filter(state.may_evict, segments)
-            if located.idle_s >= state.cold_s or any(relieves(n, located) for n, _ in located.local)
-        ]
+        return [s for s in filter(state.may_evict, segments) if state.is_cold(s) or relieves(s)]
+
+    def _relieved(self, located: Located) -> list[int]:
+        """Return the nodes under pressure on whose full disks a segment may lie."""
+        disks = classes.of_segment(self._replica.cluster(), located.segment).disks
+        pressed = (node for node, _ in located.local if node in self._excess)
+        return [node for node in pressed if not disks or disks in self._pressed[node]]
 
     def _enough(self, state: _Pass, batch: list[Located]) -> list[Located]:
         """Drop the segments from a batch that would take their nodes below the low watermark."""
         left = defaultdict(float, self._excess)
         chosen = []
         for located in sorted(batch, key=lambda located: -located.idle_s):
-            if located.idle_s >= state.cold_s or any(left[node] > 0 for node, _ in located.local):
+            relieved = self._relieved(located)
+            if state.is_cold(located) or any(left[node] > 0 for node in relieved):
                 chosen.append(located)
-                for node, _ in located.local:
+                for node in relieved:
                     left[node] -= located.length / located.profile.data
         return chosen
 
     def _measure(self, policy: TierPolicy, stores: Mapping[int, StoreStat | None]) -> None:
         low, high = policy.low_percent / 100, policy.high_percent / 100
-        pressed, self._excess = self._excess, {}
+        pressed, self._excess, self._pressed = self._excess, {}, {}
+        nodes = {record.node.node_id: record.node for record in self._replica.nodes()}
         for node, store in stores.items():
             disks = [disk for disk in store.disks if disk.usable] if store else []
             if any(used_of(disk) > (low if node in pressed else high) for disk in disks):
                 self._excess[node] = sum(
                     max(0.0, used_of(disk) - low) * (disk.size - disk.reserve) for disk in disks
                 )
+                self._pressed[node] = {
+                    classes.disk_class_of(nodes.get(node), disk.disk_id, disk.detected)
+                    for disk in disks
+                    if used_of(disk) > low
+                }
 
 
 def idle_class(idle_s: int) -> int:

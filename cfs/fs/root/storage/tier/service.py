@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -134,6 +134,12 @@ class Tiering:
                 config, removing=bool(self._jobs.active(REMOVE_JOB)), pins_fit=self._policy.pins_fit
             )
         )
+
+    async def tiered_among(self, segments: Collection[bytes]) -> set[bytes]:
+        """Return those of the segments that are in the bucket. Raises Unavailable."""
+        if self._readable_config().state == TierState.NONE:
+            return set()
+        return {located.segment for located in await self._nodes.locate(segments) if located.stubs}
 
     def queue_deletion(self, segments: Iterable[bytes]) -> None:
         """Delete the objects of the segments that garbage collection has freed."""

@@ -10,7 +10,7 @@ cfs_release_key: ""
 cfs_key_directory: ""
 # The site that is the primary when both are new. The role never fails over.
 cfs_primary_site: site-a
-# Directories to create in CFS: {path, owner, group, mode}. Only path is required.
+# Directories to create in CFS: {path, owner, group, mode, storage_class}. Only path is required.
 cfs_directories: []
 # {path, to, read_only, squash}, as for `cfs nfs export add`. path and to are required.
 cfs_nfs_exports: []
@@ -29,6 +29,8 @@ cfs_profile: 2+1
 cfs_init_options: []
 # Values for `cfs admin set`, as plain numbers: {site_period_s: 60}.
 cfs_settings: {}
+# {name, disks, profile, descend_to, after}, as for `cfs class create`. The first three are required.
+cfs_storage_classes: []
 # IPv4 addresses that move between the NFS and SMB gateways.
 cfs_service_addresses: []
 # A directory or s3://BUCKET/PREFIX for metadata backups, different for each site.
@@ -49,6 +51,8 @@ cfs_host: "{{ ansible_host | default(inventory_hostname) }}"
 cfs_domain: "{{ cfs_name }}"
 # One directory on each data disk. Mount the disks first.
 cfs_disks: [/srv/cfs]
+# The classes of disks for which the detected one is wrong: {/srv/disk3: ssd}.
+cfs_disk_classes: {}
 # Any of s3, nfs and smb.
 cfs_gateway_protocols: [s3]
 cfs_s3_listen: ":9000"

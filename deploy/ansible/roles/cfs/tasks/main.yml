@@ -23,8 +23,16 @@
   ansible.builtin.include_tasks: site.yml
   when: cfs_is_admin
 
+- name: Configure the storage classes of each site
+  ansible.builtin.include_tasks: classes.yml
+  when: cfs_is_admin
+
 - name: Configure exports and shares at the current primary
   ansible.builtin.include_tasks: shares.yml
+  when: cfs_is_admin and (cfs_replication.stdout | from_json).role == 'writes'
+
+- name: Assign the storage classes at the current primary
+  ansible.builtin.include_tasks: assign.yml
   when: cfs_is_admin and (cfs_replication.stdout | from_json).role == 'writes'
 
 - name: Serve the console

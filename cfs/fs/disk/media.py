@@ -1,0 +1,37 @@
+"""Detects whether a file system is on an SSD or on a hard disk.
+
+Linux reports that for every block device, and passes it on through LVM, dm-crypt and RAID. Virtual
+disks and RAID controllers often report it wrongly, so operators can override the result.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+UNKNOWN = "unknown"
+_BY_ROTATIONAL = {"0": "ssd", "1": "hdd"}
+
+
+def detect(device: int, root: Path = Path("/")) -> str:
+    """Return `ssd`, `hdd` or `unknown` for the `st_dev` of a file. `root` has /sys and /proc."""
+    number = f"{os.major(device)}:{os.minor(device)}"
+    try:
+        block = root / "sys/dev/block" / number
+        if not block.exists():  # btrfs has device numbers of its own
+            block = root / "sys/class/block" / _source(root, number)
+        block = block.resolve()
+        disk = block.parent if (block / "partition").exists() else block
+        return _BY_ROTATIONAL.get((disk / "queue/rotational").read_text().strip(), UNKNOWN)
+    except OSError:
+        return UNKNOWN
+
+
+def _source(root: Path, number: str) -> str:
+    """Return the kernel's name of the device from which a file system is mounted."""
+    for line in (root / "proc/self/mountinfo").read_text(errors="replace").splitlines():
+        mount, _, file_system = line.partition(" - ")
+        source = file_system.split(" ")[1:2]
+        if mount.split(" ")[2:3] == [number] and source and source[0].startswith("/dev/"):
+            return (root / source[0].lstrip("/")).resolve().name
+    raise FileNotFoundError(number)

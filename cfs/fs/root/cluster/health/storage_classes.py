@@ -1,0 +1,60 @@
+"""The storage classes in the cluster status: their space, their redundancy and their problems."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from cfs.core.api.cluster import ClusterMap, NodeState
+from cfs.core.api.root import ClassStatus, FreeSpace
+from cfs.core.place import classes
+from cfs.fs.root.cluster.health import kinds, survival
+from cfs.fs.root.runtime.problems import Problem
+
+
+def describe(
+    cluster_map: ClusterMap, space: FreeSpace, absent: Iterable[int]
+) -> tuple[ClassStatus, ...]:
+    """Return the state of every storage class."""
+    spares = survival.spares_by_group(cluster_map, absent)
+    pools = classes.pools(cluster_map, len(cluster_map.placement))
+    sizes = [(space.capacity, space.free), *((c.capacity, c.free) for c in space.classes)]
+    return tuple(
+        ClassStatus(
+            name=classes.shown(each.name),
+            disks=each.disks or classes.ANY_DISK,
+            profile=f"{each.profile.data}+{each.profile.parity}",
+            descend_to=classes.shown(each.descend_to) if each.descend_after_s else None,
+            after_s=each.descend_after_s,
+            capacity=capacity,
+            free=free,
+            survives=min((spares[group] for group in groups if group in spares), default=None),
+            closed=each.closed,
+        )
+        for (each, groups), (capacity, free) in zip(pools, sizes, strict=True)
+    )
+
+
+def troubles(cluster_map: ClusterMap, space: FreeSpace) -> Iterator[Problem]:
+    """Report the storage classes, other than the default one, that lack nodes or space."""
+    for each, of_class in zip(cluster_map.classes, space.classes, strict=True):
+        profile = each.profile
+        count = len(classes.domains_for(cluster_map.nodes, each, NodeState.IN, NodeState.DRAINING))
+        disks = f"{each.disks} disks" if each.disks else "disks"
+        fact = f"the storage class {each.name} has {disks} in {count} available failure domains"
+        if each.closed:
+            continue
+        if count <= profile.parity:
+            yield Problem(
+                kinds.WRITES_WAIT,
+                f"{fact}, and its writes need {profile.parity + 1}: start storage nodes, or add "
+                f"{disks}",
+            )
+        elif count < profile.total:
+            yield Problem(
+                kinds.PROFILE_UNFILLED,
+                f"{fact}, and its profile {profile.data}+{profile.parity} needs {profile.total}: "
+                f"start storage nodes, or add {disks}",
+            )
+        elif of_class.known and not of_class.free:
+            message = f"the storage class {each.name} is full: add {disks}, or delete or move data"
+            yield Problem(kinds.STORAGE_FULL, message)
