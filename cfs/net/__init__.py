@@ -19,6 +19,7 @@ outbox        the bounded send queue and its writer task
 peer          one connection: hello, read loop, deadlines, shutdown
 rpc           the RPC server, and the names that roles import
 pool          connections by node id, opened on demand with back-off
+idle_timeout  calls that time out only on a lack of progress
 leaders       routes calls to the leader of a Raft group
 tls           the mutual TLS 1.3 transport
 smc           sockets that use RDMA where both ends can

@@ -116,6 +116,11 @@ class Peer:
         return self._receiver.last_heard
 
     @property
+    def data_at(self) -> float:
+        """The monotonic (trio) time at which part of a large frame last arrived."""
+        return self._receiver.data_at
+
+    @property
     def alive(self) -> bool:
         """Whether the connection is open, as far as this side knows."""
         return self._error is None

@@ -149,6 +149,12 @@ class Pool:
                 if link.peer is not None:
                     link.peer.close("the pool is shutting down")
 
+    @property
+    def data_at(self) -> float:
+        """The time at which part of a large frame last arrived from any node."""
+        peers = (link.peer for link in self._links.values() if link.peer is not None)
+        return max((peer.data_at for peer in peers), default=-math.inf)
+
     def close_old(self) -> None:
         """Disconnect peers that are too old for the cluster feature level.
 

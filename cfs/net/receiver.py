@@ -7,6 +7,7 @@ so that a large payload is never copied.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -36,6 +37,8 @@ class Receiver:
         self._start = 0
         self._end = 0
         self.last_heard = trio.current_time()
+        self.data_at = -math.inf
+        """When part of a large frame last arrived."""
 
     def close(self) -> None:
         """Free the RPC connection's receive buffer after the last read.
@@ -113,5 +116,5 @@ class Receiver:
             if received == 0:
                 raise Unavailable("the connection ended inside a frame")
             filled += received
-            self.last_heard = trio.current_time()
+            self.data_at = self.last_heard = trio.current_time()
         return target

@@ -15,7 +15,9 @@ chunk. If that fails, `alternatives` yields the range from every other combinati
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import trio
@@ -222,10 +224,12 @@ class Fragments:
         at = index * erasure.fragment_length(segment.length, segment.profile) + span.offset
         self.slots.total_tokens += 1
         try:
-            with trio.move_on_after(TIERED_TIMEOUT_S):
+            with trio.move_on_after(TIERED_TIMEOUT_S) as wait, suppress(DeadlineExceeded):
                 async with self._tiered:
+                    # The call times itself out, because it knows whether its reply is arriving.
+                    left_s, wait.deadline = wait.deadline - trio.current_time(), math.inf
                     return await self._client.get_tiered(
-                        node, segment.segment_id, at, span.length, timeout_s=TIERED_TIMEOUT_S
+                        node, segment.segment_id, at, span.length, timeout_s=left_s
                     )
             failed.insert(0, BucketUnavailable("the tier's bucket is too slow: see cfs status"))
         except CfsError as error:

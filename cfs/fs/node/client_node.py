@@ -38,6 +38,7 @@ from cfs.fs.node.process import Process
 from cfs.fs.node.volume_keys import VolumeKeys
 from cfs.net.handlers import handles
 from cfs.net.log import LOG
+from cfs.net.ports import Calls
 
 PROBE_S = 10.0
 """How long one attempt to reach the cluster leader may take: several elections."""
@@ -160,6 +161,7 @@ async def connect(
     process: Process, nursery: trio.Nursery, register: Callable[[Files], None],
     adopt: Callable[[], Awaitable[ClientState]] | None = None, *, exclusive: bool = False,
     beside: bool = False, delegate: bool = True, disk: DiskCache | None = None,
+    reads: Calls | None = None,
 ) -> Files:  # fmt: skip
     """Create a client with volume encryption keys and a session, running its tasks in `nursery`.
 
@@ -167,7 +169,8 @@ async def connect(
     `client.recall` to it. With `exclusive`, no other client may use the file system; EBUSY names
     the conflicting one. With `beside`, the client starts even while another is exclusive, and the
     caller must respect `Files.beside_exclusive`. `adopt` is called when everything else is ready,
-    to take over the session of another process.
+    to take over the session of another process. `reads` replaces the process's pool and the native
+    engine for reading file data.
     """
     section = process.configuration.client
     keys = VolumeKeys(process)
@@ -177,7 +180,7 @@ async def connect(
     )
     nodes = Nodes(lambda: process.view.map)
     fetcher = Fetcher(
-        pool=process.pool,
+        pool=reads or process.pool,
         cluster_map=lambda: process.view.map,
         cipher=cipher,
         threads=process.threads,
@@ -188,7 +191,8 @@ async def connect(
         few_cores=process.ports.core_count <= 2,
         disk=disk,
     )
-    _start_engine(process, nursery, fetcher)
+    if reads is None:
+        _start_engine(process, nursery, fetcher)
     uploader = Uploader(
         pool=process.pool,
         cluster_map=lambda: process.view.map,

@@ -47,7 +47,8 @@ from cfs.fs.root.runtime.vault import VOLUME_KEY_BYTES, Vault
 from cfs.net.certificates import subject_of
 from cfs.net.handlers import Handler, handles
 from cfs.net.identity import Identity
-from cfs.net.pool import Pool
+from cfs.net.idle_timeout import IdleTimeoutCalls
+from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks
 
 DIRECTORY = "site"
@@ -196,7 +197,7 @@ class Incoming:
     """
 
     def __init__(
-        self, pool: Pool, node: int, request: ExportState, reply: ExportStateReply
+        self, pool: Calls, node: int, request: ExportState, reply: ExportStateReply
     ) -> None:
         self._pool = pool
         self._node = node
@@ -229,9 +230,10 @@ class SiteLink:
     def __init__(self, process: Process, clients: list[Files]) -> None:
         self._process = process
         self._clients = clients
+        self._calls = IdleTimeoutCalls(process.pool)
         self._nodes = Nodes(lambda: process.view.map)
         self.fragments = Fragments(
-            client=FragmentClient(process.pool),
+            client=FragmentClient(self._calls),
             nodes=self._nodes,
             refresh=process.view.refresh,
             counters=ReadCounters(),
@@ -252,7 +254,9 @@ class SiteLink:
 
     async def client(self, nursery: trio.Nursery) -> Files:
         """Create a client that reads the peer site's file system."""
-        return await connect(self._process, nursery, self._clients.append, beside=True)
+        return await connect(
+            self._process, nursery, self._clients.append, beside=True, reads=self._calls
+        )
 
     async def export(self, group: int, mark: int, since: int, after: bytes = b"") -> Incoming:
         """Start fetching a Raft group's metadata from the peer site, as of a recovery point."""
@@ -260,4 +264,4 @@ class SiteLink:
         node, reply = await self._process.leader.begin(
             group, SITE_EXPORT, request, timeout_s=BEGIN_S, attempt_s=PIECE_S
         )
-        return Incoming(self._process.pool, node, request, reply)
+        return Incoming(self._calls, node, request, reply)

@@ -20,16 +20,18 @@ from cfs.core.api.methods import (
     ROOT_FIND_LOST,
     ROOT_REPLACE_LOST,
     ROOT_SESSION,
+    ROOT_SNAPSHOTS,
     ROOT_STATUS,
     Method,
     ReplyT,
     RequestT,
 )
 from cfs.core.api.scrub import Chunk
+from cfs.core.api.snapshots import GetSnapshots
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Refused
-from cfs.core.ids import ROOT_GROUP, ChunkId
+from cfs.core.ids import ChunkId
 from cfs.core.kv import prefix_end
 from cfs.core.meta import keys
 from cfs.fs.backup import manifest, packs
@@ -38,9 +40,10 @@ from cfs.fs.backup.store import Damaged, Store
 from cfs.fs.backup.tree import Record
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.node.process import Process
+from cfs.net.idle_timeout import while_responsive
 from cfs.net.retry import pages
 
-CALL_TIMEOUT_S = 900.0
+LEADER_TIMEOUT_S = 120.0
 """How long the root leader may take for one page of segments, whose data may be in a bucket."""
 NAMED_SEGMENTS_MAX = 32
 """The most segments whose files are named, because each may need a search of all directories."""
@@ -161,10 +164,13 @@ class ChunkRepair:
         return tuple(await self._uploader.pack(chunks, accept=lambda _indexed: False))
 
     async def _call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        _, reply = await self._process.leader.begin(
-            ROOT_GROUP, method, request, timeout_s=CALL_TIMEOUT_S, attempt_s=CALL_TIMEOUT_S
+        leader = self._process.leader
+        return await while_responsive(
+            lambda timeout_s: leader.call(
+                method, request, timeout_s=timeout_s, attempt_s=timeout_s
+            ),
+            lambda: leader.call(ROOT_SNAPSHOTS, GetSnapshots(), timeout_s=LEADER_TIMEOUT_S),
         )
-        return reply
 
 
 async def _read(

@@ -32,12 +32,11 @@ from cfs.fs.root.storage.segments.dispatcher import Copied
 from cfs.fs.root.storage.segments.locator import Locator
 from cfs.fs.root.storage.segments.relocator import DataPath, Relocator
 from cfs.net.handlers import Context, Handler
+from cfs.net.idle_timeout import while_responsive
 from cfs.net.tasks import run_until_error
 
 SEGMENTS_AT_ONCE = 8
 PAGE_SEGMENTS = 32
-SEARCH_S = 600.0
-"""The timeout for the other site's search of all its extents."""
 PATHS_MAX = 8
 
 
@@ -184,7 +183,10 @@ class Refetcher:
             ranges=await self._locator.users([segment], [shard]),
             everywhere=everywhere,
         )
-        copies = await link.call(SITE_COPIES, request, timeout_s=SEARCH_S if everywhere else 60.0)
+        copies = await while_responsive(
+            lambda timeout_s: link.call(SITE_COPIES, request, timeout_s=timeout_s),
+            lambda: link.call(SITE_STATE, GetSite()),
+        )
         return [*map(encrypted, copies.inline), *await remote.read_copies(copies.refs)]
 
     async def _switch(
