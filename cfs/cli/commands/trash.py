@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import math
 import stat
-import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
@@ -28,7 +27,7 @@ from cfs.cli.output.totals import size
 from cfs.core.api.admin import TrashKeep
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import parse_age, parse_duration
-from cfs.fs.trash.entries import oldest_first, purge_while_reading
+from cfs.fs.trash.entries import horizon_ns, oldest_first, purge_while_reading
 from cfs.fs.trash.search import entries_below
 from cfs.fs.trash.undelete import undelete_at
 
@@ -82,10 +81,10 @@ def empty(
 ) -> None:
     """Permanently purge the deleted files below a directory."""
     age_s = parse_age(older)  # without it, entries that are dated in the future go too
-    horizon_ns = time.time_ns() - age_s * 10**9 if age_s else math.inf
     place = place_of(directory)
+    before_ns = horizon_ns(place.calls, age_s) if age_s else math.inf
     count = purge_while_reading(
-        place.calls, (e for e in entries_below(place) if e.removed_ns <= horizon_ns)
+        place.calls, (e for e in entries_below(place) if e.removed_ns <= before_ns)
     )
     message = f"purged {count} from the trash"
     report("emptied", message, as_json=as_json, path=place.inside, entries=count)

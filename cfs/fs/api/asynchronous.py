@@ -224,7 +224,7 @@ class AsyncClient:
 
     async def utime(self, path: AnyPath, *, ns: tuple[int, int] | None = None) -> None:
         """Set the access and modification times in nanoseconds, by default to the present."""
-        atime_ns, mtime_ns = ns or (self._process.clock.time_ns(),) * 2
+        atime_ns, mtime_ns = ns or (self._process.file_clock.time_ns(),) * 2
         async with self._change(path):
             attr = await self._attr(path)
             await self.files.setattr(

@@ -66,6 +66,7 @@ class Snapshots:
             self._live_attr,
             self._directories_in,
             client.queue.drained,
+            client.expiry_clock,
         )
 
     async def _live_attr(self, ino: int) -> Attr:

@@ -12,6 +12,7 @@ The directory's extended attributes describe entries in JSON and accept commands
                                     a note), quota (a directory that had a quota)
     user.cfs.entries.POSITION       a page: `entries` (as above, plus `entry`, the NAME) and
                                     `next`, the position of the next page, empty at the end
+    user.cfs.now                    the time in ns that the cluster has certainly reached
     user.cfs.purge                  write only: space-separated inode numbers to delete
     user.cfs.note                   write only: `DIRECTORY NAME`; leave a note for the entry NAME,
                                     created in DIRECTORY, before its file is restored elsewhere
@@ -59,6 +60,7 @@ from cfs.core.meta.quota import is_top
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.shards.router import Router
+from cfs.net.ports import WallClock
 from cfs.net.tasks import run_all
 
 NAME = b".trash"
@@ -84,6 +86,7 @@ They immediately retry for a larger value, so such a value is cached for that re
 REPLY_CACHE_S = 1.0
 INFO = b"user.cfs.entry."
 ENTRIES = b"user.cfs.entries."
+NOW = b"user.cfs.now"
 INDEX = b"user.cfs.index"
 INODE = b"user.cfs.inode."
 CHILDREN = b"user.cfs.children."
@@ -109,6 +112,7 @@ class Trash:
         attr_of: Callable[[int], Awaitable[Attr]],
         below: Callable[[int], AsyncIterator[Listed]],
         removed: Callable[[float], Awaitable[None]],
+        expiry_clock: WallClock,
     ) -> None:
         """Create the client's view of the trash, which holds deleted files.
 
@@ -117,6 +121,7 @@ class Trash:
         `removed` waits, up to a deadline, for this client's queued removals to reach the shards.
         """
         self._router = router
+        self._expiry_clock = expiry_clock
         self._deadline = deadline
         self._attr_of = attr_of
         self._subdirectories = below
@@ -225,6 +230,8 @@ class Trash:
         if attribute.startswith(INFO):
             record = await self.find(attribute.removeprefix(INFO))
             return json.dumps(await self._describe(record)).encode()
+        if attribute == NOW:
+            return b"%d" % self._expiry_clock.time_ns()
         if attribute == INDEX:
             shards = range(self._router.shards())
             totals = [(await self._search(FindTrash(shard=shard))).total for shard in shards]

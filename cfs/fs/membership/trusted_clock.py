@@ -52,6 +52,8 @@ class TrustedClock:
         """The clock for deletions, and for the end of a retention period."""
         self.latest: WallClock = _Bound(self.latest_ms)
         """The clock for credentials, and for the start of a retention period."""
+        self.for_files: WallClock = _FileClock(self)
+        """The clock that dates files, from which lifecycle rules count."""
 
     def time_ns(self) -> int:
         """Return the best estimate of the time: the wall clock, unless that is known to be off."""
@@ -63,6 +65,21 @@ class TrustedClock:
         elif self._steady_offset_ms is not None and self._is_leap(offset_ms):
             return round(monotonic_ms + self._steady_offset_ms) * _NS_PER_MS
         return wall_ns
+
+    def file_time_ns(self) -> int:
+        """Return `latest_ms` in nanoseconds, so that no file looks older than it is.
+
+        After the machine has slept, the wall clock counts too until the next update.
+        """
+        wall_ns = self._wall.time_ns()
+        if self._offset_ms is None:
+            return wall_ns
+        offset_ms = wall_ns / _NS_PER_MS - self._monotonic()
+        latest_ms = max(self._offset_ms, self._steady_offset_ms or self._offset_ms)
+        has_advanced = offset_ms - self._wall_offset_ms > SKEW_MS_MAX
+        if abs(offset_ms - latest_ms) <= SKEW_MS_MAX or (has_advanced and offset_ms > latest_ms):
+            return wall_ns
+        return wall_ns + round((latest_ms - offset_ms) * _NS_PER_MS)
 
     def now_ms(self) -> int:
         """Return `time_ns` in milliseconds."""
@@ -153,6 +170,16 @@ class TrustedClock:
         if trio.lowlevel.in_trio_run():
             self._monotonic_ms = 1000 * trio.current_time()
         return self._monotonic_ms
+
+
+class _FileClock:
+    """A wall clock that reads the time for new file dates."""
+
+    def __init__(self, clock: TrustedClock) -> None:
+        self._clock = clock
+
+    def time_ns(self) -> int:
+        return self._clock.file_time_ns()
 
 
 class _Bound:

@@ -315,7 +315,10 @@ class ClusterView:
         old = self._map
         for accepts_delta in (True, False):
             request = root.GetMap(have_epoch=old.epoch, accepts_delta=accepts_delta)
+            sent_at = trio.current_time()
             reply, _ = await calls.call(node, ROOT_MAP, request, timeout_s=CALL_TIMEOUT_S)
+            if reply.time is not None and not self.is_node and not self.time.is_confirmed:
+                self.time.adopt(reply.time, trio.current_time() - sent_at)  # before any file's date
             new = reply.map if reply.delta is None else apply_delta(old, reply.delta)
             self.offer(new, reply.root_leader)
             if reply.delta is None or new is not None:

@@ -93,8 +93,8 @@ class Process:
         )
         self.time = self.view.time
         """The cluster's time. `clock` is this machine's own, for certificates."""
-        self.file_clock = self.clock
-        """The clock for the times of files. A gateway, which has no local programs, replaces it."""
+        self.file_clock = self.time.for_files
+        """The clock for the times of files. A gateway, which is never suspended, replaces it."""
         self.pool = Pool(
             transport=self.transport,
             resolve=self.view.resolve,

@@ -15,7 +15,9 @@ backup requires the master key that was current when it was taken.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from hashlib import blake2b
 from pathlib import PurePosixPath
 from typing import Annotated, Any
@@ -52,12 +54,28 @@ MASTER_KEY = "master.key"
 DIGEST_MASK = (1 << 128) - 1
 _FORMAT = Format("a backup", "nothing is restored", levels=())
 _OLDER_KEYS = "keys"
+_NAME = "%Y%m%dT%H%M%S-%f"
 Records = list[tuple[bytes, bytes]]
+
+
+def backup_names(objects: Objects) -> list[str]:
+    """Return the names of the backups, oldest first."""
+    return [PurePosixPath(path).stem for path in objects.names("manifests")]
+
+
+def next_name(existing: Iterable[str], now_ns: int) -> str:
+    """Name a new backup after the time, but so that it sorts last even if a clock was ahead."""
+    moment = datetime.fromtimestamp(0, UTC) + timedelta(microseconds=now_ns // 1000)
+    for name in existing:
+        with suppress(ValueError, OverflowError):  # a name that a user has chosen
+            taken = datetime.strptime(name, _NAME).replace(tzinfo=UTC)
+            moment = max(moment, taken + timedelta(microseconds=1))
+    return moment.strftime(_NAME)
 
 
 def read_manifest(objects: Objects, name: str = "") -> dict[str, Any]:
     """Read the named backup manifest, by default the newest. Raises Refused, Corrupt."""
-    names = [PurePosixPath(path).stem for path in objects.names("manifests")]
+    names = backup_names(objects)
     chosen = [candidate for candidate in names if not name or candidate == name]
     if not chosen:
         advice = (

@@ -18,7 +18,6 @@ import contextlib
 import json
 import os
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from hashlib import blake2b
@@ -52,8 +51,10 @@ from cfs.fs.node.process import Process
 from cfs.fs.recovery.format import (
     DIGEST_MASK,
     Records,
+    backup_names,
     ends_piece,
     manifest_checksum,
+    next_name,
     piece_path,
 )
 from cfs.fs.recovery.port import Objects, Progress
@@ -96,7 +97,8 @@ class Backup:
         with suppress(Unavailable):  # the export waits for leaders
             await self._process.view.refresh()
         # The name has the time of the start, so that the newest name has the newest contents.
-        name = time.strftime("%Y%m%dT%H%M%S", time.gmtime()) + f"-{time.time_ns() % 10**6:06d}"
+        existing = await self._process.threads.run(backup_names, self._objects)
+        name = next_name(existing, self._process.time.time_ns())
         begun = None
         if self._process.view.map.level >= levels.CHECKED_BACKUPS:
             begun = await self._administer(admin.MetadataBackupBegin())
@@ -140,7 +142,7 @@ class Backup:
             "cluster": cluster_map.name,
             "cluster_id": cluster_map.cluster_id.hex(),
             "shards": len(groups) - 1,
-            "made_ms": time.time_ns() // 1_000_000,
+            "made_ms": self._process.time.now_ms(),
             "groups": groups,
         }
         data = json.dumps(manifest | {"check": manifest_checksum(manifest)}, indent=1).encode()

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import json
 import stat
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -74,6 +75,14 @@ def scan(calls: FileCalls) -> Iterator[Entry]:
         if error.errno != errno.ENODATA:
             raise
         yield from _read_entries_singly(calls)
+
+
+def horizon_ns(calls: FileCalls, age_s: int) -> int:
+    """Return the deletion time of entries that have an age by both this and the cluster's clock."""
+    now_ns = time.time_ns()
+    with contextlib.suppress(OSError):  # an older mount; a scan explains the other errors
+        now_ns = min(now_ns, int(calls.getxattr(calls.root / TRASH, "user.cfs.now")))
+    return now_ns - age_s * 10**9
 
 
 def removed_in(calls: FileCalls, directory: int) -> list[Entry]:

@@ -7,6 +7,8 @@ import json
 import os
 import random
 from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,6 +21,7 @@ from cfs.fs.client import trash
 from cfs.fs.client.files import Files
 from cfs.fs.client.trash import TRASH
 from cfs.fs.meta.shard.trash import set_retention
+from cfs.fs.trash.entries import horizon_ns
 from tests.unit.fs.client.world import World, run
 
 
@@ -212,3 +215,19 @@ def test_a_removed_hard_link_is_listed_and_restored(*, delegate: bool) -> None:
         assert (back.ino, back.nlink, await trash_entries(files)) == (file.ino, 2, [])
 
     run(scenario)
+
+
+@pytest.mark.parametrize("error_ns", [10**17, -(10**17)])
+def test_the_age_of_entries_counts_from_the_earlier_clock(
+    error_ns: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(world: World) -> None:
+        value = await (await world.client("a")).getxattr(TRASH, trash.NOW)
+        now_ns = int(value)
+        assert abs(now_ns - world.clock.time_ns()) < 10**6
+        local = SimpleNamespace(time_ns=lambda: now_ns + error_ns)
+        monkeypatch.setattr("cfs.fs.trash.entries.time", local)
+        calls: Any = SimpleNamespace(root=Path("/"), getxattr=lambda _path, _name: value)
+        assert horizon_ns(calls, 1) == now_ns + min(0, error_ns) - 10**9
+
+    run(scenario, seeds=1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 import tempfile
+import time
 import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -23,6 +24,7 @@ from cfs.core.raft.message import Config
 from cfs.core.root.records import CLUSTER_KEY, ClusterRecord, encode
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.leader import RootLeader
+from cfs.fs.membership.trusted_clock import TrustedClock
 from cfs.fs.meta.state import exporter
 from cfs.fs.meta.state.exporter import HELD_S, IDLE_S, POLL_S, Exporter
 from cfs.fs.meta.state.snapshot import Outgoing, read_header, records_of
@@ -76,6 +78,7 @@ class Cluster:
             refresh=nothing,
         )
         self.pool = self
+        self.time = TrustedClock(time)
         self.leader = RootLeader(self, self.view)  # type: ignore[arg-type]
 
     def change(self, group: int, value: bytes) -> None:
@@ -309,3 +312,15 @@ def _flipped(data: bytes, bit: int) -> bytes:
     changed = bytearray(data)
     changed[bit // 8] ^= 1 << bit % 8
     return bytes(changed)
+
+
+def test_a_backup_from_the_future_does_not_stay_the_newest(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    right = cluster.time
+    cluster.time = TrustedClock(SimpleNamespace(time_ns=lambda: time.time_ns() + 10**17))
+    back_up(cluster, tmp_path / "backups", 0)
+    cluster.time = right
+    cluster.change(1, b"new")
+    back_up(cluster, tmp_path / "backups", 0)
+    assert values(tmp_path / "backups")["1"] == {b"new"}

@@ -8,6 +8,7 @@ import trio
 from trio.testing import MockClock
 
 from cfs.core.api.cluster import NodeState
+from cfs.core.api.root import ClusterTime
 from cfs.core.formats import check_of
 from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.membership.trusted_clock import TrustedClock
@@ -149,5 +150,18 @@ def test_a_single_machine_notices_a_leap_across_a_restart(tmp_path, gap_ms, leap
             (tmp_path / "time.json").write_bytes(unusable)
             await serve(cluster := Cluster(0))
             assert errors(cluster.time) == (0, 0, 0)
+
+    run(story)
+
+
+@BOTH_WAYS
+def test_a_mount_dates_files_by_the_clusters_time(error_ms):
+    async def story():
+        wall = Wall(error_ms)
+        time = TrustedClock(wall)
+        time.adopt(ClusterTime(now_ms=true_ms(), leap_ms=0), 0)
+        assert time.for_files.time_ns() // 10**6 == true_ms()
+        wall.error_ms += HOUR_MS  # as after a sleep, in which the monotonic clock stands still
+        assert time.for_files.time_ns() // 10**6 >= true_ms()
 
     run(story)
