@@ -153,3 +153,30 @@ def test_a_restore_keeps_reencrypted_files_and_the_trash(tmp_path):
         assert is_in_trash()
         release(cluster)
         until(lambda: not is_in_trash(), seconds=60, what="the trash expires")
+
+
+@pytest.mark.acceptance
+def test_a_restore_that_has_run_is_aborted_for_an_older_backup(tmp_path):
+    with running(tmp_path / "c", "--meta", 1, "--storage", 1, "--profile", "1+0") as cluster:
+        meta = cluster.state / "meta1"
+        tree = write_tree(cluster.mount / "tree", seed=4, small=5, medium=2, large_bytes=1 << 20)
+        back_up(cluster, tmp_path / "older", "--with-key", meta)
+        copy_tree({"later": b"only in the newer backup"}, cluster.mount)
+        back_up(cluster, tmp_path / "newer", "--with-key", meta)
+        cluster.down()
+        shutil.rmtree(meta)
+        options = ("--dir", meta, "--log-file", "log/node.log")
+        cfs("admin", "restore", tmp_path / "newer", *options)
+        cluster.up()
+        assert (cluster.mount / "later").exists()
+        cluster.down()
+        abort = ("admin", "restore", tmp_path / "newer", "--dir", meta, "--abort")
+        assert "add --accept-loss" in cfs(*abort, check=False).stderr
+        cfs(*abort, "--accept-loss")
+        old_map = cluster.state / "storage1" / "before-restore"
+        cfs("admin", "restore", tmp_path / "older", *options, "--map-from", old_map)
+        cluster.up()
+        assert not (cluster.mount / "later").exists()
+        assert_same(tree, cluster.mount / "tree")
+        copy_tree({"new": b"n" * 300_000}, cluster.mount)
+        release(cluster)

@@ -17,6 +17,7 @@ from cfs.cli.output.report import Events, report
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
+from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.recovery.format import (
     find_master_key,
     read_manifest,
@@ -29,8 +30,9 @@ from cfs.fs.recovery.restore import require_empty, restore_node
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
 HELD = "replication and all deletions wait until you run cfs admin release"
-Abort = Annotated[
-    bool, typer.Option("--abort", help="Remove the restore in --dir, unless its node has run.")
+Abort = Annotated[bool, typer.Option("--abort", help="Remove the unreleased restore in --dir.")]
+AcceptLoss = Annotated[
+    bool, typer.Option("--accept-loss", help="With --abort: give up the changes since the restore.")
 ]
 MapFrom = Annotated[
     Path | None,
@@ -53,6 +55,7 @@ def restore(
     map_from: MapFrom = None,
     log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
     abort: Abort = False,  # noqa: FBT002
+    accept_loss: AcceptLoss = False,  # noqa: FBT002
     endpoint: Endpoint = "",
     region: Region = "",
     credentials: Credentials = None,
@@ -64,10 +67,12 @@ def restore(
     the storage nodes must still have the file data. Changes since the backup are lost.
     """
     if abort:
-        removed = abort_restore(directory)
+        removed = abort_restore(directory, accept_loss=accept_loss)
         text = f"removed the restore in {directory}" if removed else f"{directory} has no restore"
         report("aborted", text, as_json=as_json, directory=directory, removed=removed)
         return
+    if accept_loss:
+        raise ConfigurationError("--accept-loss applies to --abort: leave it out")
     require_empty(directory)
     _require_local_disk(directory)
     objects = open_store(source, endpoint, region, credentials)

@@ -25,13 +25,14 @@ whatever else the directory contains. The checksums distinguish that case from c
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap
-from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
+from cfs.core.errors import CfsError, Corrupt, NotFound, Refused, Unavailable
 from cfs.core.formats import CHECK_BYTES, UNREADABLE, Format, has_check, with_check
 from cfs.core.session_numbers import session_key
 from cfs.fs.disk.whole import sync_directory, write_whole
@@ -41,6 +42,7 @@ from cfs.net.identity import Identity
 
 _MEMBER = Format("the directory of a process", "the process does not start", levels=())
 _MAP = Format("a process's copy of the cluster map", "the process does not start")
+BEFORE_RESTORE = "before-restore"
 _MAP_VERSION = bytes([_MAP.version])
 _MAP_DECODER = msgspec.msgpack.Decoder(ClusterMap)
 
@@ -144,7 +146,14 @@ class NodeDirectory:
             raise Corrupt(f"{self.path}/map cannot be read: {error}; remove it") from error
 
     def save_map(self, cluster_map: ClusterMap) -> None:
-        """Store the cluster map durably and mark the directory with its feature level."""
+        """Store the cluster map durably and mark the directory with its feature level.
+
+        The last map from before a metadata restore is kept in `BEFORE_RESTORE`, for `--map-from`.
+        """
+        with suppress(CfsError):  # an unreadable map is simply replaced
+            if cluster_map.held and (old := self.load_map()) is not None and not old.held:
+                _make_directory(self.path / BEFORE_RESTORE)
+                NodeDirectory(self.path / BEFORE_RESTORE).save_map(old)
         write_whole(
             self.path / "map", _MAP_VERSION + msgspec.msgpack.encode(cluster_map), mode=0o644
         )

@@ -6,8 +6,8 @@ usual. The epoch, and the ids that must never be reused (sessions, nodes, rounds
 beyond their values in the backup. Changes made after the backup are lost.
 
 The file `restored` marks the directory as a restore's work. It has the index of the root group's
-last log entry, in decimal. An abort removes the node only if its log still ends there, which means
-that it has never served.
+last log entry, in decimal. If the log still ends there, the node has never served, and an abort
+removes it. Otherwise the abort needs the operator's consent, and the hold must be unreleased.
 """
 
 from __future__ import annotations
@@ -83,8 +83,8 @@ def require_empty(directory: Path) -> None:
         )
 
 
-def abort(directory: Path) -> bool:
-    """Remove an interrupted restore, or a restored node that has never run. Raises Refused.
+def abort(directory: Path, *, accept_loss: bool = False) -> bool:
+    """Remove an interrupted restore, or a restored node. Raises Refused.
 
     Returns whether there was anything to remove.
     """
@@ -103,16 +103,29 @@ def abort(directory: Path) -> bool:
             root = log.replayed.get(ROOT_GROUP)
     is_as_restored = root and not root.entries and b"%d" % root.snapshot.index == mark.read_bytes()
     if not is_as_restored and (root or home.exists()):
-        raise Refused(
-            f"the node in {directory} has run since its restore, and may have the only copy of "
-            "some changes, so it stays: move the directory away to restore another backup"
-        )
+        _require_abortable(home, accept_loss=accept_loss)
     for path in (home.identity_path, *(directory / name for name in _DATA_DIRECTORIES)):
         with suppress(FileNotFoundError):
             shutil.rmtree(path)
     for name in (*_NODE_FILES, _MARK):
         (directory / name).unlink(missing_ok=True)
     return True
+
+
+def _require_abortable(home: NodeDirectory, *, accept_loss: bool) -> None:
+    """Raise Refused unless a restored node that has run may be removed."""
+    last = home.load_map()
+    is_held = last is not None and last.held
+    if not (is_held and accept_loss):
+        advice = (
+            "to give them up, stop all metadata nodes and add --accept-loss"
+            if is_held
+            else "move the directory away to restore another backup"
+        )
+        raise Refused(
+            f"the node in {home.path} has run since its restore, and may have the only copy of "
+            f"some changes, so it stays: {advice}"
+        )
 
 
 def restore_node(
@@ -217,7 +230,7 @@ def rewrite_root(
             ),
         )
     counters = records.get_counters(state)
-    epoch = counters.epoch + COUNTER_SKIP
+    epoch = _next_epoch(counters.epoch)
     records.put_counters(
         state,
         msgspec.structs.replace(
@@ -234,6 +247,14 @@ def rewrite_root(
     now_ms = time.time_ns() // 1_000_000
     relinker.begin(state, now_ms)
     restore_hold.begin(state, now_ms)
+
+
+def _next_epoch(epoch: int) -> int:
+    """Return a map epoch beyond the backup's, and beyond those of earlier restores.
+
+    The backup knows nothing of those, so the time in microseconds orders them.
+    """
+    return max(epoch + COUNTER_SKIP, time.time_ns() // 1000)
 
 
 def _counted(pages: Iterator[Records], progress: Progress, label: str) -> Iterator[Records]:

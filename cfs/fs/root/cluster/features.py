@@ -49,7 +49,7 @@ class Cluster:
         )
         self.rollouts = Rollouts(replica, runtime.jobs, status.build)
         upgrade = Upgrade(replica, status.nodes, self.rollouts.in_progress)
-        audit, hold = AuditLog(replica), RestoreHold(replica)
+        audit, hold = AuditLog(replica), RestoreHold(replica, detector.newest_epoch)
         clock = ClusterClock(replica, runtime.time)
         maintenance = Maintenance(
             replica, windows, status, gateways=gateways, upgrading=self.rollouts.in_progress

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NoReturn
 
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.errors import Refused
-from cfs.core.root import commands, restore_hold, sites
+from cfs.core.root import commands, records, restore_hold, sites
 from cfs.core.root.records import JobState
 from cfs.core.root.restore_hold import RELEASE
 from cfs.fs.root.cluster.health import kinds
@@ -20,8 +21,10 @@ from cfs.fs.root.runtime.replica import RootReplica
 class RestoreHold:
     """The root leader's side of the hold."""
 
-    def __init__(self, replica: RootReplica) -> None:
+    def __init__(self, replica: RootReplica, heard_epoch: Callable[[], int]) -> None:
+        """`heard_epoch` returns the newest epoch of the cluster map that any node reports."""
         self._replica = replica
+        self._heard_epoch = heard_epoch
         self.kind = JobKind(
             name=restore_hold.KIND, run=_run, check=_refuse, check_control=_refuse, unit="entries"
         )
@@ -32,6 +35,12 @@ class RestoreHold:
         state = self._replica.state
         if not restore_hold.is_held(state):
             return ()
+        if self._heard_epoch() > records.get_counters(state).epoch:
+            message = (
+                "storage nodes still follow an earlier restore, which ran under a later clock: "
+                "abort this restore, and repeat it with --map-from and the map of such a node"
+            )
+            return (Problem(kinds.RESTORE_HELD, message),)
         site = sites.read_site(state)
         waiting, copies = "pruning and all other deletions", "backups"
         if site is not None and site.role == sites.SiteRole.WRITES:

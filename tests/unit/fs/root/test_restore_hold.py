@@ -11,7 +11,9 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, jobs, records, restore_hold, snapshots
 from cfs.core.root.machine import RootMachine
 from cfs.core.root.map import read_map
+from cfs.fs.membership.directory import BEFORE_RESTORE, NodeDirectory
 from cfs.fs.root.cluster.hold import RestoreHold
+from cfs.fs.root.cluster.keys import admission
 from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from tests.unit.fs.root.test_service import Cluster
@@ -49,7 +51,7 @@ def test_only_the_release_ends_the_hold(tmp_path, level):
     async def story():
         await (cluster := Cluster(tmp_path / "m1")).make()
         leader = Restored(cluster.replica.state, level)
-        hold, runner = RestoreHold(leader), Jobs(node="m1", replica=leader, clock=None)
+        hold, runner = RestoreHold(leader, int), Jobs(node="m1", replica=leader, clock=None)
         runner.register(hold.kind)
         before = read_map(leader.state)
         assert before.held == (level == 6)
@@ -82,7 +84,32 @@ def test_expired_snapshots_stay_until_the_release(tmp_path):
         for left in (["old", "new"], ["new"]):
             await worker._maintain(local=False)
             assert [snapshot.name for snapshot in snapshots.ready(leader.state)] == left
-            await RestoreHold(leader).table[admin.RestoreRelease](admin.RestoreRelease(), "")
+            await RestoreHold(leader, int).table[admin.RestoreRelease](admin.RestoreRelease(), "")
+
+    run(story)
+
+
+def test_a_restored_cluster_protects_what_it_does_not_know(tmp_path):
+    async def story():
+        await (cluster := Cluster(tmp_path / "m1")).make()
+        leader = Restored(cluster.replica.state, 6)
+        epoch = read_map(leader.state).epoch
+        assert "--map-from" not in RestoreHold(leader, lambda: epoch).problems()[0]
+        assert "--map-from" in RestoreHold(leader, lambda: epoch + 1).problems()[0]
+        with pytest.raises(Refused, match="keep them and repeat the restore"):
+            admission.check_adoption(leader.state, 77, [])
+
+    run(story)
+
+
+def test_a_node_keeps_its_last_map_from_before_a_restore(tmp_path):
+    async def story():
+        await (cluster := Cluster(tmp_path / "m1")).make()
+        home, before = NodeDirectory(tmp_path), read_map(cluster.replica.state)
+        held = read_map(Restored(cluster.replica.state, 6).state)
+        for cluster_map in (before, held, held):
+            home.save_map(cluster_map)
+        assert NodeDirectory(tmp_path / BEFORE_RESTORE).load_map() == before
 
     run(story)
 

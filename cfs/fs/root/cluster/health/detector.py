@@ -81,6 +81,10 @@ class Detector:
         """Return whether clients waited for any node's disks in the last half second."""
         return any(map(self.clients_queue_at, self.beats))
 
+    def newest_epoch(self) -> int:
+        """Return the newest epoch of the cluster map in the nodes' last heartbeats."""
+        return max((beat.heartbeat.epoch for beat in self.beats.values()), default=0)
+
     def clients_queue_at(self, node_id: int) -> bool:
         """Return whether clients wait for a node's disks; a dead node's last report is ignored."""
         beat = self.beats.get(node_id)

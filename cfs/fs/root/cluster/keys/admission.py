@@ -155,7 +155,9 @@ def check_adoption(state: Reader, node_id: int, disks: Collection[bytes]) -> Non
     record = records.get(state, NodeRecord, records.number_key(records.NODE_PREFIX, node_id))
     if record is None or record.node.role != Role.STORAGE:
         raise Refused(
-            f"these disks belong to node {node_id}, which was removed: empty them, and join again"
+            f"these disks belong to node {node_id}, which the cluster does not know: if it was "
+            "removed, empty them and join again; if it joined after the metadata backup that was "
+            "restored, keep them and repeat the restore with --map-from"
         )
     node = record.node
     if not disks or (record.disks and set(record.disks).isdisjoint(disks)):
