@@ -55,6 +55,12 @@ def run_copy_job(
         number = mount.call(request)["id"]
         if not detach:
             job = follow_on(mount, number, as_json=as_json)
+            if unreadable := (job.result or {}).get("unreadable"):
+                raise Refused(
+                    f"{target.path}: files whose data in the snapshot is damaged were left as they "
+                    f"are ({unreadable}); cfs snapshot diff lists them. Run cfs admin repair and "
+                    "then this command again, or restore another snapshot"
+                )
             if locked := (job.result or {}).get("locked"):
                 raise Refused(
                     f"{target.path}: files under Object Lock were left as they are ({locked}); "

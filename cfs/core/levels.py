@@ -71,6 +71,8 @@ SHARD_GROWTH = 5
 """The feature level for adding shards and for spreading directories automatically."""
 META_PROCESSES = 5
 """The feature level from which a metadata node can run several processes."""
+UNDO_SNAPSHOTS = 7
+"""From this level, a snapshot restore keeps what it replaces in a snapshot until it ends."""
 TRUSTED_TIME = 6
 """From this level, commands carry a separate time by which retention and audit entries expire."""
 ADOPTION = 6

@@ -196,6 +196,8 @@ def restore(
     Files created after the snapshot are removed unless you use --keep-new. No data is copied. To
     recover a single file, you can also copy it out of DIR/.snapshots/NAME.
 
+    A file is not replaced if its data in the snapshot turns out to be lost.
+
     The rollback runs as a cluster job, which continues if this command is interrupted. The tree
     stays usable meanwhile. Each file is replaced atomically, except that it is overwritten in place
     if it has several hard links or a quota leaves no space for a second copy.

@@ -50,6 +50,11 @@ def alike(wanted: Attr, existing: Attr) -> bool:
     return _state(wanted)[:-1] == _state(existing)[:-1]
 
 
+def contents_of(attr: Attr) -> tuple[object, ...]:
+    """Return the attributes that a file's copy shares with it until either is written to."""
+    return stat.S_IFMT(attr.mode), attr.size, attr.mtime_ns, attr.target, attr.rdev
+
+
 def _rights(attr: Attr) -> tuple[object, ...]:
     return attr.mode, attr.uid, attr.gid, attr.acl
 
@@ -73,8 +78,8 @@ class EntryCopier:
         files, offset = self._files, 0
         writer = None if self.owns(target) else self._caller  # an owner could change the mode
         async with (
-            self._opened(wanted.ino, os.O_RDONLY, self._caller) as from_,
-            self._opened(target.ino, os.O_WRONLY, writer) as to,
+            self.opened(wanted.ino, os.O_RDONLY, self._caller) as from_,
+            self.opened(target.ino, os.O_WRONLY, writer) as to,
         ):
             if target.size != wanted.size:
                 await files.setattr(target.ino, size=wanted.size, caller=writer)
@@ -90,7 +95,8 @@ class EntryCopier:
                 await self._punch_holes(from_, to, wanted.size)
 
     @asynccontextmanager
-    async def _opened(self, ino: int, flags: int, caller: Caller | None) -> AsyncIterator[int]:
+    async def opened(self, ino: int, flags: int, caller: Caller | None) -> AsyncIterator[int]:
+        """Open a file for the duration of a `with` block."""
         handle = await self._files.open(ino, flags, caller=caller)
         try:
             yield handle

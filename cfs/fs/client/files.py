@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from cfs.core.api import meta
-from cfs.core.api.meta import Attr, Caller
+from cfs.core.api.meta import Attr, Caller, Extent
 from cfs.core.api.trees import CloneTree, ControlJob
 from cfs.fs.client import recovery
 from cfs.fs.client.annexes import Annexes
@@ -791,6 +791,10 @@ class Files:
         return await self._reader.warm_up(fh, offset, length)
 
     # --- ranges
+
+    async def extents(self, fh: int, offset: int, length: int) -> tuple[Extent, ...]:
+        """Return the first of the whole extents that overlap a range."""
+        return await self._ranges.extents(fh, offset, length)
 
     async def fallocate(self, fh: int, mode: int, offset: int, length: int) -> None:
         """Extend a file, or punch or zero a range, like the Linux system call.

@@ -197,6 +197,10 @@ class Ranges:
             raise FsError(errno.ENXIO)
         return size
 
+    async def extents(self, fh: int, offset: int, length: int) -> tuple[Extent, ...]:
+        """Return the first of the whole extents that overlap a range."""
+        return (await self._layout(self._handles.handle(fh).file, offset, length)).extents
+
     # --- copying
 
     async def copy_file_range(

@@ -106,6 +106,8 @@ class CopyProgress(msgspec.Struct, array_like=True):
     """Total size of the copied files in bytes."""
     locked: int = 0
     """The files that differ from the source, but stay because of Object Lock."""
+    spared: int = 0
+    """The entries that stay because the guard does not let a file replace them."""
 
     @property
     def entries(self) -> int:
@@ -126,6 +128,33 @@ class Cursor(msgspec.Struct, array_like=True):
     passes: int = _ONLY_PASS
 
 
+class Guard:
+    """Can veto each change of a tree copy, other than a removal. This base class allows all.
+
+    `wanted` is the source of the entry `name` in the target directory `parent`.
+    """
+
+    async def may_enter(
+        self, _wanted: Attr, _parent: int, _name: bytes, _existing: Attr, /
+    ) -> bool:
+        """Return whether to copy into an existing directory."""
+        return True
+
+    async def may_create(self, _wanted: Attr, _parent: int, _name: bytes, /) -> bool:
+        """Return whether to create an entry that the target lacks."""
+        return True
+
+    async def may_replace(
+        self, _wanted: Attr, _parent: int, _name: bytes, _existing: Attr, /
+    ) -> bool:
+        """Return whether to replace a changed file, or an entry of another type."""
+        return True
+
+    def may_set_attributes(self, _wanted: Attr, _existing: Attr, /) -> bool:
+        """Return whether a directory gets the attributes of its source."""
+        return True
+
+
 class TreeCopy:
     """One clone or restore of a directory tree."""
 
@@ -141,6 +170,7 @@ class TreeCopy:
         working: Callable[[int], bool] = lambda _: False,
         never_in_place: bool = False,
         restore_quota: RestoreQuota | None = None,
+        guard: Guard | None = None,
     ) -> None:
         """Prepare to clone or restore a directory tree.
 
@@ -160,6 +190,7 @@ class TreeCopy:
         self._working = working
         self._never_in_place = never_in_place
         self._restore_quota = restore_quota
+        self._guard = guard or Guard()
         self._temporary_count = 0
         self._unlisted: dict[int, int] = {}
         """The hard-linked files that a tree copy tracks only in memory, with their copies.
@@ -296,6 +327,9 @@ class TreeCopy:
         existing = await (
             entries.find(parent, listed.name) if listed.name else entries.attr(parent)
         )
+        wanted = await entries.entry_attr(listed)
+        if wanted is None or not await self._is_allowed(wanted, parent, listed.name, existing):
+            return
         if existing is not None and not stat.S_ISDIR(existing.mode):
             if not await self._remove_unlocked(parent, listed.name, existing, hidden=False):
                 return
@@ -318,6 +352,17 @@ class TreeCopy:
             )
         )
         self._unvisited.append([])
+
+    async def _is_allowed(
+        self, wanted: Attr, parent: int, name: bytes, existing: Attr | None
+    ) -> bool:
+        if existing is None:
+            return await self._guard.may_create(wanted, parent, name)
+        if stat.S_ISDIR(wanted.mode) and stat.S_ISDIR(existing.mode):
+            return await self._guard.may_enter(wanted, parent, name, existing)
+        is_allowed = await self._guard.may_replace(wanted, parent, name, existing)
+        self.cursor.done.spared += not is_allowed
+        return is_allowed
 
     async def _make_directory(self, listed: Listed, parent: int) -> Attr:
         """Create the copy of a directory. A bucket has its settings before it has its name."""
@@ -465,6 +510,8 @@ class TreeCopy:
         if had_quota and self._restore_quota is not None and self.cursor.passes != _FIRST_PASS:
             await self._restore_quota(wanted.project, directory)
         existing = await self._files.getattr(directory)
+        if not self._guard.may_set_attributes(wanted, existing):
+            return
         if not (flagged(existing) and alike(wanted, existing)):
             async with self._entries.naming(directory):
                 await self._entries.attributes(wanted, directory)
@@ -502,15 +549,17 @@ class TreeCopy:
     async def _copy_file(self, wanted: Attr, parent: int, name: bytes) -> None:
         done = self.cursor.done
         existing = await self._entries.find(parent, name)
-        if existing is not None and stat.S_IFMT(existing.mode) != stat.S_IFMT(wanted.mode):
-            if not await self._remove_unlocked(parent, name, existing, hidden=False):
-                return
-            existing = None
         if existing is not None and self._same(wanted, existing):
             done.unchanged += 1
             if wanted.nlink > 1 and not self._restore:
                 await self._remember(wanted, existing.ino)
             return
+        if not await self._is_allowed(wanted, parent, name, existing):
+            return
+        if existing is not None and stat.S_IFMT(existing.mode) != stat.S_IFMT(wanted.mode):
+            if not await self._remove_unlocked(parent, name, existing, hidden=False):
+                return
+            existing = None
         if await self._is_protected(wanted, parent, existing):
             done.unchanged += 1
             return
@@ -522,16 +571,17 @@ class TreeCopy:
         if wanted.nlink < 2 or not await self._link_again(wanted, parent, name, existing):
             await self._replace(wanted, parent, name, existing)
             done.size += size
-        if (
-            self._restore
-            and flagged(wanted)
-            and (created := await self._entries.find(parent, name))
-        ):
+        if self._restore and flagged(wanted):
+            await self._flag_file(wanted, parent, name)
+        done.files += 1
+
+    async def _flag_file(self, wanted: Attr, parent: int, name: bytes) -> None:
+        """Set a restored file's chattr flags or, if it needs further links, plan that."""
+        if created := await self._entries.find(parent, name):
             if wanted.nlink > 1 and self.cursor.stack:
                 await self._remember(wanted, created.ino)
             else:
                 await self._entries.flags(wanted, created.ino)
-        done.files += 1
 
     async def _is_protected(self, wanted: Attr, parent: int, existing: Attr | None) -> bool:
         """Return whether a write-protected target already matches the source and can be skipped.

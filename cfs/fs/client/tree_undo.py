@@ -4,9 +4,10 @@ That work is the job's temporary entries, and the directories that it has create
 them. Those directories stay private until the job finishes them, and they count against quotas.
 
 Only entries that still equal their source are removed, so an abort destroys no data. Whatever a
-user has written meanwhile stays, with the directories above it. So do the files that the job has
-put into existing directories, because they may have replaced others. Nothing is saved between
-steps: a repeated run starts at the top.
+user has written meanwhile stays, with the directories above it. An undo snapshot tells which
+names are new, and `put_back` then restores the others from it. Without one, the files that the job
+has put into existing directories stay, because they may have replaced others. Nothing is saved
+between steps: a repeated run starts at the top.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import TypeVar
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
-from cfs.fs.client.entry_copier import EntryCopier
+from cfs.fs.client.entry_copier import EntryCopier, contents_of
 from cfs.fs.client.files import Files
 from cfs.fs.client.tree_copy import PARTIAL, RECORD_BYTES
 
@@ -38,6 +39,8 @@ class _Directory:
     ino: int
     source: int
     is_new: bool
+    before: int = 0
+    """Its counterpart in the undo snapshot, if there is one."""
     cookie: int = 0
     is_listed: bool = False
 
@@ -65,10 +68,14 @@ class TreeUndo:
         self.kept = 0
         """The entries of new directories that were changed, or are protected or inaccessible."""
 
-    async def run(self, source: int, parent: int, name: bytes) -> None:
-        """Undo the copy of `source` to `name` in `parent`, or without a name into `parent`."""
+    async def run(self, source: int, parent: int, name: bytes, before: Attr | None = None) -> None:
+        """Undo the copy of `source` to `name` in `parent`, or without a name into `parent`.
+
+        `before` is the target in the undo snapshot.
+        """
         wanted = await _found(self._files.getattr(source))
         top = _Directory(0, b"", parent, source if wanted and not name else 0, is_new=False)
+        top.before = before.ino if before and not name else 0
         stack = [top]
         while stack:
             directory = stack[-1]
@@ -82,12 +89,12 @@ class TreeUndo:
                 if directory is top and name and listed.name != name:
                     await self._remove_temporary(parent, listed.name)
                     continue
-                known = wanted if directory is top and name else None
-                if below := await self._visit(directory, listed.name, known):
+                known = (wanted, before) if directory is top and name else (None, None)
+                if below := await self._visit(directory, listed.name, *known):
                     stack.append(below)
 
     async def _visit(
-        self, directory: _Directory, name: bytes, wanted: Attr | None
+        self, directory: _Directory, name: bytes, wanted: Attr | None, before: Attr | None
     ) -> _Directory | None:
         """Remove an entry if it is the job's; return it if it is a directory to descend into."""
         if await self._remove_temporary(directory.ino, name):
@@ -98,17 +105,24 @@ class TreeUndo:
         existing = await _found(self._entries.find(directory.ino, name))
         if existing is None:
             return None
-        is_new = wanted is not None and existing.btime_ns in self._born_ns
+        if directory.before:
+            before = await EntryCopier(self._files, None).find(directory.before, name)
+        is_known = before is not None or bool(directory.before)
+        existed = before is not None and stat.S_IFMT(before.mode) == stat.S_IFMT(existing.mode)
+        is_new = wanted is not None and existing.btime_ns in self._born_ns and not existed
         if stat.S_ISDIR(existing.mode):
             source = wanted.ino if wanted is not None and stat.S_ISDIR(wanted.mode) else 0
-            return _Directory(directory.ino, name, existing.ino, source, is_new and bool(source))
-        if not directory.is_new:
+            below = _Directory(directory.ino, name, existing.ino, source, is_new and bool(source))
+            below.before = before.ino if before and existed else 0
+            return below
+        if existed or not (directory.is_new or is_known):
             return None
         # The job also links to unchanged originals, which keep their other names.
-        if wanted and _contents(wanted) == _contents(existing) and (is_new or existing.nlink > 1):
+        is_copy = wanted is not None and contents_of(wanted) == contents_of(existing)
+        if is_copy and (is_new or existing.nlink > 1 or is_known):
             await self._remove(self._files.unlink(directory.ino, name, caller=self._caller))
         else:
-            self.kept += 1
+            self.kept += directory.is_new
         return None
 
     async def _leave(self, directory: _Directory) -> None:
@@ -145,7 +159,3 @@ async def _found(lookup: Awaitable[_T]) -> _T | None:
         if error.errno not in _GONE | _STAYS:
             raise
         return None
-
-
-def _contents(attr: Attr) -> tuple[object, ...]:
-    return stat.S_IFMT(attr.mode), attr.size, attr.mtime_ns, attr.target, attr.rdev

@@ -8,6 +8,7 @@ quotas             divides quota limits among shards and monitors soft limits
 quota_job          the job that enables or removes a quota
 quota_commands     the commands for quotas
 tree_jobs          the jobs that clone and restore directory trees
+undo_snapshots     keeps what a snapshot restore replaces
 shard_growth       the job that adds metadata shards
 shard_commands     the commands that list and add shards
 """

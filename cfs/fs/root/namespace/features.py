@@ -14,6 +14,7 @@ from cfs.fs.root.namespace.shard_growth import Lock, ShardGrowth
 from cfs.fs.root.namespace.snapshot_commands import SnapshotCommands
 from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.namespace.tree_jobs import Connect, TreeJobs
+from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.net.workers import Worker
@@ -79,8 +80,9 @@ class Namespace:
         ]
         self.trees: TreeJobs | None = None
         if connect is not None:
+            undo = UndoSnapshots(replica, snapshots)
             self.trees = trees = TreeJobs(
-                replica=replica, jobs=jobs, connect=connect, quotas=self.quota_commands
+                replica=replica, jobs=jobs, connect=connect, undo=undo, quotas=self.quota_commands
             )
             clients = Duty(Worker("job-clients"), trees.host_clients, Scope.NODE)
             self.features.append(

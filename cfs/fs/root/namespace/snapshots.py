@@ -47,6 +47,8 @@ SWITCH_S = 60.0
 """How long taking a snapshot at a secondary site waits for replicated changes to be applied."""
 REMEMBER_ATTEMPTS = 20
 REMEMBER_PAUSE_S = 0.05
+UNDO_TAG = "restore/"
+"""The start of the tag of an undo snapshot, which expires once its job no longer needs it."""
 
 
 class Snapshots:
@@ -204,6 +206,8 @@ class Snapshots:
                 await self._replica.propose(commands.SettleSnapshot(epoch=epoch, ready=False))
         deleted = await self.binding.deleted(local=local)
         expired = snapshots.expired(state, local=local, deleted=deleted)
+        ready = snapshots.ready(state, local=local)
+        expired += [snapshot for snapshot in ready if snapshot.schedule.startswith(UNDO_TAG)]
         for old in () if restore_hold.is_held(state) else expired:
             if self._read_by(old.epoch):
                 continue

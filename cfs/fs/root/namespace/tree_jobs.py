@@ -2,10 +2,12 @@
 
     spec    source, parent, name, path, restore, remove, caller (uid, gid, groups; none: root)
     cursor  `cfs.fs.client.tree_copy.Cursor`
-    result  files, bytes, directories, removed, unchanged; locked, if there are such files
+    result  files, bytes, directories, removed, unchanged; locked and unreadable, if there are such
+            files
 
-An `abort` job cancels one of those and removes its work (`cfs.fs.client.tree_undo`). Its spec adds
-the fields of `AbortSpec`, and its result has `removed` and `kept`.
+An `abort` job cancels one of those, removes its work (`cfs.fs.client.tree_undo`), and puts back
+what it has replaced (`undo_snapshots`, `cfs.fs.client.put_back`). Its spec adds the fields of
+`AbortSpec`. Its result has `removed` and `kept`, and with an undo snapshot `restored`.
 
 The root leader does the work as a client of its own cluster, with the permissions of the requesting
 user. Any user can start such a job through a mount (`cfs.fs.gateway.fuse.kernel.controls`) and
@@ -17,6 +19,7 @@ from __future__ import annotations
 
 import gc
 import os
+import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, Protocol
@@ -28,17 +31,23 @@ import trio
 from cfs.core import levels
 from cfs.core.api import admin, root
 from cfs.core.api.cluster import Role
-from cfs.core.api.meta import Caller
+from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.methods import ROOT_JOB, ROOT_JOB_CONTROL, ROOT_TAKE
+from cfs.core.api.snapshots import Snapshot
 from cfs.core.api.trees import CloneTree, ControlJob, GetJob
 from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused, Unavailable
 from cfs.core.root.jobs import is_over
 from cfs.core.root.records import JobRecord, JobState
+from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
-from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of, slot_of_epoch
+from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of, slot_of_epoch, snapshot_ino
+from cfs.fs.client.put_back import PutBack
+from cfs.fs.client.source_check import SourceCheck
 from cfs.fs.client.trash import TRASH
-from cfs.fs.client.tree_copy import TreeCopy, count
+from cfs.fs.client.tree_copy import Guard, TreeCopy, count
 from cfs.fs.client.tree_undo import TreeUndo
+from cfs.fs.display.escaping import stored_path
+from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
 from cfs.fs.root.runtime.jobs.commands import control
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.runner import Jobs
@@ -109,8 +118,10 @@ class TreeJobs:
         replica: RootReplica,
         jobs: Jobs,
         connect: Connect,
+        undo: UndoSnapshots,
         quotas: FormerQuotas | None = None,
     ) -> None:
+        self._undo_snapshots = undo
         self._quotas = quotas
         self._replica = replica
         self._jobs = jobs
@@ -140,20 +151,21 @@ class TreeJobs:
             await trio.sleep_forever()
 
     def reads(self, epoch: int) -> int:
-        """Return the number of a background job that is reading a snapshot, or 0."""
-        active = [job for kind in KINDS for job in self._jobs.active(kind)]
-        return next(
-            (
-                job.number
-                for job in active
-                if job.spec["source"] >= SNAPSHOT_BIT
-                and slot_of(job.spec["source"]) == slot_of_epoch(epoch)
-            ),
-            0,
-        )
+        """Return the number of an unfinished job that needs a snapshot, or 0."""
+        for job in (job for kind in KINDS for job in self._jobs.active(kind)):
+            source, undo = job.spec["source"], self._undo_snapshots.of(_subject_of(job))
+            is_source = source >= SNAPSHOT_BIT and slot_of(source) == slot_of_epoch(epoch)
+            if is_source or (undo is not None and undo.epoch == epoch):
+                return job.number
+        return 0
 
     def _is_active(self, number: int) -> bool:
         return any(job.number == number for kind in KINDS for job in self._jobs.active(kind))
+
+    def _abort_of(self, number: int) -> int:
+        """Return the number of the unfinished abort of a job, or 0."""
+        aborts = self._jobs.active(ABORT)
+        return next((abort.number for abort in aborts if _subject_of(abort) == number), 0)
 
     # --- running
 
@@ -166,28 +178,48 @@ class TreeJobs:
             message = f"{spec.path}: {os.strerror(error.errno)} ({error})"
             raise FsError(error.errno, message) from error
 
+    def _new_copy(
+        self, files: Files, spec: TreeSpec, context: JobContext, guard: Guard | None
+    ) -> TreeCopy:
+        async def restore_quota(former: int, directory: int) -> None:
+            if self._quotas is not None and spec.restore:
+                await files.sync()
+                await self._quotas.restore(former, directory, anywhere=spec.caller is None)
+
+        return TreeCopy(
+            files,
+            restore=spec.restore,
+            remove=spec.remove,
+            caller=_caller_of(spec),
+            mark=b"%d-%d" % (context.number, files.client.session.id),
+            pace=context.pace,
+            working=lambda number: number != context.number and self._is_active(number),
+            never_in_place=files.beside_exclusive,
+            restore_quota=restore_quota,
+            guard=guard,
+        )
+
+    async def _keep_target(self, files: Files, number: int, spec: TreeSpec) -> None:
+        """Take the undo snapshot of a restore, unless it replaces at most a file by a file."""
+        entries = EntryCopier(files, _caller_of(spec))
+        target = await (
+            entries.find(spec.parent, spec.name) if spec.name else entries.attr(spec.parent)
+        )
+        if target is None or self._undo_snapshots.of(number) is not None:
+            return
+        are_trees = [stat.S_ISDIR(attr.mode) for attr in (await files.getattr(spec.source), target)]
+        if any(are_trees):
+            scope = target.ino if all(are_trees) else spec.parent
+            path = stored_path(os.fsdecode(await files.path_of(scope)))
+            await self._undo_snapshots.take(number, scope=scope, path=path)
+
     async def _run(self, job: Job, spec: TreeSpec, context: JobContext) -> dict[str, Any]:
-        caller = Caller(*spec.caller) if spec.caller is not None else None
+        caller = _caller_of(spec)
+        is_rollback = spec.restore and spec.source >= SNAPSHOT_BIT
         async with self.client() as files, open_tasks() as tasks:
             context.message = spec.path
             quotas = self._quotas if spec.restore else None
-
-            async def restore_quota(former: int, directory: int) -> None:
-                if quotas is not None:
-                    await files.sync()
-                    await quotas.restore(former, directory, anywhere=caller is None)
-
-            copy = TreeCopy(
-                files,
-                restore=spec.restore,
-                remove=spec.remove,
-                caller=caller,
-                mark=b"%d-%d" % (job.number, files.client.session.id),
-                pace=context.pace,
-                working=lambda number: number != job.number and self._is_active(number),
-                never_in_place=files.beside_exclusive,
-                restore_quota=restore_quota,
-            )
+            copy = self._new_copy(files, spec, context, SourceCheck(files) if is_rollback else None)
 
             async def count_entries() -> None:
                 context.total = await count(files, spec.source, caller)
@@ -196,6 +228,8 @@ class TreeJobs:
             if context.cursor:
                 await copy.resume(context.cursor)
             else:
+                if is_rollback:
+                    await self._keep_target(files, job.number, spec)
                 source = await files.getattr(spec.source)
                 if quotas is not None and source.project and source.nlink:
                     await quotas.restore_above(spec.parent)
@@ -207,6 +241,8 @@ class TreeJobs:
                     checkpoint_at = trio.current_time()
             await self._checkpoint(files, copy, context)
             tasks.cancel_scope.cancel()
+        if not self._abort_of(job.number):
+            await self._undo_snapshots.delete(job.number)
         done = copy.cursor.done
         context.total = context.done
         return {
@@ -216,13 +252,13 @@ class TreeJobs:
             "removed": done.removed,
             "unchanged": done.unchanged,
             **({"locked": done.locked} if done.locked else {}),
+            **({"unreadable": done.spared} if done.spared else {}),
         }
 
     async def _abort(self, job: Job) -> int:
         levels.require(levels.RESTORE_HOLD, self._replica.require().level, "aborting a job")
-        for running in self._jobs.active(ABORT):
-            if running.spec.get("job") == job.number:  # a repeated request
-                return running.number
+        if running := self._abort_of(job.number):  # a repeated request
+            return running
         if job.kind == ABORT or is_over(job):
             raise Refused(f"job {job.number} ({job.kind}) is no unfinished clone or restore")
         last_ms = self._replica.now_ms() if job.state == JobState.RUNNING else job.updated_ms
@@ -239,17 +275,42 @@ class TreeJobs:
         if self._jobs.is_stopping(KINDS):
             raise Unavailable(f"job {span.job} is stopping")
         context.message = spec.path
+        snapshot = self._undo_snapshots.of(span.job)
         async with self.client() as files:
+            before = None if snapshot is None else await _target_in(files, snapshot, spec)
             undo = TreeUndo(
                 files,
-                caller=Caller(*spec.caller) if spec.caller is not None else None,
+                caller=_caller_of(spec),
                 number=span.job,
                 born_ns=range(span.since_ms * 10**6, span.until_ms * 10**6),
                 pace=context.pace,
             )
-            await undo.run(spec.source, spec.parent, spec.name)
+            await undo.run(spec.source, spec.parent, spec.name, before)
+            result: dict[str, Any] = {"removed": undo.removed, "kept": undo.kept}
+            if before is not None:
+                result["restored"], kept = await self._put_back(files, before, spec, context)
+                result["kept"] += kept
             await files.sync()
-        return {"removed": undo.removed, "kept": undo.kept}
+        await self._undo_snapshots.delete(span.job)
+        return result
+
+    async def _put_back(
+        self, files: Files, before: Attr, spec: TreeSpec, context: JobContext
+    ) -> tuple[int, int]:
+        """Revert a restore to its undo snapshot; count the restored and the kept entries."""
+        guard = PutBack(
+            files,
+            caller=_caller_of(spec),
+            source=await files.getattr(spec.source),
+            parent=spec.parent,
+            remove=spec.remove,
+        )
+        copy = self._new_copy(files, msgspec.structs.replace(spec, remove=False), context, guard)
+        await copy.begin(before.ino, spec.parent, spec.name)
+        while await copy.step():
+            context.done = copy.cursor.done.entries
+        done = copy.cursor.done
+        return done.files + done.directories, guard.kept + done.locked
 
     @staticmethod
     async def _checkpoint(files: Files, copy: TreeCopy, context: JobContext) -> None:
@@ -368,6 +429,23 @@ async def _free_client() -> None:
     """
     await trio.lowlevel.checkpoint()
     gc.collect()
+
+
+async def _target_in(files: Files, undo: Snapshot, spec: TreeSpec) -> Attr | None:
+    """Return the target of a restore as it is in the undo snapshot."""
+    top = await files.getattr(snapshot_ino(slot_of_epoch(undo.epoch), undo.scope))
+    if spec.name and undo.scope == spec.parent:
+        return await EntryCopier(files, None).find(top.ino, spec.name)
+    return top
+
+
+def _subject_of(job: JobRecord) -> int:
+    """Return a job's number or, for an abort, that of the job that it aborts."""
+    return int(job.spec.get("job", job.number))
+
+
+def _caller_of(spec: TreeSpec) -> Caller | None:
+    return Caller(*spec.caller) if spec.caller is not None else None
 
 
 def _is_owned_by(job: JobRecord, caller: Caller | None) -> bool:

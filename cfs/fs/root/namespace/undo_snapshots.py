@@ -1,0 +1,69 @@
+"""Keeps what an unfinished snapshot restore has replaced, so that an abort can put it back.
+
+This *undo snapshot* is a local one with the tag `restore/JOB`. It is deleted when the restore or
+its abort ends. After a cancellation or a crash, the worker in `snapshots` deletes it.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+
+import trio
+
+from cfs.core import levels
+from cfs.core.api.snapshots import Snapshot
+from cfs.core.errors import Refused
+from cfs.core.root import commands, snapshots
+from cfs.fs.root.namespace.snapshots import UNDO_TAG, Snapshots
+from cfs.fs.root.runtime.replica import RootReplica
+
+REST = 10
+"""The pause after taking an undo snapshot, as a multiple of the time that it took.
+
+Any user can start restores, and each snapshot blocks all writers for a moment.
+"""
+REST_S_MAX = 10.0
+
+
+class UndoSnapshots:
+    """Takes, finds and deletes undo snapshots on the root leader."""
+
+    def __init__(self, replica: RootReplica, taker: Snapshots) -> None:
+        self._replica = replica
+        self._taker = taker
+        self._turn = trio.Lock()
+        self._rested_at = 0.0
+
+    def of(self, job: int) -> Snapshot | None:
+        """Return the undo snapshot of a restore job, if it has one."""
+        ready = snapshots.ready(self._replica.state, local=True)
+        return next((one for one in ready if one.schedule == f"{UNDO_TAG}{job}"), None)
+
+    async def take(self, job: int, *, scope: int, path: str) -> None:
+        """Take a job's undo snapshot, if the feature level has them. Raises Refused, Retryable."""
+        if self._replica.require().level < levels.UNDO_SNAPSHOTS:
+            return
+        async with self._turn:
+            await trio.sleep_until(self._rested_at)
+            began, name, tag = trio.current_time(), self._free_name(job), f"{UNDO_TAG}{job}"
+            try:
+                await self._taker.take(name, scope=scope, path=path, schedule=tag, local=True)
+            except Refused as error:
+                raise Refused(
+                    f"{path} is unchanged, because no snapshot of its files can be taken: {error}"
+                ) from error
+            finally:
+                now = trio.current_time()
+                self._rested_at = now + min(REST_S_MAX, REST * (now - began))
+
+    async def delete(self, job: int) -> None:
+        """Delete the undo snapshot of a restore job, if it has one."""
+        if (snapshot := self.of(job)) is not None:
+            await self._replica.propose(commands.DeleteSnapshot(epoch=snapshot.epoch))
+
+    def _free_name(self, job: int) -> str:
+        state, stem = self._replica.state, f"before-restore-{job}"
+        records = (*snapshots.read_snapshots(state), *snapshots.read_snapshots(state, local=True))
+        taken = {record.snapshot.name for record in records}
+        names = (f"{stem}.{number}" if number > 1 else stem for number in count(1))
+        return next(name for name in names if name not in taken)
