@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from tests.sim.trace import Trace
 
 END, RESET = b"", None
+PACKET_BYTES = 4096
+"""The size of the pieces in which data crosses a link with a limited rate."""
 
 
 class SimPipe(memory.Pipe):
@@ -48,7 +50,9 @@ class SimPipe(memory.Pipe):
     def put(self, piece: Any) -> None:
         piece = bytes(piece)
         self.network.sent(self, piece)
-        self._send(piece)
+        step = PACKET_BYTES if self.network.rate_of(self) else max(1, len(piece))
+        for at in range(0, max(1, len(piece)), step):
+            self._send(piece[at : at + step])
 
     def end(self) -> None:
         self._send(END)
@@ -57,6 +61,8 @@ class SimPipe(memory.Pipe):
         if self.dropping:
             return
         due = max(self.last_due, self.network.now() + self.network.delay(self.source, self.target))
+        if piece and (rate := self.network.rate_of(self)):
+            due += len(piece) / rate
         self.last_due = due
         self.flight.append((due, piece))
         self.flight_bytes += len(piece or b"")
@@ -178,6 +184,8 @@ class Network:
         self.opened = trio.lowlevel.ParkingLot()
         self.slow: dict[tuple[str, str], float] = {}
         """Injected network latency in seconds, by (source host, target host)."""
+        self.rates: dict[tuple[str, str], float] = {}
+        """The bytes per second of each connection, by (source host, target host)."""
         self.base_s = 0.0003
         self.jitter_s = 0.0005
         self.bytes = 0
@@ -188,6 +196,9 @@ class Network:
     def delay(self, source: str, target: str) -> float:
         more = self.slow.get((source, target), 0.0)
         return self.base_s + self.jitter_s * self.rng.random() + more * self.rng.random()
+
+    def rate_of(self, pipe: SimPipe) -> float:
+        return self.rates.get((pipe.source, pipe.target), 0.0)
 
     def sent(self, pipe: SimPipe, piece: bytes) -> None:
         self.bytes += len(piece)

@@ -8,7 +8,7 @@ import pytest
 from tests.sim.test_sim import sim
 from tests.unit.seeds import commit_seed
 
-SAMPLE = ("deduplication", "tier removal", "replication", "prune")
+SAMPLE = ("deduplication", "tier removal", "replication", "prune", "snapshot restore")
 
 
 def require_success(*arguments):
@@ -31,6 +31,11 @@ def test_clocks_that_were_behind_do_not_empty_the_trash():
 
 def test_a_tier_is_removed_with_the_data_of_a_metadata_backup():
     require_success("--deleters", "tier removal after rechunking", "--doubts", "none")
+
+
+def test_aborted_and_repeated_restores_and_a_slow_link():
+    names = ("aborted snapshot restore", "second metadata restore", "replication over a slow link")
+    require_success("--deleters", *names, "--doubts", "none")
 
 
 def test_the_design_page_names_existing_modules():

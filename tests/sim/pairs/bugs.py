@@ -14,11 +14,16 @@ from msgspec.structs import replace
 from cfs.cli.commands import backup_restore
 from cfs.core.api.backup import Expected
 from cfs.fs.backup import marks, prune, reconcile
+from cfs.fs.client.source_check import SourceCheck
+from cfs.fs.membership.trusted_clock import TrustedClock
+from cfs.fs.recovery import restore
 from cfs.fs.root.backups import scheduler
+from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
 from cfs.fs.root.sites.chunks import Chunks
 from cfs.fs.root.sites.missing import MissingData
 from cfs.fs.root.sites.source import Source
 from cfs.fs.root.storage.segments.retained import Retained
+from cfs.net.pool import Pool
 from tests.sim.bugs import bug
 
 
@@ -123,3 +128,31 @@ def empty_destination_accepted() -> None:
 def future_backup_stops_schedule() -> None:
     assert hasattr(scheduler, "past_ms")
     scheduler.past_ms = lambda stored_ms, _now_ms: stored_ms
+
+
+# --- restores, clocks and slow links
+
+
+@bug("a restore replaces intact files with lost data", "snapshot restore", "damaged", pairs=True)
+def restore_trusts_snapshot() -> None:
+    SourceCheck.may_replace = _returning(True)  # type: ignore[method-assign]
+
+
+@bug("an abort leaves the replaced files", "aborted snapshot restore", "none", pairs=True)
+def restore_keeps_no_undo() -> None:
+    UndoSnapshots.take = _returning(None)  # type: ignore[method-assign]
+
+
+@bug("a second restore has an older map", "second metadata restore", "none", pairs=True)
+def restores_share_an_epoch() -> None:
+    restore._next_epoch = lambda epoch: epoch + restore.COUNTER_SKIP
+
+
+@bug("a mount dates files by its own clock", "lifecycle rules", "clock behind", pairs=True)
+def files_dated_locally() -> None:
+    TrustedClock.file_time_ns = lambda self: self._wall.time_ns()  # type: ignore[method-assign]
+
+
+@bug("slow site reads time out", "replication over a slow link", "none", pairs=True)
+def slow_site_reads_time_out() -> None:
+    Pool.data_at = 0.0  # type: ignore[assignment,method-assign]

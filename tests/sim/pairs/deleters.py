@@ -12,11 +12,13 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import product
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from cfs.core.root import audit, snapshots
+from cfs.core.root.records import get_counters
 from tests.sim.pairs import mishaps, steps
 from tests.sim.pairs.mishaps import DAY_NS
 from tests.sim.pairs.rig import MIRRORED, Rig, Violation
@@ -82,6 +84,10 @@ async def _live_blocks(rig: Rig) -> set[Any]:
     return rig.promises.current()
 
 
+async def _inode_numbers(rig: Rig) -> set[Any]:
+    return set((await steps.inodes(rig)).values())
+
+
 async def _chunks_of_writers(rig: Rig) -> set[Any]:
     """Deduplication discards the writer's copy, so a scenario is done once it has written one."""
     return set() if len(set(rig.promises.live.values())) < len(rig.promises.live) else {"copy"}
@@ -132,6 +138,41 @@ async def _change_profile(rig: Rig) -> bool:
 async def _keep_days(rig: Rig) -> bool:
     await rig.primary.command("set", name="audit_days", value=1)
     return True
+
+
+async def _write_dated(rig: Rig) -> bool:
+    """Write through a mount, whose clock must not make the file look old to a lifecycle rule."""
+
+    async def work(files: Any) -> int:
+        await files.write_file("/dated", b"new", sync=True)
+        return (await files.walk("/dated")).mtime_ns
+
+    age_s = steps.true_time_s(rig) - await rig.primary.client(work) / 1e9
+    rig.require(age_s < 60, f"a new file is {age_s:.0f} s old")
+    return True
+
+
+async def _replicate_slowly(rig: Rig) -> bool:
+    """Replicate a file over a link on which one read takes longer than any timeout."""
+    assert rig.secondary is not None
+    hosts = product(rig.primary.cluster.machines, rig.secondary.cluster.machines)
+    rig.network.rates = dict.fromkeys(hosts, 8 << 10)
+    await steps.write(rig, 20)
+    rig.require(await rig.catch_up(90), "the secondary does not catch up over a slow link")
+    rig.network.rates = {}
+    return True
+
+
+async def _restore_twice(rig: Rig) -> bool:
+    """Restore a metadata backup again after the first restore has given out newer maps."""
+    await mishaps.back_up_metadata(rig)
+    await mishaps.restore_metadata(rig)
+    await steps.add_shard(rig)
+    await mishaps.restore_metadata(rig)
+    root = rig.primary.cluster.root_server().replica.state
+    followed = {node.node.process.view.epoch for node in rig.primary.cluster.storages()}
+    rig.require(max(followed) <= get_counters(root).epoch, "the nodes follow the first restore")
+    return await mishaps.release(rig)
 
 
 # --- the other copy
@@ -228,6 +269,9 @@ DELETERS = {
         (_first(steps.delete), _first(steps.append), steps.add_secondary),
         _secondary_segments,
     ),
+    "replication over a slow link": Deleter(
+        (steps.add_secondary, _replicate_slowly), (_first(steps.delete),), _secondary_segments
+    ),
     "replication of keys": Deleter(
         _TWO_SITES,
         (_first(steps.delete), steps.add_secondary, steps.add_secondary, steps.rotate_key),
@@ -268,12 +312,27 @@ DELETERS = {
         _live_blocks,
         waits_for_release=False,
     ),
+    "aborted snapshot restore": Deleter(
+        (_FILE, _FILE, _FILE, steps.take_snapshot, _first(steps.overwrite), _FILE),
+        (steps.abort_restore,),
+        _inode_numbers,
+        waits_for_release=False,
+    ),
+    "path restore": Deleter(
+        (_FILE, _FULL_BACKUP),
+        (steps.restore_path,),
+        _chunks_of_writers,
+        damage=partial(mishaps.damage_backup, folder="packs"),
+        cut_off=mishaps.cut_off,
+        waits_for_release=False,
+    ),
+    "second metadata restore": Deleter((_FILE, _FILE, _restore_twice), (_first(steps.delete),)),
     "trash expiry": Deleter(
         (_FILE, _FILE, steps.enable_trash), (steps.delete,), _trash, expires=True
     ),
     "lifecycle rules": Deleter(
         (_FILE, _VERSION, _VERSION, _VERSION),
-        (_VERSION, steps.apply_lifecycle),
+        (_VERSION, _write_dated, steps.apply_lifecycle),
         _versions,
         expires=True,
     ),

@@ -213,8 +213,11 @@ class Rig:
     async def _look(self, place: str) -> tuple[set[int], bool]:
         """Return a place's promised blocks, and whether it has a backup that lacks nothing."""
         if place == BACKUPS:
-            backups = (await self.backups()).values()
+            by_number = await self.backups()
+            backups = by_number.values()
             found = set().union(*(blocks for blocks, _ in backups))
+            if by_number:  # a block that a rollback has revived counts from its next backup
+                found &= self.ledger.intact[place] | by_number[max(by_number)][0]
             return found & self.ledger.promised(place), any(whole for _, whole in backups)
         site = next(site for site in self.sites if site.name == place)
         live, found = await survey.of_site(site, self.ledger)

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from cfs.core.root import snapshots
+from cfs.fs.root.namespace.snapshots import UNDO_TAG
 from tests.sim.engine import simulate
 from tests.sim.machine import causes
 from tests.sim.pairs import mishaps, protections, shell, steps
@@ -58,7 +60,10 @@ FEATURES = {
         (steps.put_version, steps.put_version, steps.put_version),
         (steps.put_version, steps.delete_object, steps.apply_lifecycle, mishaps.check_locks),
     ),
-    "snapshot restore": Feature((steps.take_snapshot, steps.overwrite, steps.restore_snapshot)),
+    "snapshot restore": Feature(
+        (steps.take_snapshot, steps.overwrite, steps.restore_snapshot),
+        (steps.overwrite, steps.abort_restore),
+    ),
     "path restore": Feature(
         (steps.back_up, steps.restore_path), (steps.restore_path_during_prune, steps.restore_path)
     ),
@@ -152,6 +157,8 @@ async def finish(rig: Rig) -> None:
     await rig.check()
     await protections.check_replica(rig)
     protections.check_audit(rig)
+    local = snapshots.ready(rig.primary.cluster.root().state, local=True)
+    rig.require(not any(s.schedule.startswith(UNDO_TAG) for s in local), "an undo snapshot stays")
 
 
 def warm_up(tracing: Callable[..., Trace]) -> None:

@@ -107,12 +107,16 @@ class Site:
             return False
         return await self.follow(number)
 
+    async def wait_for(self, number: int) -> bool:
+        """Wait a while for a job; return whether it has succeeded."""
+        with trio.move_on_after(JOB_S):
+            while self.job_state(number) == "running":  # noqa: ASYNC110 - polls the cluster
+                await trio.sleep(0.1)
+        return self.job_state(number) == "done"
+
     async def follow(self, number: int) -> bool:
         """Wait for a job, and cancel it if it fails or stalls; return whether it has succeeded."""
-        with trio.move_on_after(JOB_S):
-            while self._job_state(number) == "running":  # noqa: ASYNC110 - polls the cluster
-                await trio.sleep(0.1)
-        if self._job_state(number) == "done":
+        if await self.wait_for(number):
             return True
         with contextlib.suppress(CfsError):
             await self.command("job_control", id=number, action="cancel")
@@ -130,7 +134,7 @@ class Site:
             for segment, _, entry in committer.disk.index.after(b"", 0)
         ]
 
-    def _job_state(self, number: int) -> str:
+    def job_state(self, number: int) -> str:
         return str(self.cluster.root_server().jobs.find(number).state.value)
 
     def _machine(self, role: str) -> Machine:

@@ -16,7 +16,7 @@ import trio
 
 from cfs.core.api.quota import TREE
 from cfs.core.api.trees import CloneTree
-from cfs.core.errors import CfsError, Refused
+from cfs.core.errors import CfsError, FsError, Refused
 from cfs.core.ids import ROOT_INO
 from tests.sim.clocks import EPOCH_NS
 from tests.sim.pairs import protections, survey
@@ -279,20 +279,66 @@ async def schedule_snapshots(rig: Rig) -> bool:
     return True
 
 
-async def restore_snapshot(rig: Rig) -> bool:
+async def restore_snapshot(rig: Rig, *, abort: bool = False) -> bool:
     """Roll the files back to a snapshot, and then the S3 bucket, whose versions must survive."""
     if not rig.promises.snapshots:
         return False
     name, tree = rig.rng.choice(list(rig.promises.snapshots.items()))
     remove = rig.rng.random() < 0.5
-    done = await _copy_tree(rig, f"/.snapshots/{name}{TOP}", TOP, restore=True, remove=remove)
-    rig.require(done, f"the restore of {name} failed")
-    _replace_files(rig, tree if remove else rig.promises.live | tree)
+    before = await inodes(rig)
+    source, rate = f"/.snapshots/{name}{TOP}", 2048 if abort else None
+    job = await _start_copy(rig, source, TOP, restore=True, remove=remove, rate=rate)
+    if abort or not await rig.primary.wait_for(job):
+        rig.require(abort or rig.s3.unreachable, f"the restore of {name} failed")
+        if await _aborted(rig, job, before):
+            return abort
+    after, old = await inodes(rig), dict(rig.promises.live)
+    changed = [path for path in tree if path in old and old[path] != tree[path]]
+    spared = {path: old[path] for path in changed if before[path] == after[path]}
+    _replace_files(rig, (tree if remove else old | tree) | spared)
+    damaged = rig.ledger.damaged[rig.primary.name]
+    rig.require(damaged or not spared, f"{sorted(spared)} are not restored")
+    if damaged and not rig.s3.unreachable:
+        live = await rig.primary.client(lambda files: survey.read_tree(files, rig.ledger, TOP))
+        for path in set(changed) - spared.keys():
+            lost = {b for b, found in zip(tree[path], live[path], strict=True) if found is None}
+            rig.require(lost <= set(old[path]), f"{path} was replaced with unreadable data")
     if protections.S3_BUCKET in rig.promises.protections:
         # As a write through a mount does, the restore replaces a current version that has no lock.
         rig.promises.versions[:] = [version for version in rig.promises.versions if version.locked]
         await _copy_tree(rig, f"/.snapshots/{name}/{BUCKET}", f"/{BUCKET}", restore=True)
     return True
+
+
+async def abort_restore(rig: Rig) -> bool:
+    """Abort the rollback to a snapshot halfway, after which the files must be as they were."""
+    return await restore_snapshot(rig, abort=True)
+
+
+async def _aborted(rig: Rig, job: int, before: dict[str, int]) -> bool:
+    """Abort a restore once it has changed a file or stalled; return False if it ends first."""
+    site = rig.primary
+    for _ in range(10):
+        if await inodes(rig) != before or site.job_state(job) != "running":
+            break
+        await trio.sleep(0.5)
+    with contextlib.suppress(Refused):
+        abort = (await site.command("job_control", id=job, action="abort"))["job"]["id"]
+        rig.require(await site.follow(abort) or site.job_state(job) == "done", "the abort failed")
+    return site.job_state(job) != "done"
+
+
+async def inodes(rig: Rig) -> dict[str, int]:
+    """Return the inode numbers of the expected files that exist."""
+
+    async def work(files: Any) -> dict[str, int]:
+        found = {}
+        for path in rig.promises.live:
+            with contextlib.suppress(FsError):
+                found[path] = (await files.walk(path)).ino
+        return found
+
+    return await rig.primary.client(work)
 
 
 async def clone(rig: Rig) -> bool:
@@ -336,9 +382,23 @@ async def undelete(rig: Rig) -> bool:
     return True
 
 
-async def _copy_tree(
-    rig: Rig, source: str, target: str, *, restore: bool = False, remove: bool = False
-) -> bool:
+async def _copy_tree(rig: Rig, source: str, target: str, *, restore: bool = False) -> bool:
+    try:
+        return await rig.primary.follow(await _start_copy(rig, source, target, restore=restore))
+    except CfsError as error:
+        rig.trace.line(f"{source} is not copied: {error}")
+        return False
+
+
+async def _start_copy(
+    rig: Rig,
+    source: str,
+    target: str,
+    *,
+    restore: bool,
+    remove: bool = False,
+    rate: int | None = None,
+) -> int:
     async def start(files: Any) -> int:
         directory, name = posixpath.split(target)
         request = CloneTree(
@@ -349,14 +409,11 @@ async def _copy_tree(
             restore=restore,
             remove=remove,
             caller=None,
+            rate=rate,
         )
         return (await files.take_tree(request))["id"]
 
-    try:
-        return await rig.primary.follow(await rig.primary.client(start))
-    except CfsError as error:
-        rig.trace.line(f"{source} is not copied: {error}")
-        return False
+    return await rig.primary.client(start)
 
 
 def _replace_files(rig: Rig, tree: Tree) -> None:
@@ -476,7 +533,7 @@ async def put_version(rig: Rig, *, key: str = "", locked: bool | None = None) ->
         return False
     key, blocks = key or rig.rng.choice("ab"), rig.ledger.new_blocks(1)
     locked = rig.rng.random() < 0.6 if locked is None else locked
-    until = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(_true_time_s(rig) + DAY_S))
+    until = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(true_time_s(rig) + DAY_S))
     lock = {"x_amz_object_lock_mode": "COMPLIANCE", "x_amz_object_lock_retain_until_date": until}
 
     async def work(files: Any) -> str:
@@ -532,5 +589,5 @@ async def _configure_bucket(s3: S3) -> None:
         await s3.require("PUT", "", query, f"<{element} {_XMLNS}>{contents}</{element}>".encode())
 
 
-def _true_time_s(rig: Rig) -> float:
+def true_time_s(rig: Rig) -> float:
     return EPOCH_NS / 1e9 + rig.clock.now + rig.days_passed * DAY_S
