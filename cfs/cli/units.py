@@ -12,6 +12,7 @@ import typer
 from cfs.cli.output.report import report
 from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused
+from cfs.fs.node.control_groups import groups_of, unit_of
 from cfs.fs.node.processes import ProcessError
 
 UNITS = {
@@ -25,7 +26,6 @@ BASE_DIRECTORY = Path("/var/lib/cfs")
 
 These are `meta`, `storage`, `client` and `gateway`.
 """
-CGROUPS = Path("/sys/fs/cgroup")
 Start = Annotated[bool, typer.Option("--start", help="Enable and start the systemd units.")]
 
 
@@ -58,15 +58,6 @@ def start(units: list[str], *, as_json: bool = False) -> None:
     report("started", message, as_json=as_json, units=units)
 
 
-def unit_of(pid: int) -> str:
-    """Return the system-level systemd service or mount unit that runs a process, or ""."""
-    group = next(iter(_control_groups(pid).values()), "")
-    unit = next((name for name in group.split("/") if name and not name.endswith(".slice")), "")
-    if not unit.endswith((".service", ".mount")) or unit.startswith("user@"):
-        return ""
-    return unit.removeprefix("_")  # systemd escapes names that could be taken for a controller's
-
-
 def reloads_by_remount(unit: str, pid: int) -> bool:
     """Return whether a unit has `pid` as its main process and runs `cfs remount` to reload."""
     return (
@@ -91,31 +82,16 @@ def reload(unit: str) -> int:
 
 def enter_unit_of(pid: int) -> None:
     """Move this process, and so its later children, into the control groups of another process."""
-    for hierarchy, group in _control_groups(pid).items():
+    for hierarchy, group in groups_of(pid).items():
         try:
             (hierarchy / group.lstrip("/") / "cgroup.procs").write_text(str(os.getpid()))
         except OSError as error:
             typer.echo(
-                f"! the new daemon runs outside of {unit_of(pid)} ({error.strerror}), and may be "
-                "stopped early at a shutdown; restart that unit when you can",
+                f"! the new daemon runs outside of {unit_of(pid) or group} ({error.strerror}), and "
+                "may be stopped early at a shutdown; restart that unit when you can",
                 err=True,
             )
             return
-
-
-def _control_groups(pid: int) -> dict[Path, str]:
-    """Return a process's cgroups in the hierarchies by which systemd tracks units: cgroups(7)."""
-    try:
-        lines = Path(f"/proc/{pid}/cgroup").read_text().splitlines()
-    except OSError:
-        return {}
-    groups = dict(line.split(":", 2)[1:] for line in lines)
-    hierarchies = {CGROUPS: "", CGROUPS / "unified": "", CGROUPS / "systemd": "name=systemd"}
-    return {
-        hierarchy: groups[controller]
-        for hierarchy, controller in hierarchies.items()
-        if controller in groups and (hierarchy / "cgroup.procs").exists()
-    }
 
 
 def _property(unit: str, name: str) -> str:

@@ -32,4 +32,4 @@ def deb(dist):
 @pytest.fixture(scope="session")
 def wheel(dist):
     """The wheel of the working tree."""
-    return next(dist.glob("*.whl"))
+    return next(dist.glob("cfs-*.whl"))

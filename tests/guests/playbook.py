@@ -45,9 +45,9 @@ class Playbook:
             for guest in machines
         }
 
-    def run(self, *options: str, succeeds: bool = True) -> str:
+    def run(self, *options: str, playbook: str = "site.yml", succeeds: bool = True) -> str:
         """Run the playbook inside the guests' network, and return its output."""
-        command = ["ansible-playbook", "--inventory", self._inventory(), *options, "site.yml"]
+        command = ["ansible-playbook", "--inventory", self._inventory(), *options, playbook]
         return self._run(command, TOP / "deploy/ansible", succeeds=succeeds)
 
     def make_deploy(self) -> str:

@@ -51,7 +51,7 @@ LEAST_ROLE = {
     "administrator": {
         "GET": "tokens audit audit.csv audit/verification",
         "POST": "nodes/remove site/failover settings snapshots/delete trash/retention tokens "
-        "tokens/revoke classes/assign",
+        "tokens/revoke upgrade/abort classes/assign",
     },
 }
 OPEN_VIEWS = ("overview", "nodes", "jobs", "sites", "gateways", "reduction", "classes")

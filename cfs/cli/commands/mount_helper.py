@@ -9,13 +9,14 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli import mount_options, units
+from cfs.cli import mount_options
 from cfs.cli.commands import mount
 from cfs.cli.mount_options import Options
 from cfs.core.errors import Refused
 from cfs.fs.gateway.fuse.attachment import others_allowed
 from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
 from cfs.fs.node.cache_settings import CacheSettings
+from cfs.fs.node.control_groups import unit_of
 from cfs.fs.node.daemons import daemons, is_connected
 from cfs.fs.node.discovery import client_in
 from cfs.fs.node.processes import ProcessError
@@ -57,7 +58,7 @@ def mount_helper(
             f"CFS cannot mount into the namespace {namespace}; run mount there with nsenter"
         )
     text = ",".join(options or ())
-    by_systemd = units.unit_of(os.getpid()).endswith(".mount")
+    by_systemd = unit_of(os.getpid()).endswith(".mount")
     parsed = mount_options.parse(text, sloppy=sloppy, seal=by_systemd, others=others_allowed())
     for option in parsed.ignored:
         typer.echo(f"mount.cfs: ignoring the unsupported option {option}", err=True)

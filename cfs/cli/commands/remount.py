@@ -26,6 +26,7 @@ from cfs.core.errors import Refused
 from cfs.fs.gateway import supervisor
 from cfs.fs.gateway.fuse.kernel.keeper import OUTAGE_S
 from cfs.fs.node import processes
+from cfs.fs.node.control_groups import unit_of
 from cfs.fs.node.daemons import Daemon, daemons, is_own
 from cfs.net import native
 
@@ -51,7 +52,7 @@ def remount(
     if not serving:
         raise Refused(f"no daemon serves {mountpoint}; see 'cfs mount --help'")
     old = serving[0]
-    if units.unit_of(os.getpid()).startswith("cfs-") and not is_own(old.pid):
+    if unit_of(os.getpid()).startswith("cfs-") and not is_own(old.pid):
         # The successor would run as root with arguments that another user has chosen.
         raise Refused(f"process {old.pid} is not root's daemon of {mountpoint}; see 'ps {old.pid}'")
     new = _replace(old)
@@ -68,12 +69,12 @@ def _replace(old: Daemon) -> int:
     """Start the new mount daemon in the old one's systemd unit, and return its pid."""
     if os.environ.get("MAINPID") == str(old.pid):  # this is the reload, with the service's output
         return _start_successor(old, None)
-    unit, own_unit = units.unit_of(old.pid), units.unit_of(os.getpid())
+    unit, own_unit = unit_of(old.pid), unit_of(os.getpid())
     # a remount by an earlier release has left the main process of cfs-mount in a login session
     service = unit or f"{units.UNITS[Role.CLIENT]}.service"
     if service != own_unit and units.reloads_by_remount(service, old.pid):
         return units.reload(service)
-    if unit and unit != own_unit:
+    if unit != own_unit:
         units.enter_unit_of(old.pid)
     return _start_successor(old, old.directory / "log" / "mount.log")
 

@@ -125,7 +125,12 @@ def failed(action: Action, error: object, arguments: Mapping[str, Any]) -> Actio
     detail = str(error)
     for secret in _secrets(arguments, _DEPTH_MAX, hidden=False):
         detail = detail.replace(secret, REDACTED)
-    return msgspec.structs.replace(action, outcome=FAILED, detail=_redact(detail, 1))
+    return msgspec.structs.replace(action, outcome=FAILED, detail=without_secrets(detail))
+
+
+def without_secrets(text: str) -> str:
+    """Remove the credentials from the URLs in a text."""
+    return str(_redact(text, 1))
 
 
 def bounded(action: Action) -> Action:

@@ -56,6 +56,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The last rollout in which the machine took part; `state` and `error` refer to it."""
     state: State = State.IDLE
     error: Annotated[str, msgspec.Meta(max_length=ERROR_MAX)] = ""
+    forced: bool = False
+    """Whether the rollback had to kill or replace a mount's daemon."""
 
 
 class Order(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -38,6 +38,7 @@ Process control
     processes      pid files; starting and stopping processes
     shard_supervisor  runs the shard processes of a metadata node
     crash          freezes and restarts a node for a drill
+    control_groups finds the systemd unit of a process
     daemons        finds the daemons of a mount point
     stopping       delays a node's shutdown until local mounts have flushed
 """

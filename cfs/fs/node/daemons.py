@@ -90,12 +90,17 @@ def normalized(arguments: list[str]) -> list[str]:
 
 def is_own(pid: int) -> bool:
     """Return whether a daemon belongs to this user and mount namespace, and serves a mount."""
+    return is_local(pid) and is_connected(pid)
+
+
+def is_local(pid: int) -> bool:
+    """Return whether a process belongs to this user and mount namespace."""
     try:
         status = Path(f"/proc/{pid}/status").read_bytes()
         here = Path(f"/proc/{pid}/ns/mnt").readlink() == Path("/proc/self/ns/mnt").readlink()
     except OSError:
         return False
-    return here and b"\nUid:\t%d\t" % os.getuid() in status and is_connected(pid)
+    return here and b"\nUid:\t%d\t" % os.getuid() in status
 
 
 def is_connected(pid: int) -> bool:

@@ -20,6 +20,7 @@ from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.node import logs
 from cfs.fs.node.configuration import LogSection
 from cfs.fs.node.version import VERSION
+from cfs.fs.upgrade.mounts import Mounts
 from cfs.fs.upgrade.packages import KEY, VERSIONS, Packages
 from cfs.fs.upgrade.relay import Relay
 from cfs.fs.upgrade.services import Services
@@ -52,7 +53,8 @@ def serve(base: Path) -> None:
         logs.configure(LogSection())
         LOG.info("process_start", role="upgrade", version=VERSION)
         packages = Packages(STATE_DIRECTORY / "download")
-        trial = Trial(RealStateFile(STATE_DIRECTORY / "state.json"), packages, Services())
+        file = RealStateFile(STATE_DIRECTORY / "state.json")
+        trial = Trial(file, packages, Services(), Mounts())
         trio.run(_Agent(Relay(base), packages, trial).run)
 
 
@@ -92,6 +94,7 @@ class _Agent:
             rollout=record.rollout,
             state=record.state,
             error=record.error,
+            forced=record.forced,
         )
         self._order = await self._relay.exchange(report)
         self._silent_since = trio.current_time()

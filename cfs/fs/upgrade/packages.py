@@ -10,6 +10,7 @@ Nothing in a package is parsed or run before its copy in a root-only directory i
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pwd
 import shutil
@@ -30,6 +31,18 @@ BUNDLE = "usr/lib/cfs"
 PACKAGE_BYTES_MAX = 1 << 30
 DPKG_S = 1800.0
 """The timeout of dpkg; long, because an interrupted dpkg needs an operator."""
+
+
+def program_of(version: str) -> Path:
+    """Return the `cfs` command of an unpacked version."""
+    return VERSIONS / version / "bin/cfs"
+
+
+def version_of(pid: int) -> str:
+    """Return the packaged version that a process runs; empty for any other process."""
+    with contextlib.suppress(OSError, ValueError):
+        return Path(f"/proc/{pid}/exe").readlink().relative_to(VERSIONS.resolve()).parts[0]
+    return ""
 
 
 def read_key(path: Path) -> bytes:

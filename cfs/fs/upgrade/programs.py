@@ -38,6 +38,11 @@ def run(*command: str | Path, timeout_s: float = QUICK_S, name: str = "", **opti
     return (done.stdout or "").strip()
 
 
+def unit_property(unit: str, name: str) -> str:
+    """Return a property of a systemd unit. Raises ProcessError."""
+    return run("systemctl", "show", "--value", f"--property={name}", "--", unit)
+
+
 def module_command(module: str) -> list[str]:
     """Return the command that runs a module of this version of CFS."""
     return [sys.executable, "-P", "-m", module]

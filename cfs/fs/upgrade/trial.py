@@ -10,6 +10,7 @@ The file is `Record` as a JSON object. The next release reads it, and may only a
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
 import msgspec
@@ -19,6 +20,7 @@ from cfs.core.errors import CfsError, Corrupt
 from cfs.core.formats import UNREADABLE
 from cfs.core.releases import check_version
 from cfs.fs.disk.whole import StateFile
+from cfs.fs.upgrade.mounts import Known, Mounts
 from cfs.fs.upgrade.packages import Packages
 from cfs.fs.upgrade.services import Services
 from cfs.net.log import LOG
@@ -50,6 +52,10 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     passed: bool = False
     """Whether the upgrade has passed its checks on all machines, which rules out a rollback."""
     error: str = ""
+    mounts: tuple[Known, ...] = ()
+    """The mounts before the switch to the new release."""
+    forced: bool = False
+    """Whether the rollback had to kill or replace a mount's daemon."""
 
 
 class Trial:
@@ -58,10 +64,13 @@ class Trial:
     It moves towards the state that the root leader orders.
     """
 
-    def __init__(self, file: StateFile, packages: Packages, services: Services) -> None:
+    def __init__(
+        self, file: StateFile, packages: Packages, services: Services, mounts: Mounts
+    ) -> None:
         self._file = file
         self._packages = packages
         self._services = services
+        self._mounts = mounts
         self._staging: Record | None = None
         try:
             self.record = msgspec.json.decode(file.read() or b"{}", type=Record)
@@ -131,11 +140,12 @@ class Trial:
             self._withdraw(record, "")
         elif goal == State.ACTIVE:
             try:
-                self._services.probe(record.version, record.timeout_s)
+                self._mounts.probe(record.version, record.timeout_s)
             except (CfsError, OSError) as error:
                 self._withdraw(record, error)
             else:
-                self._store(record, state=State.ACTIVATING, units=self._services.units())
+                units, mounts = self._services.units(), self._mounts.describe()
+                self._store(record, state=State.ACTIVATING, units=units, mounts=mounts)
 
     def _activate(self) -> None:
         record = self.record
@@ -144,7 +154,8 @@ class Trial:
             for unit in record.units:
                 self._services.restart(unit, record.version, record.timeout_s)
             started = self._services.instances(record.units)
-            self._services.remount(record.version, record.timeout_s)
+            self._mounts.hand_over(record.version, record.timeout_s)
+            self._services.require_mount_unit(record.version)
             instances = self._services.instances(())
         except (CfsError, OSError) as error:
             self._fail(error)
@@ -161,7 +172,7 @@ class Trial:
             self._fail(f"the root leader was unreachable for {silent_s:.0f} s")
         elif record.version != record.previous and not record.error:
             # Only reported: the cause may affect all machines, which must not restart together.
-            self._store(record, error=_brief(self._services.mount_errors()))
+            self._store(record, error=_brief(self._mounts.errors()))
 
     def _fail(self, reason: object) -> None:
         # In memory first, so that a full disk cannot prevent the rollback.
@@ -178,10 +189,20 @@ class Trial:
                 self._services.restart(unit, record.previous, REVERT_S)
             except CfsError as error:
                 failures.append(error)
-        self._services.remount(record.previous, REVERT_S)
+        for mount in self._mounts.to_restore(record.mounts):
+            try:
+                self._mounts.restore(mount, record.previous, self._note_force)
+            except CfsError as error:
+                failures.append(error)
         if failures:
             raise failures[0]
-        self._withdraw(record, record.error)
+        self._services.require_mount_unit(record.previous)
+        self._withdraw(self.record, record.error)
+
+    def _note_force(self) -> None:
+        self.record = msgspec.structs.replace(self.record, forced=True)
+        with contextlib.suppress(CfsError, OSError):  # a full disk must not prevent the rollback
+            self._write(self.record)
 
     def _withdraw(self, record: Record, reason: object) -> None:
         """Discard a new release that no process runs, and record the upgrade as reverted."""

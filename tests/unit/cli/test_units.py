@@ -18,7 +18,7 @@ from cfs.core.errors import DeadlineExceeded, Unavailable
 from cfs.fs.client.limits import Limits
 from cfs.fs.gateway.fuse import attachment
 from cfs.fs.gateway.fuse.seal import seal
-from cfs.fs.node import gateway_node, process, stopping
+from cfs.fs.node import control_groups, gateway_node, process, stopping
 from cfs.fs.node.client_node import wait_for_cluster
 from cfs.fs.node.daemons import Daemon
 
@@ -90,8 +90,8 @@ def test_a_mount_waits_for_a_late_cluster_unless_it_is_rejected(error, up_after_
     ],
 )
 def test_the_unit_of_a_process_is_found(monkeypatch, group, unit):
-    monkeypatch.setattr(units, "_control_groups", lambda _: {units.CGROUPS: group})
-    assert units.unit_of(1) == unit
+    monkeypatch.setattr(control_groups, "groups_of", lambda _: {control_groups.CGROUPS: group})
+    assert control_groups.unit_of(1) == unit
 
 
 @pytest.mark.parametrize(
@@ -102,6 +102,7 @@ def test_the_unit_of_a_process_is_found(monkeypatch, group, unit):
         ("cfs-mount.service", "cfs-mount.service", "-1", ["start"]),
         ("data.mount", "", "5", ["enter", "start"]),
         ("", "", "5", ["start"]),
+        ("", "cfs-upgrade.service", "5", ["enter", "start"]),  # or it would end with the agent
     ],
 )
 def test_the_successor_starts_in_the_unit(monkeypatch, daemon_unit, own_unit, main_pid, steps):
@@ -110,7 +111,7 @@ def test_the_successor_starts_in_the_unit(monkeypatch, daemon_unit, own_unit, ma
     taken = []
     monkeypatch.setattr(remount, "daemons", lambda _: [old])
     monkeypatch.setattr(remount, "is_own", lambda _: True)
-    monkeypatch.setattr(units, "unit_of", lambda pid: daemon_unit if pid == old.pid else own_unit)
+    monkeypatch.setattr(remount, "unit_of", lambda pid: daemon_unit if pid == old.pid else own_unit)
     monkeypatch.setattr(units, "_property", lambda _, name: properties[name])
     monkeypatch.setattr(units, "reload", lambda _: taken.append("reload"))
     monkeypatch.setattr(units, "enter_unit_of", lambda _: taken.append("enter"))

@@ -106,6 +106,12 @@ async def control_job(call: Call, request: JobChange) -> admin.Job:
     return _job(call, reply.job)
 
 
+@routes.action("/upgrade/abort", "administrator", lambda _: shell("admin upgrade abort"))
+async def abort_upgrade(call: Call, _request: Input) -> admin.JobId:
+    """Roll back the canary upgrade that is in progress."""
+    return await call.command(admin.UpgradeAbort())
+
+
 @routes.action("/nodes/drain", "operator", lambda r: shell("node drain", r.name, detach=True))
 async def drain_node(call: Call, request: Member) -> admin.JobId:
     """Move all data off a node."""

@@ -58,10 +58,10 @@ class AuditLog:
                 reply = await cast("Awaitable[Any]", run_command(context, message, payload))
             except Exception as error:
                 if started is not None:
-                    await self._end(audit.failed(started, error, message.arguments))
+                    await self.record(audit.failed(started, error, message.arguments))
                 raise
             if started is not None:
-                await self._end(replace(started, outcome=audit.OK))
+                await self.record(replace(started, outcome=audit.OK))
             return reply
 
         return {**handles(ROOT_ADMIN, audited), **handles(ROOT_AUDIT, self._reported)}
@@ -79,7 +79,7 @@ class AuditLog:
         )
         return replace(action, request=await self._append(action))
 
-    async def _end(self, action: Action) -> None:
+    async def record(self, action: Action) -> None:
         """Record an outcome. This never raises, or the caller would repeat a finished command."""
         try:
             with trio.fail_after(OUTCOME_S):

@@ -47,9 +47,9 @@ class Cluster:
         self.members = Members(
             node_id=runtime.member.node_id, host=runtime.host, view=runtime.view, worker=reconciler
         )
-        self.rollouts = Rollouts(replica, runtime.jobs, status.build)
-        upgrade = Upgrade(replica, status.nodes, self.rollouts.in_progress)
         audit, hold = AuditLog(replica), RestoreHold(replica, detector.newest_epoch)
+        self.rollouts = Rollouts(replica, runtime.jobs, status.build, audit)
+        upgrade = Upgrade(replica, status.nodes, self.rollouts.in_progress)
         clock = ClusterClock(replica, runtime.time)
         maintenance = Maintenance(
             replica, windows, status, gateways=gateways, upgrading=self.rollouts.in_progress

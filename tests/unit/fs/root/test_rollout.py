@@ -167,7 +167,7 @@ class Model:
             updated_ms=0,
             cursor=msgspec.msgpack.encode(progress),
         )
-        self.restarts = []
+        self.restarts, self.audited = [], []
 
     def reports(self):
         return {n: r for n, r in self.agents.items() if not self._has("silent", n)}
@@ -175,6 +175,9 @@ class Model:
     async def store(self, _context, progress, _event):
         self.job = msgspec.structs.replace(self.job, cursor=msgspec.msgpack.encode(progress))
         raise LeaderLostError
+
+    async def audit_rollback(self, _version, detail, *, complete):
+        self.audited.append((detail, complete))
 
     async def status(self):
         restarted = ""
@@ -188,6 +191,7 @@ class Model:
                 state=goal,
                 version=version,
                 error="it crashed" * self._has("crash", name),
+                forced=(self.fault, name, goal) == ("crash", "c", State.REVERTED),
             )
         self.restarts += [restarted] if restarted else []
         flaps = self._has("flapping", "c") and trio.current_time() % 5 >= 1
@@ -259,8 +263,10 @@ def test_a_good_version_reaches_one_wave_at_a_time_even_if_load_rises(fault):
 )
 def test_a_failed_check_reverts_every_wave_in_reverse_order(fault, reason):
     model = Model(fault)
-    with pytest.raises(Refused, match=f"{NEW} was rolled back: .*{reason}"):
+    with pytest.raises(Refused, match=f"{NEW} was rolled back: .*{reason}") as failure:
         model.run()
+    assert model.audited == [(str(failure.value), True)]
+    assert ("a mount on c was replaced by force" in str(failure.value)) == (fault == "crash")
     assert model.restarts == ["b", "ad", "e", "cf", "cf", "e", "ad", "b"]
 
 

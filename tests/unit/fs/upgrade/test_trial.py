@@ -16,6 +16,7 @@ from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.node.processes import ProcessError
 from cfs.fs.node.release import package_name
 from cfs.fs.upgrade import download
+from cfs.fs.upgrade.mounts import Known
 from cfs.fs.upgrade.packages import BUNDLE, Packages, read_key
 from cfs.fs.upgrade.trial import SILENCE_S, Trial
 from tests.unit.signing import new_key, public_pem, sign_directory
@@ -54,7 +55,7 @@ class Machine:
         (root / "release.pub").write_bytes(public_pem(self.key))
         self.packages = LocalPackages(root / "download", root / "opt", root / "release.pub")
         self.running = {"node": OLD, "mount": OLD}
-        self.failing = self.errors = ""
+        self.failing = self.mount_errors = ""
         self.publish(NEW)
 
     def publish(self, version, prints=""):
@@ -74,7 +75,7 @@ class Machine:
         for goal in goals:
             order = Order(rollout="1", goal=goal, version=version, source=f"{self.root}/release")
             for _ in range(2):
-                trial = Trial(RealStateFile(self.root / "state"), self.packages, self)
+                trial = Trial(RealStateFile(self.root / "state"), self.packages, self, self)
                 trial.step(order, silent_s)
         return trial.record
 
@@ -92,21 +93,37 @@ class Machine:
     def require_version(self, version):
         assert set(self.running.values()) == {version}
 
-    def probe(self, version, _timeout_s):
-        self._start("probe", version)
-
     def restart(self, unit, _version, _timeout_s):
         self.running[unit] = ""
         self.running[unit] = self._start(unit, self.packages.current())
 
-    def remount(self, version, _timeout_s):
-        self.running["mount"] = self._start("mount", version)
+    def require_mount_unit(self, version):
+        assert self.running["mount"] == version
 
     def instances(self, units):
         return {name: self.running[name] for name in (*units, "mount")}
 
-    def mount_errors(self):
-        return self.errors
+    # --- Mounts
+
+    def describe(self):
+        return (Known(point="/cfs", directory="/client", arguments=("mount",)),)
+
+    def probe(self, version, _timeout_s):
+        self._start("probe", version)
+
+    def hand_over(self, version, _timeout_s):
+        self.running["mount"] = self._start("mount", version)
+
+    def errors(self):
+        return self.mount_errors
+
+    def to_restore(self, known):
+        return known
+
+    def restore(self, _mount, version, on_kill):
+        if not self.running["mount"]:
+            on_kill()
+        self.running["mount"] = version
 
     def _start(self, name, version):
         if (name, version) == (self.failing, NEW):
@@ -145,13 +162,21 @@ def test_a_crash_is_reverted_without_an_order(machine):
     machine.assert_reverted(machine.follow(State.ACTIVE), "node stopped or restarted")
 
 
+def test_a_restarted_agent_still_knows_a_mount_that_has_lost_its_daemon(machine):
+    assert not machine.follow(State.STAGED, State.ACTIVE).forced
+    machine.running["mount"] = ""
+    record = machine.follow(State.ACTIVE)
+    machine.assert_reverted(record, "mount stopped or restarted")
+    assert record.forced
+
+
 def test_a_version_that_loses_the_leader_is_reverted_without_an_order(machine):
     machine.follow(State.STAGED, State.ACTIVE)
     machine.assert_reverted(machine.follow(State.ACTIVE, silent_s=SILENCE_S + 1), "unreachable")
 
 
 def test_errors_of_a_mount_are_reported_and_wait_for_the_order(machine):
-    machine.errors = "3 I/O errors"
+    machine.mount_errors = "3 I/O errors"
     record = machine.follow(State.STAGED, State.ACTIVE, State.ACTIVE)
     assert (record.state, record.error) == (State.ACTIVE, "3 I/O errors")
     machine.assert_reverted(machine.follow(State.REVERTED), "3 I/O errors")
@@ -203,7 +228,7 @@ def test_a_download_has_a_size_limit(tmp_path):
 
 
 def test_a_machine_that_is_still_unpacking_does_not_report_itself_settled(machine):
-    trial = Trial(RealStateFile(machine.root / "state"), machine.packages, machine)
+    trial = Trial(RealStateFile(machine.root / "state"), machine.packages, machine, machine)
     during = []
     machine.packages.stage = lambda *_: during.append(trial.reported)
     trial.step(Order(rollout="1", goal=State.STAGED, version=NEW), 0)

@@ -34,6 +34,18 @@ const control = ({ id, kind }, verb) =>
     body: { id, action: verb }, danger: verb === "cancel",
   });
 
+const rollBack = ({ id }) =>
+  action("Roll back", {
+    title: `Roll back the upgrade (job ${id})?`, path: "/upgrade/abort", body: {}, danger: true,
+    text: "The upgraded machines return to the old version, one wave at a time.",
+    role: "administrator", done: () => `Job ${id} is rolling back`,
+  });
+
+// An upgrade cannot stop halfway.
+const controls = (job) =>
+  VERBS[job.state]?.map((verb) =>
+    verb === "cancel" && job.kind === "upgrade" && job.state !== "failed" ? rollBack(job) : control(job, verb));
+
 function progress(job) {
   const [amount, unit] = job.unit === "bytes" ? [size, ""] : [number, ` ${job.unit}`];
   const parts = [
@@ -54,7 +66,7 @@ export const render = ({ status, data }) => [
     State: (job) => badge(job.state),
     Progress: progress,
     Started: (job) => h("div", time(job.started_ms), note(job.started_by)),
-    Actions: (job) => VERBS[job.state]?.map((verb) => control(job, verb)),
+    Actions: controls,
   }, empty("jobs", "No jobs", "Repairs start automatically, and appear here.")),
   Object.entries(KINDS).map(start)),
   card("Workers", h("div.cards", status.workers.map(worker))),

@@ -60,6 +60,10 @@ class Cluster(Protocol):
         """Durably store an upgrade's progress, and log the given event unless it is empty."""
         ...
 
+    async def audit_rollback(self, version: str, detail: str, *, complete: bool) -> None:
+        """Record the end of a rollback in the audit log."""
+        ...
+
 
 class _CheckFailedError(Exception):
     """A health check failed during an upgrade; the message is the reason for the rollback."""
@@ -159,11 +163,15 @@ class Rollout:
         pending = await self._wait(
             "rolling back", lambda _: self._not_reverted(self._progress.machines), RECOVERY_S
         )
+        outcome = f"is only partly rolled back ({pending})" if pending else "was rolled back"
+        message = f"{self._spec.version} {outcome}: {self._progress.reason}"
+        if forced := join_names(sorted(n for n, r in self._own_reports().items() if r.forced)):
+            message += f"; a mount on {forced} was replaced by force, so check its programs"
+        await self._cluster.audit_rollback(self._spec.version, message, complete=not pending)
         # Stored together with the job's failure: a running job in this phase starts again.
         ended = msgspec.structs.replace(self._progress, phase=Phase.ROLLED_BACK)
         self._context.cursor, self._context.message = msgspec.msgpack.encode(ended), ""
-        outcome = f"is only partly rolled back ({pending})" if pending else "was rolled back"
-        return f"{self._spec.version} {outcome}: {ended.reason}"
+        return message
 
     async def _enter(self, phase: Phase, event: str = "", **changes: Any) -> None:
         progress = self._progress = msgspec.structs.replace(self._progress, phase=phase, **changes)

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import trio
 
-from cfs.core.api import admin
+from cfs.core.api import admin, audit
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_ROLLOUT
 from cfs.core.api.rollout import SETTLED, Order, Report, State
@@ -18,6 +18,7 @@ from cfs.core.errors import Refused
 from cfs.core.root import commands
 from cfs.core.root.jobs import CURSOR_BYTES_MAX, read_jobs, refuse_duplicate
 from cfs.core.root.records import JobRecord, JobState
+from cfs.fs.root.cluster.audit import AuditLog
 from cfs.fs.root.cluster.rollout import checks
 from cfs.fs.root.cluster.rollout.agents import Agents
 from cfs.fs.root.cluster.rollout.job import Rollout
@@ -53,11 +54,16 @@ class Rollouts:
     """
 
     def __init__(
-        self, replica: RootReplica, jobs: Jobs, status: Callable[[], Awaitable[Status]]
+        self,
+        replica: RootReplica,
+        jobs: Jobs,
+        status: Callable[[], Awaitable[Status]],
+        log: AuditLog,
     ) -> None:
         self._replica = replica
         self._jobs = jobs
         self._status = status
+        self._log = log
         self._agents = Agents()
         self._avoided: tuple[int, ...] = ()
         self._avoided_at = -math.inf
@@ -104,6 +110,17 @@ class Rollouts:
             await self._replica.propose(commands.NoteEvent(kind=KIND, text=event))
         while self._jobs.find(context.number).cursor != context.cursor:  # noqa: ASYNC110 - applied state
             await trio.sleep(POLL_S)
+
+    async def audit_rollback(self, version: str, detail: str, *, complete: bool) -> None:
+        """Record the end of a rollback in the audit log."""
+        action = audit.Action(
+            name="upgrade_rollback",
+            outcome=audit.OK if complete else audit.FAILED,
+            identity="cluster",
+            arguments=audit.describe({"version": version}),
+            detail=audit.without_secrets(detail),
+        )
+        await self._log.record(action)
 
     async def _run(self, job: JobRecord, context: JobContext) -> dict[str, Any]:
         spec, progress = read_spec(job.spec), read_progress(job.cursor)

@@ -31,6 +31,8 @@ cfs_init_options: []
 cfs_settings: {}
 # {name, disks, profile, descend_to, after}, as for `cfs class create`. The first three are required.
 cfs_storage_classes: []
+# Further options of `cfs admin upgrade start` for upgrade.yml, such as [--soak=1h].
+cfs_upgrade_options: []
 # IPv4 addresses that move between the NFS and SMB gateways.
 cfs_service_addresses: []
 # A directory or s3://BUCKET/PREFIX for metadata backups, different for each site.

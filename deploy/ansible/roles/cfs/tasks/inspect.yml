@@ -47,6 +47,7 @@
       name: "{{ cfs_name }}"
       site: "{{ cfs_site }}"
       roles: "{{ cfs_roles }}"
+      has_units: "{{ cfs_unit_roles | length > 0 }}"
       host: "{{ cfs_host }}"
       domain: "{{ cfs_domain }}"
       metrics_host: "{{ cfs_metrics_host or cfs_host }}"

@@ -1,14 +1,6 @@
 ---
 - name: Verify the package's signature
-  ansible.builtin.command:
-    argv:
-      - sh
-      - "{{ role_path }}/files/verify-release.sh"
-      - "{{ cfs_release_key | expanduser | realpath }}"
-      - "{{ cfs_package_file }}"
-  delegate_to: localhost
-  become: false
-  changed_when: false
+  ansible.builtin.import_tasks: verify.yml
   when: cfs_release_key | length > 0
 
 # The gateway runs its own smbd, and Debian's would take port 445 as soon as it is installed.

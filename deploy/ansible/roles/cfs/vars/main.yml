@@ -9,6 +9,9 @@ cfs_units:
   gateway: "{{ 'cfs-smb-gateway' if cfs_serves_smb else 'cfs-gateway' }}"
 cfs_unit_roles: "{{ ['meta', 'storage', 'client', 'gateway'] | select('in', cfs_roles) | list }}"
 cfs_package_file: "{{ cfs_package | expanduser | realpath }}"
+cfs_version: "{{ (cfs_package_file | basename).split('_')[1] }}"
+cfs_release_directory: /var/cache/cfs/releases/{{ cfs_version }}
+cfs_upgrade_command: "{{ ['cfs', 'admin', 'upgrade', 'start', cfs_admin_option, cfs_version] + cfs_upgrade_options }}"
 
 cfs_sites: "{{ cfs_machines | map(attribute='site') | unique | list }}"
 cfs_existing_sites: "{{ cfs_machines | selectattr('joined') | map(attribute='site') | unique | list }}"
@@ -20,3 +23,5 @@ cfs_admin_candidates: >-
   {{ cfs_site_machines | selectattr('roles', 'contains', 'meta') | list if cfs_site_is_new
      else cfs_site_machines | selectattr('joined', 'contains', 'admin') | list }}
 cfs_is_admin: "{{ inventory_hostname == cfs_admin_host }}"
+cfs_site_is_behind: >-
+  {{ cfs_site_machines | selectattr('has_units') | rejectattr('version', 'eq', cfs_version) | list | length > 0 }}
