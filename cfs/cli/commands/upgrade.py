@@ -57,6 +57,12 @@ def start(
         bool,
         typer.Option("--allow-downtime", help="Also restart machines that have no redundancy."),
     ] = False,
+    allow_degraded: Annotated[
+        bool,
+        typer.Option(
+            "--allow-degraded", help="Tolerate existing problems that do not make restarts unsafe."
+        ),
+    ] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the waves.")] = False,
     detach: Detach = False,
     directory: Directory = ADMIN,
@@ -79,6 +85,8 @@ def start(
         "max_slowdown": max_slowdown,
         "allow_downtime": allow_downtime,
     }
+    if allow_degraded:  # an older leader refuses the key
+        spec["allow_degraded"] = True
     job = jobs.unfinished(directory, KIND)
     if job is not None and job.spec == spec and not dry_run:
         jobs.ensure_running(directory, job, None)

@@ -155,7 +155,9 @@ class Model:
         self.fault = fault
         self.map, self.agents = topology()
         waves = plan_waves(read_spec(OPTIONS), self.map, self.agents, leader=1)
-        progress = Progress(rollout="1", waves=waves, baseline_s={"store.put": 0.01})
+        progress = Progress(
+            rollout="1", waves=waves, baseline_s={"store.put": 0.01}, tolerated=("site_late",)
+        )
         self.job = JobRecord(
             number=1,
             kind="upgrade",
@@ -179,7 +181,7 @@ class Model:
     async def audit_rollback(self, _version, detail, *, complete):
         self.audited.append((detail, complete))
 
-    async def status(self):
+    async def status(self, tolerated):
         restarted = ""
         for name, report in self.agents.items():
             goal = order_for(self.job, name).goal
@@ -195,6 +197,7 @@ class Model:
             )
         self.restarts += [restarted] if restarted else []
         flaps = self._has("flapping", "c") and trio.current_time() % 5 >= 1
+        flaps = flaps or (self.fault == "site_late" and self.fault not in tolerated)
         return Status(
             map=self.map,
             leader=1,
@@ -243,7 +246,7 @@ class Model:
         raise AssertionError("the job does not end")
 
 
-@pytest.mark.parametrize("fault", ["", "busy"])
+@pytest.mark.parametrize("fault", ["", "busy", "site_late"])
 def test_a_good_version_reaches_one_wave_at_a_time_even_if_load_rises(fault):
     model = Model(fault)
     assert model.run() == {"version": NEW, "machines": list("badecf")}

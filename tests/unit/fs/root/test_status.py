@@ -10,20 +10,21 @@ import stat
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
 import trio
 import trio.testing
 
-from cfs.core.api import meta, root
+from cfs.core.api import admin, meta, root
 from cfs.core.api.admin import Explained
 from cfs.core.api.cluster import Node, NodeState, Profile, Role, ShardPlacement
 from cfs.core.api.root import GroupLoad, Heartbeat
 from cfs.core.api.scrub import Finding
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.api.workers import WorkerStatus
-from cfs.core.errors import Unavailable
+from cfs.core.errors import Refused, Unavailable
 from cfs.core.ids import SegmentId
 from cfs.core.place import planner
 from cfs.core.place.group import placement_group_of
@@ -40,9 +41,12 @@ from cfs.core.root.records import (
     TrashRecord,
 )
 from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.cluster.rollout.service import Rollouts
 from cfs.fs.root.reports.explain import Explainer
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from tests.unit.fs.root.fakes import NOW_NS, FakeHost
 
@@ -78,6 +82,7 @@ class World:
         self.silent_shards: set[int] = set()
         self.losses: dict[str, meta.LossReport] = {}
         self.workers: list[WorkerStatus] = []
+        self.troubles: list[Problem] = []
         self.outgrown: dict[tuple[str, str], str] = {}
         names = {**METAS, **STORES}
         cluster = ClusterRecord(
@@ -243,7 +248,7 @@ class World:
             for beat in self.beats.values():
                 detector.beat(trio.current_time(), beat)
         shards = SimpleNamespace(call=self.ask_shard)
-        status = await StatusBuilder(
+        self.builder = StatusBuilder(
             node_id=1,
             replica=RootReplica(self.host, self.view, now_ms=lambda: NOW_MS),
             view=self.view,
@@ -251,7 +256,9 @@ class World:
             shards=shards,
             workers=lambda: self.workers,
             outgrown=self.outgrown,
-        ).build()
+            troubles=lambda: self.troubles,
+        )
+        status = await self.builder.build()
         self.silent_shards.clear()
         paths: Any = self
         explained = await Explainer(view=self.view, calls=self, shards=shards, paths=paths).explain(
@@ -504,3 +511,42 @@ def test_losses_are_counted_down(lost: int, left: int) -> None:
     }
     assert words.get(left, "") in "\n".join(status.problems)
     assert (status.health == "down") == (left < 0)
+
+
+@pytest.mark.parametrize(
+    ("allowed", "fault", "refusal"),
+    [
+        (False, None, "add --allow-degraded"),
+        (True, lost_disk, "fix what cfs status lists first"),
+        (True, None, "no upgrade agent"),  # the next check
+    ],
+)
+def test_an_upgrade_tolerates_only_problems_that_leave_restarts_safe(allowed, fault, refusal):
+    world = World(Profile(2, 1))
+    world.troubles.append(Problem(kinds.TIER_FAILING, "the bucket does not answer"))
+    if fault:
+        fault(world)
+    replica = SimpleNamespace(require=lambda: SimpleNamespace(term=1), now_ms=lambda: NOW_MS)
+    request = admin.UpgradePlan(
+        spec={
+            "version": "1.1.0",
+            "source": "/releases",
+            "max_slowdown": 3.0,
+            "allow_degraded": allowed,
+        }
+        | dict.fromkeys(("soak_s", "wave_soak_s", "timeout_s"), 1)
+    )
+
+    async def plan() -> None:
+        status, _ = await world.observe()
+        rollouts = Rollouts(
+            replica, SimpleNamespace(active=lambda _: ()), world.builder.build, None
+        )
+        assert status.health == "degraded"
+        await rollouts.table[admin.UpgradePlan](request, "admin")
+
+    with (
+        patch("cfs.fs.root.cluster.rollout.agents.ROUND_S", 0),
+        pytest.raises(Refused, match=refusal),
+    ):
+        trio.run(plan, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -7,7 +7,7 @@ this module decides which lower the health (`troubles`) and which do not (`notes
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import MappingProxyType
 
 import msgspec
@@ -97,8 +97,11 @@ class StatusBuilder:
         """The current cluster map."""
         return self._view.map
 
-    async def build(self) -> root.Status:
-        """Build the cluster status, waiting at most `CALL_TIMEOUT_S` for a shard leader."""
+    async def build(self, tolerated: Collection[str] = ()) -> root.Status:
+        """Build the cluster status, waiting at most `CALL_TIMEOUT_S` for a shard leader.
+
+        Problems of the `tolerated` kinds are omitted, and do not lower the health.
+        """
         await self._fetch_totals()
         cluster_map, state, now_ms = self._view.map, self._replica.state, self._replica.now_ms()
         nodes = self.nodes()
@@ -151,6 +154,7 @@ class StatusBuilder:
             notes += (conditions.reencoding_pending(cluster_map),)
         gateways, addresses = self._gateways()
         self.problems = troubles + notes
+        troubles = tuple(problem for problem in troubles if problem.kind.name not in tolerated)
         totals = self._totals.values()
         return root.Status(
             map=cluster_map,
@@ -160,8 +164,8 @@ class StatusBuilder:
             inodes=sum(t.inodes for t in totals),
             inline_bytes=sum(t.inline_bytes for t in totals),
             health=health(cluster_map, self._silent, troubles, absent),
-            problems=tuple(map(str, self.problems)),
-            problem_kinds=tuple(problem.kind.name for problem in self.problems),
+            problems=tuple(map(str, troubles + notes)),
+            problem_kinds=tuple(problem.kind.name for problem in troubles + notes),
             workers=workers,
             tier=self._tier(),
             classes=classes,

@@ -7,7 +7,7 @@ leader repeats the current phase, so a soak that is interrupted starts again.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Any, Protocol
 
 import msgspec
@@ -48,8 +48,8 @@ class Cluster(Protocol):
     abort_reason: str
     """Set when an operator asks for a rollback."""
 
-    async def status(self) -> Status:
-        """Return the cluster's health and the nodes' heartbeats."""
+    async def status(self, tolerated: Collection[str]) -> Status:
+        """Return the nodes' heartbeats, and the health apart from some kinds of problems."""
         ...
 
     def reports(self) -> dict[str, Report]:
@@ -119,14 +119,14 @@ class Rollout:
     async def _soak(self) -> None:
         number = self._progress.wave
         soak_s = self._spec.wave_soak_s if number else self._spec.soak_s
-        first = await self._cluster.status()
+        first = await self._status()
         healthy_s = unhealthy_s = 0.0
         baseline_s = self._progress.baseline_s
         while healthy_s < soak_s:
             self._context.message = f"{self._title}: soaking, {healthy_s:.0f} of {soak_s} s"
             began = trio.current_time()
             await trio.sleep(POLL_S)
-            status = await self._cluster.status()
+            status = await self._status()
             self._check(status)
             if problem := self._not_serving(status):
                 unhealthy_s += trio.current_time() - began
@@ -186,7 +186,7 @@ class Rollout:
         """Wait for an upgrade step to finish; on a timeout, return what is still pending."""
         self._context.message = activity
         deadline = trio.current_time() + (timeout_s or self._spec.timeout_s)
-        while (left := pending(await self._cluster.status())) and trio.current_time() < deadline:
+        while (left := pending(await self._status())) and trio.current_time() < deadline:
             self._context.message = f"{activity} ({left})"
             await trio.sleep(POLL_S)
         return left
@@ -202,6 +202,9 @@ class Rollout:
             raise _CheckFailedError(f"{activity} took more than {self._spec.timeout_s} s: {left}")
 
     # --- observations
+
+    async def _status(self) -> Status:
+        return await self._cluster.status(self._progress.tolerated)
 
     @property
     def _wave(self) -> Wave:

@@ -36,6 +36,7 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     max_slowdown: float
     canary: str = ""
     allow_downtime: bool = False
+    allow_degraded: bool = False
 
 
 class Phase(enum.StrEnum):
@@ -69,6 +70,8 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     """The old version's mean latency by RPC method."""
     reason: str = ""
     """Why the rollout is rolled back."""
+    tolerated: tuple[str, ...] = ()
+    """The kinds of problems that existed before the rollout, and do not fail its checks."""
 
     @property
     def machines(self) -> list[str]:

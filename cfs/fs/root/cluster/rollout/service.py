@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any
 
 import msgspec
@@ -57,7 +57,7 @@ class Rollouts:
         self,
         replica: RootReplica,
         jobs: Jobs,
-        status: Callable[[], Awaitable[Status]],
+        status: Callable[[Collection[str]], Awaitable[Status]],
         log: AuditLog,
     ) -> None:
         self._replica = replica
@@ -95,9 +95,9 @@ class Rollouts:
             self._avoided_at = trio.current_time()
         return self._avoided
 
-    async def status(self) -> Status:
-        """Return the cluster's health and the nodes' heartbeats."""
-        return await self._status()
+    async def status(self, tolerated: Collection[str]) -> Status:
+        """Return the nodes' heartbeats, and the health apart from some kinds of problems."""
+        return await self._status(tolerated)
 
     def reports(self) -> dict[str, Report]:
         """Return the recent reports of the upgrade agents."""
@@ -132,13 +132,22 @@ class Rollouts:
 
     async def _plan(self, spec: Spec) -> Progress:
         reports = await self._agents.all_reports(self._replica.require().term)
-        status = await self._status()
+        status = await self._status(())
+        tolerated: tuple[str, ...] = ()
         if status.health != "ok":
-            raise Refused(f"the cluster is {status.health}: fix what cfs status lists first")
+            tolerated = tuple(sorted(checks.TOLERABLE.intersection(status.problem_kinds)))
+            if (await self._status(tolerated)).health != "ok":
+                raise Refused(f"the cluster is {status.health}: fix what cfs status lists first")
+            if not spec.allow_degraded:
+                raise Refused(
+                    "the cluster is degraded, but can bear restarts: fix what cfs status "
+                    "lists, or add --allow-degraded"
+                )
         progress = Progress(
             rollout=f"{spec.version}@{self._replica.now_ms()}",
             waves=plan_waves(spec, status.map, reports, status.leader),
             baseline_s=checks.raise_baseline({}, checks.requests_since((), status.nodes).values()),
+            tolerated=tolerated,
         )
         if len(msgspec.msgpack.encode(progress)) > PLAN_BYTES_MAX:
             raise Refused(
