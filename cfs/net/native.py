@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 SWITCH = "CFS_ENGINE"
 INTERFACE = 3
 """The version of the engine's interface. Raise it here and in `lib.rs` when that changes."""
+REMEDY = "pip install the cfs_engine wheel of this release, then restart the nodes and remount"
 
 
 def available() -> bool:
@@ -30,7 +31,7 @@ def why_unavailable() -> str | None:
     setting = os.environ.get(SWITCH) or "on"
     if setting not in ("on", "off"):
         raise Refused(f"{SWITCH} is {setting!r}: set it to on or off")
-    return f"{SWITCH}=off" if setting == "off" else _load()
+    return f"{SWITCH}=off" if setting == "off" else why_missing()
 
 
 def volume_key(key: bytes) -> VolumeKey | None:
@@ -52,7 +53,8 @@ def encrypted_bytes() -> int:
 
 
 @functools.cache
-def _load() -> str | None:
+def why_missing() -> str | None:
+    """Return why this installation has no usable engine, whatever `CFS_ENGINE` says."""
     try:
         import cfs_engine  # noqa: PLC0415
     except ModuleNotFoundError:

@@ -1,4 +1,4 @@
-"""Build the Debian package, the single file, the wheel and the sdist."""
+"""Build the Debian package, the single file, the wheels and the sdist."""
 
 import argparse
 import tempfile

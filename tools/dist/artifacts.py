@@ -9,7 +9,7 @@ import tomllib
 from pathlib import Path
 
 from cfs.core.releases import check_version
-from tools.dist import bundle, debian, single_file
+from tools.dist import bundle, debian, engine, single_file
 from tools.shell import git
 
 
@@ -35,6 +35,7 @@ def build(
     files = [debian.build(source, root, work, fast=fast)]
     if not deb_only:
         files += [wheel, bundle.build_python_package(source, "sdist", work)]
+        files.append(engine.build_wheel(bundled, version, source.timestamp_s, work))
         files.append(single_file.build(source, bundled, work, fast=fast))
     out.mkdir(parents=True, exist_ok=True)
     for file in files:

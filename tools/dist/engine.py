@@ -1,4 +1,4 @@
-"""Adds the native engine to a bundle, with the list and the licences of its crates.
+"""Adds the native engine to a bundle with the licences of its crates, and packs its wheel.
 
 The engine is the one that `make setup` has installed in the running environment; nothing is
 compiled here. It changes with CFS, so it is not part of the cached runtime.
@@ -6,9 +6,14 @@ compiled here. It changes with CFS, so it is not part of the cached runtime.
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import json
+import platform
 import re
 import shutil
+import time
+import zipfile
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -42,6 +47,45 @@ def copy_to(bundle: Path) -> bytes:
     (bundle / CRATE_LIST).write_text("".join(lines))
     [library] = packages.glob("cfs_engine/*.so")
     return library.read_bytes()
+
+
+def build_wheel(bundle: Path, version: str, timestamp_s: int, directory: Path) -> Path:
+    """Pack a bundle's engine into a wheel, and return its path.
+
+    The wheel has the version of the release, because pip skips one whose version is installed.
+    Its tag names the oldest glibc that has all the symbols it needs.
+    """
+    packages = bundle / runtime.PACKAGES
+    files = {
+        str(path.relative_to(packages)): path.read_bytes()
+        for path in sorted(packages.glob("cfs_engine/*"))
+        if path.is_file()
+    }
+    [library] = (content for name, content in files.items() if name.endswith(".so"))
+    glibc = max(map(int, re.findall(rb"\0GLIBC_2\.(\d+)", library)))
+    tag = f"cp311-abi3-manylinux_2_{glibc}_{platform.machine()}"
+    information = f"cfs_engine-{version}.dist-info"
+    [described] = packages.glob("cfs_engine-*.dist-info/METADATA")
+    texts = {
+        "METADATA": re.sub(r"(?m)^Version: .*$", f"Version: {version}", described.read_text()),
+        "WHEEL": f"Wheel-Version: 1.0\nGenerator: cfs\nRoot-Is-Purelib: false\nTag: {tag}\n",
+    }
+    files |= {f"{information}/{name}": text.encode() for name, text in texts.items()}
+    for path in (TOP / "LICENSE", *sorted(bundle.glob("licenses/rust-*"))):
+        files[f"{information}/licenses/{path.name}"] = path.read_bytes()
+    record = [f"{name},sha256={_digest(data)},{len(data)}\n" for name, data in files.items()]
+    files[f"{information}/RECORD"] = "".join([*record, f"{information}/RECORD,,\n"]).encode()
+    wheel = directory / f"cfs_engine-{version}-{tag}.whl"
+    with zipfile.ZipFile(wheel, "w") as archive:
+        for name, content in files.items():
+            entry = zipfile.ZipInfo(name, time.gmtime(timestamp_s)[:6])
+            entry.external_attr = 0o100644 << 16
+            archive.writestr(entry, content, zipfile.ZIP_DEFLATED)
+    return wheel
+
+
+def _digest(content: bytes) -> str:
+    return base64.urlsafe_b64encode(hashlib.sha256(content).digest()).decode().rstrip("=")
 
 
 def _linked_crates() -> list[dict[str, Any]]:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from cfs.core.api.root import Status
 from cfs.fs.display.escaping import one_line
+from cfs.net import native
 
 NAMES_MAX = 12
 """Names per line of text; JSON has all that were reported."""
@@ -33,3 +34,5 @@ def lines(status: Status) -> Iterator[str]:
     for path, names in used.items():
         where = " on " + ", ".join(names[:NAMES_MAX]) + " and others" * (len(names) > NAMES_MAX)
         yield one_line(f"data path: {path}{where if len(used) > 1 else ' in all processes'}")
+    if "python" in used and (why := native.why_missing()):
+        yield one_line(f"! data moves more slowly, because {why}: {native.REMEDY}")

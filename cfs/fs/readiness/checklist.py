@@ -34,6 +34,7 @@ from cfs.fs.root.cluster.health import conditions, skew, survival
 from cfs.fs.root.cluster.health.detector import used_of
 from cfs.fs.root.cluster.keys.master import fingerprint
 from cfs.fs.root.runtime.vault import Vault
+from cfs.net import native
 from cfs.net.clocks import format_duration
 
 
@@ -298,17 +299,17 @@ def _replication(facts: Facts) -> Verdict:
 def _versions(facts: Facts) -> Verdict:
     if mixed := conditions.versions(facts.status.nodes):
         return Verdict(Result.WARN, "the nodes run different releases", "\n".join(mixed))
-    level = facts.status.map.level
+    level, fixes = facts.status.map.level, {}
     if level < levels.newest():
-        detail = f"the feature level is {level} of {levels.newest()}"
-        return Verdict(Result.WARN, detail, "run cfs admin upgrade finish")
+        fixes[f"the feature level is {level} of {levels.newest()}"] = "run cfs admin upgrade finish"
     beats = [(node.name, node.heartbeat) for node in facts.status.nodes if node.heartbeat]
     slow = {name for name, beat in beats if not beat.native}
     slow |= {name for _, beat in beats for name in beat.python_clients}
     if slow:
-        fix = "install it there and restart them; see docs/install-from-source.md"
         detail = f"the native engine is missing on {conditions.join_names(sorted(slow))}"
-        return Verdict(Result.WARN, detail, fix)
+        fixes[detail] = f"{native.REMEDY}; see docs/install-from-source.md"
+    if fixes:
+        return Verdict(Result.WARN, "; ".join(fixes), "\n".join(fixes.values()))
     return Verdict(Result.PASS, f"all nodes run one release, at feature level {level}")
 
 

@@ -172,3 +172,9 @@ def test_processes_are_named_when_their_data_paths_differ() -> None:
     cluster = replace(cluster, nodes=(replace(first, heartbeat=heartbeat), *others))
     assert as_plain(cluster)["data_paths"] == {"native": ["a", "s1"], "python": ["b", "s2"]}
     assert "data path: python on b, s2" in printed(cluster, 80)
+
+
+@pytest.mark.parametrize("why", [None, "the package cfs-engine is not installed"])
+def test_an_installation_without_the_engine_is_told_how_to_get_it(monkeypatch, why) -> None:
+    monkeypatch.setattr("cfs.net.native.why_missing", lambda: why)
+    assert any("pip install" in line for line in printed(status("s1"), 200)) == bool(why)

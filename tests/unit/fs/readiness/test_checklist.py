@@ -113,6 +113,13 @@ def test_the_weaker_of_data_and_metadata_is_named(data, result, end):
     assert verdict.detail.endswith(end)
 
 
+def test_an_older_level_does_not_hide_a_missing_engine():
+    facts = cluster(level=1, last_heartbeat={"native": False})
+    verdict = evaluate(facts, ("keys", "backup"))["versions"]
+    assert verdict.detail.endswith("the native engine is missing on n5")
+    assert "upgrade finish\npip install" in verdict.fix
+
+
 def findings(facts):
     verdicts = evaluate(facts, skipped=("keys", "backup"))
     assert all(bool(v.fix) == (v.result in ("warn", "fail")) for v in verdicts.values())
