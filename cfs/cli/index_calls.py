@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import grp
 import pwd
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,13 +19,14 @@ from cfs.core.api import admin
 from cfs.core.api.reports import BUILDING, QUERY_S_MAX, ROWS_MAX, Consumers, Rows
 from cfs.core.errors import Refused
 from cfs.fs.display.escaping import stored_path
-from cfs.fs.node.quantity import ConfigurationError, parse_duration
+from cfs.fs.node.quantity import ConfigurationError, parse_age, parse_duration
 
 OVERHEAD_S = 30
 """Time for finding the leader and updating the index, on top of a query's own timeout."""
 BUILD_S_MAX = 6 * 3600
 RETRY_S = 0.5
 STALE_S = 60
+NUMBER_MAX = (1 << 63) - 1
 
 ROOT = Path("/")
 Tree = Annotated[
@@ -72,6 +73,13 @@ def timeout_s(text: str) -> int:
     return seconds
 
 
+def age_s(text: str | None) -> int | None:
+    """Parse an age filter, and warn of an `m` that may mean months. Raises ConfigurationError."""
+    if text is not None and (match := re.fullmatch(r"(\d+) ?m", text)):
+        _note(f"! {text} means minutes; write {match[1]}mo for months")
+    return None if text is None else min(parse_age(text), NUMBER_MAX)
+
+
 def account_id(name: str | None, *, group: bool = False) -> int | None:
     """Return the id of a user or group of this machine, or a numeric id as it is."""
     if name is None:
@@ -84,15 +92,6 @@ def account_id(name: str | None, *, group: bool = False) -> int | None:
         raise ConfigurationError(
             f"there is no {'group' if group else 'user'} {name} on this machine; use the numeric id"
         ) from None
-
-
-@functools.lru_cache(maxsize=ROWS_MAX)
-def user_name(uid: int | str) -> str:
-    """Return a user's name on this machine, or else the uid."""
-    try:
-        return pwd.getpwuid(int(uid)).pw_name
-    except KeyError:
-        return str(uid)
 
 
 def _note(text: str) -> None:

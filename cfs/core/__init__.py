@@ -5,6 +5,7 @@ address_leases   decides which gateway serves each service address
 lock_hosts       identifies the NFS clients that hold file locks
 ids              identifier types and their bit layouts
 errors           the exception hierarchy
+labels           the rule for names that only people read
 levels           feature levels, which let two releases run in one cluster
 times            the rule for stored times that lie in the future
 formats          format versions; distinguishing newer data from corrupt data

@@ -164,6 +164,23 @@ def test_hostile_names_stay_text(tree):
     assert sorted(exact.split("\0")[:-1]) == find(tree, fields="./%P")
 
 
+def test_a_budget_takes_a_user_name_a_mount_path_and_any_label(tree, tmp_path):
+    label = 'R&D "Zürich" [/b] 100%'
+    budget = f"name = '{label}', month = 1, user = 'root', directory = '{tree.mount}/a'"
+    (prices := tmp_path / "prices.toml").write_text(f"disk_tb_month = 1\nbudget = [{{{budget}}}]")
+    ask(tree, "prices", "set", prices)
+    stored = tomllib.loads(text(tree, "prices", "show").stdout)["budget"]
+    printed = text(tree, "cost").stdout
+    ask(tree, "prices", "remove")
+    assert stored == [{"name": label, "month": 1, "uid": 0, "directory": "/a"}]
+    assert printed.splitlines()[-1].split(maxsplit=2)[2] == f"{label}  ok"
+
+
+def test_an_age_in_minutes_is_pointed_out(tree):
+    assert "write 6mo for months" in text(tree, "stale", "--older", "6m").stderr
+    assert "unused since 2001-02-03" in text(tree, "stale", "--older", "2001-02-03").stdout
+
+
 def test_an_exceeded_budget_reaches_the_webhook(tree, tmp_path):
     (prices := tmp_path / "prices.toml").write_text(PRICES)
     assert "prices set" in text(tree, "cost", check=False).stderr

@@ -43,6 +43,7 @@ from cfs.fs.backup.reconcile import report_of, require_repository
 from cfs.fs.backup.store import Damaged, Store, gather
 from cfs.fs.backup.verify import Verifier
 from cfs.fs.backup.writer import Options, Writer, incompleteness
+from cfs.fs.display.accounts import group_name, user_name
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_duration, parse_rate
@@ -149,12 +150,12 @@ def list_backups(
         typer.echo(json.dumps({"entries": rows}, indent=2))
         return
     print_table(
-        ("mode", "uid", "gid", "size", "modified", "name"),
+        ("mode", "user", "group", "size", "modified", "name"),
         (
             (
                 stat.filemode(r["mode"]),
-                r["uid"],
-                r["gid"],
+                user_name(r["uid"]),
+                group_name(r["gid"]),
                 r["size"],
                 format_time(r["mtime_ns"] // 10**6),
                 r["name"],

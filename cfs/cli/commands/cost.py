@@ -6,7 +6,7 @@ import json
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 import typer
@@ -14,7 +14,8 @@ from msgspec.structs import asdict, replace
 
 from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Directory
-from cfs.cli.index_calls import ROOT, Limit, Timeout, Tree, ask, timeout_s, tree_path, user_name
+from cfs.cli.index_calls import ROOT, Limit, Timeout, Tree, account_id, ask, timeout_s, tree_path
+from cfs.cli.mounted import path_inside
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.rows import Csv, one_format, print_csv, print_table
 from cfs.cli.output.totals import size
@@ -28,6 +29,7 @@ from cfs.core.api.reports import (
     PriceFile,
     Prices,
 )
+from cfs.fs.display.accounts import user_name
 from cfs.fs.node.quantity import ConfigurationError, parse_duration
 
 FILE_BYTES_MAX = 1 << 20
@@ -120,7 +122,8 @@ def set_prices(
     """Store a price file in the cluster, replacing all prices and budgets.
 
     The keys are disk_tb_month (per raw TB) and, optionally, currency, bucket_tb_month and
-    fixed_month. Each budget table has a name, a limit (month), and optionally a uid or directory.
+    fixed_month. Each budget table has a name, a limit (month), and optionally a user (or
+    uid) and a directory, which may be a path on a mount.
     """
     call_admin(directory, admin.PricesSet(prices=read_prices(file)))
     report("prices_set", "prices stored; see cfs admin cost", as_json=as_json)
@@ -148,9 +151,27 @@ def read_prices(path: Path) -> PriceFile:
     if len(data) > FILE_BYTES_MAX:
         raise ConfigurationError(f"{path} is too large for a price file; check its name")
     try:
-        return msgspec.convert(tomllib.loads(data.decode("utf-8-sig")), PriceFile)
+        values = tomllib.loads(data.decode("utf-8-sig"))
+        if isinstance(values.get("budget"), list):
+            values["budget"] = [
+                _resolved(b) if isinstance(b, dict) else b for b in values["budget"]
+            ]
+        return msgspec.convert(values, PriceFile)
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         raise ConfigurationError(f"{path}: {error}; see cfs admin prices set --help") from None
+
+
+def _resolved(budget: dict[str, Any]) -> dict[str, Any]:
+    """Replace this machine's names in a budget with a uid and a path from the root of CFS."""
+    result = dict(budget)
+    if "user" in result:
+        if "uid" in result:
+            raise ValueError("a budget has both user and uid: remove one")
+        result["uid"] = account_id(str(result.pop("user")))
+    directory = result.get("directory")
+    if isinstance(directory, str) and directory.startswith("/"):
+        result["directory"] = path_inside(Path(directory))
+    return result
 
 
 def _toml(table: Prices | Budget) -> str:

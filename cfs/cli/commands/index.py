@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import sys
@@ -15,26 +16,27 @@ import typer
 from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.index_calls import (
+    NUMBER_MAX,
     ROOT,
     Limit,
     Timeout,
     Tree,
     account_id,
+    age_s,
     ask,
     pages,
     timeout_s,
     tree_path,
-    user_name,
 )
 from cfs.cli.output.report import Json
 from cfs.cli.output.rows import Csv, one_format, print_csv, print_json, print_table
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
 from cfs.core.api.reports import Consumers, Filter, IndexMode, Rows
+from cfs.fs.display.accounts import user_name
 from cfs.fs.display.escaping import one_line, stored_path
-from cfs.fs.node.quantity import ConfigurationError, parse_age, parse_size
+from cfs.fs.node.quantity import ConfigurationError, parse_size
 
-NUMBER_MAX = (1 << 63) - 1
 TYPES = {
     "f": "file",
     "d": "directory",
@@ -134,8 +136,12 @@ def find(
     group: Annotated[str | None, typer.Option(help="Only files of this group.")] = None,
     larger: Annotated[str | None, typer.Option(help="Larger than this size.")] = None,
     smaller: Annotated[str | None, typer.Option(help="Smaller than this size.")] = None,
-    older: Annotated[str | None, typer.Option(help="Not modified for this long.")] = None,
-    newer: Annotated[str | None, typer.Option(help="Modified within this time.")] = None,
+    older: Annotated[
+        str | None, typer.Option(help="Not modified for this long (6mo) or since a date.")
+    ] = None,
+    newer: Annotated[
+        str | None, typer.Option(help="Modified within this time or since a date.")
+    ] = None,
     limit: Annotated[int | None, typer.Option(min=1, help="Print at most this many.")] = None,
     print0: Annotated[
         bool, typer.Option("--print0", help="Print exact, NUL-terminated paths for xargs -0.")
@@ -160,8 +166,8 @@ def find(
         gid=account_id(group, group=True),
         larger=_number(larger, parse_size),
         smaller=_number(smaller, parse_size),
-        older_s=_number(older, parse_age),
-        newer_s=_number(newer, parse_age),
+        older_s=age_s(older),
+        newer_s=age_s(newer),
     )
     request = admin.Find(
         path=tree_path(path),
@@ -200,7 +206,7 @@ def stale(
     delete anything.
     """
     one_format(csv=as_csv, json=as_json)
-    where = Filter(type="file", uid=account_id(user), unused_s=_number(older, parse_age))
+    where = Filter(type="file", uid=account_id(user), unused_s=age_s(older))
     top, seconds = tree_path(path), timeout_s(timeout)
     total = ask(directory, admin.TopUsers(path=top, where=where, timeout_s=seconds)).total
     request = admin.Find(
@@ -214,9 +220,10 @@ def stale(
     if as_csv or as_json:
         _export(directory, result, as_json=as_json, total=admin.plain(total))
         return
+    name_of = functools.lru_cache(user_name)
     rows = (
         [
-            (size(used), max(mtime, atime)[:10], user_name(uid), found)
+            (size(used), max(mtime, atime)[:10], name_of(uid), found)
             for found, _type, _size, used, uid, _gid, mtime, atime in page
         ]
         for page in pages(directory, result)
@@ -224,7 +231,9 @@ def stale(
     if result.rows:
         print_table(("used", "last use", "user", "path"), rows, {0})
     files = "1 file" if total.files == 1 else f"{total.files:,} files"
-    typer.echo(f"unused for {older}: {size(total.used)} in {files}")
+    typer.echo(
+        f"unused {'since' if '-' in older else 'for'} {older}: {size(total.used)} in {files}"
+    )
 
 
 @app.command()

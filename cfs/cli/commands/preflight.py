@@ -28,7 +28,7 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.discovery import mount_of
 from cfs.fs.node.process import configuration_of
-from cfs.fs.node.quantity import parse_duration
+from cfs.fs.node.quantity import parse_age, parse_duration
 from cfs.fs.readiness.drill import open_admin
 from cfs.fs.recovery.directory import Directory as BackupDirectory
 from cfs.fs.recovery.port import Objects
@@ -74,7 +74,7 @@ def preflight(
     objects = open_store(backup, endpoint, region, credentials, section, ca) if backup else None
     facts = Facts(
         full_backup=lambda: run_once(_full_backup, objects, saved_key, directory),
-        backup_age_max_s=parse_duration(max_backup_age),
+        backup_age_max_s=parse_age(max_backup_age),
         lag_max_s=parse_duration(max_lag),
         saved_key=saved_key,
         backups=objects,

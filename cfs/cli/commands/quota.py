@@ -27,6 +27,7 @@ from cfs.core.api import admin
 from cfs.core.api.quota import GROUP, NAMES, TREE, UNLIMITED, USER
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.client.numbers import inode_of
+from cfs.fs.display.accounts import group_name, user_name
 from cfs.fs.display.escaping import one_line, stored_path
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_count, parse_duration, parse_size
@@ -213,12 +214,7 @@ def _group_number(name: str) -> int:
 def _display_name(row: admin.QuotaRow) -> str:
     if row.kind == "tree":
         return row.name or f"tree {row.id}"
-    try:
-        if row.kind == "user":
-            return f"user {pwd.getpwuid(row.id).pw_name}"
-        return f"group {grp.getgrgid(row.id).gr_name}"
-    except KeyError:
-        return f"{row.kind} {row.id}"
+    return f"{row.kind} {user_name(row.id) if row.kind == 'user' else group_name(row.id)}"
 
 
 def describe_limits(row: admin.QuotaRow | None) -> str:

@@ -74,7 +74,10 @@ def list_trash(
 def empty(
     directory: On,
     older: Annotated[
-        str, typer.Option("--older", help="Only files deleted at least this long ago: 7d, 12h.")
+        str,
+        typer.Option(
+            "--older", help="Only files deleted this long ago (7d, 6mo) or before a date."
+        ),
     ] = "0s",
     as_json: Json = False,  # noqa: FBT002
     _cluster: ImpliedByPath = None,

@@ -28,6 +28,10 @@ PLAN_S = 45.0
 """The timeout of planning, for which a new root leader first waits to hear from all agents."""
 KIND = "upgrade"
 RELEASES = "/var/cache/cfs/releases"
+AllowDegraded = Annotated[
+    bool,
+    typer.Option("--allow-degraded", help="Tolerate existing problems that leave restarts safe."),
+]
 
 
 @app.command()
@@ -57,12 +61,7 @@ def start(
         bool,
         typer.Option("--allow-downtime", help="Also restart machines that have no redundancy."),
     ] = False,
-    allow_degraded: Annotated[
-        bool,
-        typer.Option(
-            "--allow-degraded", help="Tolerate existing problems that do not make restarts unsafe."
-        ),
-    ] = False,
+    allow_degraded: AllowDegraded = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the waves.")] = False,
     detach: Detach = False,
     directory: Directory = ADMIN,

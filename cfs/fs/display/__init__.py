@@ -1,5 +1,6 @@
 """Prepares values for people, in the same way for the command line and the console.
 
+accounts   names of users and groups
 escaping   keeps untrusted names from controlling a terminal or a shell
 totals     cluster-wide totals from a status
 classes    the disks of a status, with their classes

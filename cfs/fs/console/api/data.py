@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import msgspec
+import trio
 
 from cfs.core.api import admin, reports
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.console.routing import Call, FilePath, Input, Routes
+from cfs.fs.display.accounts import user_names
 
 routes = Routes()
 ROWS_MAX = 40
@@ -29,6 +31,8 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
 
     directories: reports.Consumers | None
     users: reports.Consumers | None
+    user_names: dict[str, str] = {}
+    """The names that the console's machine knows, by uid."""
 
 
 class Cost(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,14 +53,14 @@ class Forecast(msgspec.Struct, frozen=True, kw_only=True):
 async def get_usage(call: Call, request: Directory) -> Usage:
     """Get the 40 largest subdirectories and users of a directory, from the index."""
     try:
-        return Usage(
-            directories=await call.command(admin.TopDirs(path=request.path, limit=ROWS_MAX)),
-            users=await call.command(admin.TopUsers(path=request.path, limit=ROWS_MAX)),
-        )
+        directories = await call.command(admin.TopDirs(path=request.path, limit=ROWS_MAX))
+        users = await call.command(admin.TopUsers(path=request.path, limit=ROWS_MAX))
     except Refused as error:
         if not str(error).startswith(reports.BUILDING):
             raise
         return Usage(directories=None, users=None)
+    names = await trio.to_thread.run_sync(user_names, [row.name for row in users.rows])
+    return Usage(directories=directories, users=users, user_names=names)
 
 
 @routes.query("/contention", "operator")

@@ -26,6 +26,7 @@ from cfs.fs.client.trash import NAME as TRASH_NAME
 from cfs.fs.client.trash import TRASH
 from cfs.fs.console.routing import Call, FilePath, Input, Name, Routes, duration, shell
 from cfs.fs.console.trash_reader import ENTRIES_MAX, read_latest
+from cfs.fs.display.accounts import user_names
 from cfs.fs.display.escaping import stored_path
 from cfs.fs.trash.calls import Place
 from cfs.fs.trash.client_calls import ClientCalls
@@ -116,6 +117,8 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
 
     entries: list[File]
     truncated: bool
+    user_names: dict[str, str]
+    """The names that the console's machine knows, by uid."""
 
 
 class Deleted(msgspec.Struct, frozen=True, kw_only=True):
@@ -200,7 +203,8 @@ async def browse_snapshot(call: Call, request: SnapshotDirectory) -> Listing:
                     break
     entries.sort(key=lambda entry: (entry.type != "directory", entry.name))
     truncated = len(entries) > ROWS_MAX or scanned > SCAN_MAX
-    return Listing(entries=entries[:ROWS_MAX], truncated=truncated)
+    names = await trio.to_thread.run_sync(user_names, [e.uid for e in entries[:ROWS_MAX]])
+    return Listing(entries=entries[:ROWS_MAX], truncated=truncated, user_names=names)
 
 
 @routes.action(

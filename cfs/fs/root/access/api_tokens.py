@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import re
 
 import msgspec
 
 from cfs.core.api import admin
 from cfs.core.errors import CfsError, Malformed, NotFound, Refused
 from cfs.core.formats import Format
+from cfs.core.labels import LABEL_RULE, is_label
 from cfs.fs.root.cluster.health.skew import future_time
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
@@ -31,7 +31,6 @@ LINK_MS = 600_000
 """How long a sign-in link can be used."""
 KEPT_MS = 7 * 86_400_000
 """How long an ended token stays known, so that the audit log can name it when it is refused."""
-_NAME = re.compile(r"\w[\w.@+\- ]{0,63}")
 _FORMAT = Format("the table of API tokens", "every token is refused")
 
 
@@ -90,11 +89,8 @@ class ApiTokenCommands:
         return future_time(f"API token {newest.name}", newest.created_ms, now_ms) if newest else ()
 
     async def _create(self, request: admin.ApiTokenCreate, _by: str) -> admin.ApiSecret:
-        if not _NAME.fullmatch(request.name):
-            raise Malformed(
-                f"{request.name!r} cannot name a token: use up to 64 letters, digits, spaces and "
-                ". @ + - _, starting with a letter or digit"
-            )
+        if not is_label(request.name):
+            raise Malformed(f"{request.name!r} cannot name a token: use {LABEL_RULE}")
         if not 0 < request.valid_s <= VALID_S_MAX:
             raise Malformed("an API token is valid for 1 second to 366 days: choose such a time")
         async with self._tokens.locked() as tokens:

@@ -6,10 +6,9 @@ of the stored data, divided by the usage of all files.
 
 from __future__ import annotations
 
-import re
-
 from cfs.core.api.reports import Consumer, CostReport, CostRow, Prices
 from cfs.core.errors import Malformed
+from cfs.core.labels import LABEL_RULE, is_label
 from cfs.fs.root.reports.space import Space
 
 TB = 10**12
@@ -28,11 +27,8 @@ def check(prices: Prices) -> None:
     if len(names) > BUDGETS_MAX:
         raise Malformed(f"a price file has at most {BUDGETS_MAX} budgets; remove some")
     for budget in prices.budget:
-        if not re.fullmatch(r"[\w.-]{1,64}", budget.name) or names.count(budget.name) > 1:
-            raise Malformed(
-                f"budget {budget.name!r}: choose a unique name of up to 64 letters, digits, "
-                "dots and dashes"
-            )
+        if not is_label(budget.name) or names.count(budget.name) > 1:
+            raise Malformed(f"budget {budget.name!r}: choose a unique name of {LABEL_RULE}")
         path = budget.directory
         if path is not None and not (path.startswith("/") and len(path) <= PATH_LENGTH_MAX):
             raise Malformed(f"budget {budget.name}: give the directory's path from the root of CFS")

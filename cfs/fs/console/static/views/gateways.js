@@ -43,7 +43,8 @@ export const render = ({ status, data }) => [
     Protocols: (gateway) => h("div", gateway.services.map(service)),
     Version: (gateway) => gateway.version,
     Actions: forget,
-  }, empty("gateways", "No gateway is reporting", code("cfs serve gateway"), " serves S3, NFS and SMB."))),
+  }, empty("gateways", "No gateway is reporting", code("cfs serve gateway"), " serves S3, NFS and SMB. ",
+    "The S3 address of ", code("cfs up"), " is served by its mount, and is not listed here."))),
   status.service_addresses.length > 0 && card("Service addresses", table(status.service_addresses, {
     Address: (row) => row.address,
     "Served by": (row) => row.gateway || badge("unserved"),

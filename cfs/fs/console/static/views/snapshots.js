@@ -40,13 +40,13 @@ const restore = (label, name, path, type) =>
     done: (job) => `Job ${job.id} is restoring ${path}`,
   });
 
-function browser({ entries, truncated }, parameters, writable) {
+function browser({ entries, truncated, user_names }, parameters, writable) {
   const { name, top = "/", path = top } = parameters;
   const hrefOf = (to) => link("snapshots", { name, top, path: to });
   const pathOf = (entry) => `${path.replace(/\/$/, "")}/${entry.name}`;
   const listing = table(entries, {
     Name: (e) => fileName(e.type, e.name, e.type === "directory" && hrefOf(pathOf(e))),
-    Owner: (entry) => `uid ${entry.uid}`,
+    Owner: ({ uid }) => user_names[uid] ?? `uid ${uid}`,
     Modified: (entry) => dateTime(entry.modified_ms),
     ">Size": (entry) => entry.type === "file" && size(entry.size),
     Actions: (entry) => writable && restore("Restore", name, pathOf(entry), entry.type),

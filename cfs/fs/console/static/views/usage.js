@@ -52,20 +52,21 @@ function costs({ report, reason }) {
   ];
 }
 
-export function render({ data: { directories, users, cost }, parameters: { path = "/" } }) {
+export function render({ data: { directories, users, user_names, cost }, parameters: { path = "/" } }) {
   if (!directories) return empty("usage", "The index is being built", "This view appears once it is ready.");
   const { rows, total, age_s } = directories;
   const tiles = rows.map((row) => ({ name: lastName(row), value: row.used, href: hrefOf(row.name) }));
   const rest = total.used - rows.reduce((sum, row) => sum + row.used, 0);
   tiles.push({ name: rows.length ? "Other files" : "Files", value: rest });
   const directory = (row) => fileName("directory", lastName(row), hrefOf(row.name));
+  const user = ({ name: uid }) => user_names[uid] ?? `uid ${uid}`;
   return [
     card(breadcrumbs("All files", "/", path, hrefOf),
       total.used ? treemap(tiles) : empty("directory", "Nothing is stored here"),
       note(`${size(total.used)} in ${count(total.files, "file")}, ${duration(age_s)} ago`)),
     h("div.columns.wide",
       card("Directories", ranking(directories, directory, cost.report, cost.report?.directories)),
-      card("Users", ranking(users, (row) => `uid ${row.name}`, cost.report, cost.report?.users))),
+      card("Users", ranking(users, user, cost.report, cost.report?.users))),
     card("Cost of the cluster", costs(cost)),
   ];
 }
