@@ -130,19 +130,7 @@ class StatusBuilder:
             space = self._capacity.measure(cluster_map, nodes, 0)
             classes = storage_classes.describe(cluster_map, space, absent)
             troubles += tuple(storage_classes.troubles(cluster_map, space))
-        notes = (
-            conditions.notices(cluster_map, self._outgrown)
-            + conditions.versions(nodes)
-            + skews(nodes)
-        )
-        newest_ms = max((totals.newest_ms for totals in self._totals.values()), default=0)
-        notes += future_time(
-            "the newest change or trash entry", newest_ms, self._replica.latest_ms()
-        )
-        age_ms = now_ms - self._replica.cluster().created_ms
-        notes += upgrade.unfinished_steps(
-            upgrade.upgrade_status(cluster_map.level, nodes), age_ms=age_ms
-        )
+        notes = self._version_and_time_notes(cluster_map, nodes)
         replication = self.replication()
         troubles += replication_lag.troubles(replication)
         notes += replication_lag.notes(replication, settings.site_period_s)
@@ -175,6 +163,20 @@ class StatusBuilder:
             site=replication_lag.summarise(replication),
             gateways=gateways,
             addresses=addresses,
+        )
+
+    def _version_and_time_notes(
+        self, cluster_map: ClusterMap, nodes: tuple[NodeStatus, ...]
+    ) -> tuple[Problem, ...]:
+        notes = conditions.notices(cluster_map, self._outgrown) + conditions.versions(nodes)
+        notes += skews(nodes)
+        newest_ms = max((totals.newest_ms for totals in self._totals.values()), default=0)
+        notes += future_time(
+            "the newest change or trash entry", newest_ms, self._replica.latest_ms()
+        )
+        age_ms = self._replica.now_ms() - self._replica.cluster().created_ms
+        return notes + upgrade.unfinished_steps(
+            upgrade.upgrade_status(cluster_map.level, nodes), age_ms=age_ms
         )
 
     def cached_space(self) -> root.FreeSpace | None:
