@@ -81,6 +81,8 @@ MAINTENANCE = 7
 """The feature level for maintenance windows, and for draining single disks."""
 UNPRIVILEGED_ROOT = 6
 """From this level, a caller can be user 0 without privileges."""
+COMPOUNDS = 7
+"""The feature level for compound lookups and tentative operations."""
 CONTENTION = 7
 """The feature level for `meta.contended`."""
 ENTRY_CHECKS = 6

@@ -6,10 +6,13 @@ import os
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from itertools import islice
 
 import pytest
 
-from cfs.fs.readiness.sharing_workloads import WORKLOADS
+from cfs.cli.bench_mount import BenchMount
+from cfs.fs.readiness.benchmark import Options
+from cfs.fs.readiness.sharing_workloads import WORKLOADS, handoff
 from tests.system.cluster import cfs, until
 from tests.system.console import chromium, show, sign_in_link, visit
 
@@ -29,9 +32,27 @@ def test_bench_counts_the_cost_of_sharing(pair):
     assert results["watched_spool"]["watcher"]["entries"] > 100
     handoff = results["handoff"]["cost"]
     assert min(handoff["rpcs"], handoff["commits"]) >= 1, "each file reaches the other mount"
+    dataset = results["dataset_read"]["cost"]
+    assert dataset["rpcs"] < 1.7, "a lookup brings the layout"
+    assert dataset["commits"] < 0.5, "finished files are released together"
     assert results["locked_counter"]["cost"]["recalls"] > 0
     assert results["dataset_write"]["cost"]["recalls"] < 0.1, "nothing is shared"
     assert not list(pair[1].glob("cfs-bench-*"))
+
+
+def test_a_handoff_takes_four_requests_and_two_commits(pair):
+    """Level 6 takes eight and four. The margins are for attempts to take the delegation."""
+    mounts = [BenchMount(mount) for mount in pair]
+    views = [mount / "handoffs" for mount in pair]
+    views[0].mkdir()
+    (publisher,) = handoff(views, Options(blocks=1, files=1, seconds=1, jobs=1)).participants
+    list(islice(publisher.steps, 10))
+    before = [mount.settle() for mount in mounts]
+    list(islice(publisher.steps, 60))
+    after = [mount.settle() for mount in mounts]
+    rpcs = [sum(sum(one.requests.values()) for one in counts) for counts in (before, after)]
+    assert rpcs[1] - rpcs[0] < 60 * 6
+    assert after[0].commits - before[0].commits < 60 * 3.2
 
 
 def test_bench_needs_one_directory_on_different_mounts(pair, tmp_path):

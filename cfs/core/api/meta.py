@@ -348,6 +348,11 @@ class Mutate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     chained: bool = False
     """Whether one failed operation makes all later ones in the batch fail with EIO."""
+    tentative: tuple[int, ...] = ()
+    """The positions of the renames and releases to skip, with an empty result, if they would wait.
+
+    From level 7; see `cfs.fs.meta.shard.tentative`.
+    """
 
 
 class OpResult(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -417,6 +422,10 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     committed: bool = False
     """For diagnosis: recall no lease and grant none, and so miss uncommitted changes."""
+    layout: int = 0
+    """Also return the extents of this many bytes at the start of a regular file (level 7)."""
+    following: int = 0
+    """Also return up to this many of the entries that follow in a listing (level 7)."""
 
 
 class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -431,6 +440,9 @@ class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The lease modes that the client now holds on the directory."""
     lease: int
     """The lease modes that the client now holds on the inode that it looked up."""
+    layout: LayoutReply | None = None
+    following: tuple[Entry, ...] = ()
+    """Some of the entries that follow, each with attributes and a READ lease on its inode."""
 
 
 class GetAttr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

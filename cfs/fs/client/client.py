@@ -17,6 +17,7 @@ from typing import Any
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
 from cfs.core.api.methods import META_GETATTR
@@ -31,9 +32,12 @@ from cfs.fs.client.buffers.writeback import RETRY_S, Writeback
 from cfs.fs.client.inodes.access_times import AccessTimes
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inodes
+from cfs.fs.client.inodes.intents import Intents
+from cfs.fs.client.inodes.kept_layouts import KeptLayouts
 from cfs.fs.client.inodes.xattr_names import XattrNames
 from cfs.fs.client.leases.delegation import Delegations
 from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.idle_leases import IdleLeases
 from cfs.fs.client.leases.in_flight import Touched
 from cfs.fs.client.leases.local_changes import LocalChanges
 from cfs.fs.client.leases.lock_table import LockTable
@@ -156,6 +160,21 @@ class Client:
         """The record from which another process can continue this client; a mount starts it."""
         return RecoveryLog()
 
+    @functools.cached_property
+    def idle_leases(self) -> IdleLeases:
+        """Releases finished files that other clients are about to read."""
+        return IdleLeases(self.ownership)
+
+    @functools.cached_property
+    def intents(self) -> Intents:
+        """Predicts what else a lookup should fetch."""
+        return Intents()
+
+    @functools.cached_property
+    def layouts(self) -> KeptLayouts:
+        """The layouts of files that are not open yet."""
+        return KeptLayouts(self.cache)
+
     def count_io_error(self) -> None:
         """Count an I/O error that reached a program; a canary upgrade watches the total."""
         self.io_errors += 1
@@ -230,6 +249,11 @@ class Client:
             await trio.sleep_forever()
         finally:
             self._ended.set()
+
+    @property
+    def has_compounds(self) -> bool:
+        """Whether the cluster's feature level allows compound requests."""
+        return self.router.level() >= levels.COMPOUNDS
 
     def deadline(self) -> float:
         """Return the trio deadline for an operation that starts now."""

@@ -160,6 +160,7 @@ class Directories:
         if names is None:
             return None
         self._names.touch(ino)
+        self.client.intents.listed(ino)
         return self._visible(names) if ANNEX in self.client.inodes[ino].entries else names
 
     def fresh(self, listed: Listed) -> Attr | None:
@@ -208,7 +209,9 @@ class Directories:
         self, directory: Directory, cookie: int, limit: int, *, plain: bool = False
     ) -> list[Listed]:
         client, ino = self.client, directory.ino
-        shard = shard_of(Ino(ino))
+        shard, changes = shard_of(Ino(ino)), client.cache.file_names.changes
+        if plain:
+            client.intents.listed(ino)
         with client.fences.request() as token:
             request = meta.ReadDir(
                 shard=shard,
@@ -226,9 +229,7 @@ class Directories:
             for entry, modes in zip(reply.entries, reply.leased, strict=True):
                 if leased:
                     client.cache.store_entry(ino, entry, reply.at, token)
-                if entry.attr is not None:
-                    self._names.store_attr(entry.attr, modes, token)
-                    self._names.found_in(ino, entry.ino)
+                self._names.store_file(ino, entry, modes, token, None if leased else changes)
             self._track_progress(directory, cookie, reply, leased=leased, token=token)
         page = [
             Listed(

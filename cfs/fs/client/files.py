@@ -93,6 +93,7 @@ class Files:
         self.trash = snapshots.trash
         self.annexes = Annexes(client)
         names = self._names = Names(client, snapshots, self.annexes)
+        names.publisher.give_up_lease = self._recalls.finish
         directories = self._directories = Directories(client, names, handles, snapshots)
         snapshots.names, snapshots.directories = names, directories
         self.annexes.names, self.annexes.directories = names, directories
@@ -157,7 +158,11 @@ class Files:
     async def on_recall(self, context: Any, request: meta.Recall, payload: Any) -> meta.Empty:
         """Handle a lease recall; register this for `client.recall` with the connection pool."""
         del context, payload
-        self.client.recalls_received += 1
+        client = self.client
+        client.recalls_received += 1
+        is_single = len(request.leases) == 1 and client.has_compounds
+        if is_single and client.nursery and client.idle_leases.recalled(request.leases[0].ino):
+            client.leases.send(client.nursery)
         return await self._recalls.handle(request)
 
     def trust_left_s(self, ino: int) -> float:

@@ -35,6 +35,7 @@ from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
 from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
+from cfs.fs.client.publishing import Publisher
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import TRASH
 from cfs.net.log import LOG
@@ -59,6 +60,7 @@ class Names:
         self.check_target: Callable[[bytes], None] = lambda _target: None
         self.annexes = annexes
         self._snapshots = snapshots
+        self.publisher = Publisher(client, self._renamed)
         self.keeps_versions = False
         """Whether this client may rename files under retention or legal hold.
 
@@ -89,6 +91,8 @@ class Names:
         Raises ENOENT.
         """
         attr = self._lookup_cached(parent, name)
+        if attr is None and await self._list_names(parent):
+            attr = self._lookup_cached(parent, name)
         return attr if attr is not None else await self._lookup_uncached(parent, name)
 
     def try_lookup(self, parent: int, name: bytes, *, caller: Caller | None = None) -> Attr | None:
@@ -114,11 +118,9 @@ class Names:
         """
         cache = self.client.cache
         cached = cache.name(parent, name)
-        if cached is None:
-            return None
-        if not cached.ino:
+        if cached is not None and not cached.ino:
             raise FsError(errno.ENOENT)
-        attr = cache.attr(cached.ino)
+        attr = cache.named_file(parent, name) if cached is None else cache.attr(cached.ino)
         return None if attr is None else self.view(attr)
 
     def is_absent(self, parent: int, name: bytes) -> bool:
@@ -164,32 +166,69 @@ class Names:
         return await self.getattr(attr.parent) if name == b".." and attr.parent else attr
 
     async def _lookup(self, parent: int, name: bytes) -> tuple[int, Attr | None]:
-        client = self.client
-        shard = shard_of(Ino(parent))
-        lease = not client.inodes.recalled(parent)
+        client, cache, intents = self.client, self.client.cache, self.client.intents
+        shard, compound = shard_of(Ino(parent)), client.has_compounds
+        changes = cache.file_names.changes
         with client.fences.request() as token:
             request = meta.Lookup(
-                shard=shard, session=client.session.id, parent=parent, name=name, lease=lease
+                shard=shard,
+                session=client.session.id,
+                parent=parent,
+                name=name,
+                lease=not client.inodes.recalled(parent),
+                layout=intents.layout_bytes() if compound else 0,
+                following=intents.following(client.inodes.get(parent), name) if compound else 0,
             )
             reply: meta.LookupReply = await client.session.read(
                 shard, META_LOOKUP, request, deadline=client.deadline()
             )
             entry = reply.entry
-            leased = client.cache.grant_directory(parent, reply.directory_lease, token)
+            leased = cache.grant_directory(parent, reply.directory_lease, token)
             if entry is None:
                 if leased:
                     absent = CachedEntry(name, 0, 0, UNKNOWN_COOKIE, reply.at)
-                    client.cache.store_name(parent, absent, token)
+                    cache.store_name(parent, absent, token)
+                    intents.absent(client.inodes[parent])
                 raise FsError(errno.ENOENT)
-            if leased:
-                client.cache.store_entry(parent, entry, reply.at, token)
-            attr = entry.attr
-            if attr is not None:
-                self.store_attr(attr, reply.lease, token)
-                self.found_in(parent, attr.ino)
-                if self.outdated(attr):
-                    attr = None
-            return entry.ino, attr
+            for found in (*reply.following, entry):
+                if leased:
+                    cache.store_entry(parent, found, reply.at, token)
+                modes = reply.lease if found is entry else Lease.READ
+                self.store_file(parent, found, modes, token, None if leased else changes)
+            if reply.layout is not None:
+                client.layouts.store(reply.layout, parent, token)
+        attr = entry.attr
+        if attr is not None and attr.size and entry.kind == stat.S_IFREG:
+            intents.found_file(attr.ino)
+        return entry.ino, None if attr is None or self.outdated(attr) else attr
+
+    def store_file(
+        self, parent: int, entry: meta.Entry, modes: int, token: int, changes: int | None
+    ) -> None:
+        """Cache the attributes and the lease that came with a directory entry.
+
+        If the directory is not leased, `changes` is `FileNames.changes` from before the request.
+        """
+        if entry.attr is None:
+            return
+        client, names = self.client, self.client.cache.file_names
+        inode = client.cache.store_attr(entry.attr, modes & Lease.READ, token)
+        self.found_in(parent, entry.ino)
+        if inode and modes & Lease.READ and changes == names.changes and client.has_compounds:
+            names.add(parent, entry.name, entry.ino, entry.kind)
+
+    async def _list_names(self, parent: int) -> bool:
+        """List a directory in which many lookups find nothing; return whether that was tried."""
+        client = self.client
+        attr = client.cache.attr(parent)
+        if attr is None or not client.has_compounds:
+            return False
+        inode = client.inodes[parent]
+        if inode.complete or inode.recall or not client.intents.wants_names(inode, attr.size):
+            return False
+        with contextlib.suppress(FsError):  # the lookup reports it
+            await client.delegations.reader.list(inode, client.deadline(), plain=True)
+        return True
 
     def found_in(self, directory: int, ino: int) -> None:
         """Record an inode's parent directory as a hint for prefetching its siblings."""
@@ -721,6 +760,10 @@ class Names:
         if moved is None:
             raise FsError(errno.ENOENT)
         self._check_complete(moved)
+        is_plain = not flags & RENAME_EXCHANGE and op.replaces <= 0 and not op.request_id
+        is_new = is_plain and self.is_absent(new_parent, new_name)
+        if is_new and await self.publisher.rename(op, moved):
+            return
         await client.commit(moved)
 
         async def send(target: int, *, exactly: bool) -> tuple[Attr, ...]:
@@ -734,31 +777,36 @@ class Names:
 
     async def _move(self, op: meta.Rename, moved: int) -> tuple[Attr, ...]:
         """Send a rename to the shard; return the replaced inode's attributes, if reported."""
-        client, flags = self.client, op.flags
-        parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
-        shard = shard_of(Ino(new_parent))
+        client, shard = self.client, shard_of(Ino(op.new_parent))
         with client.fences.request() as token:
             at, result = await client.session.mutate(shard, op, deadline=client.deadline())
             if not result.attrs:
                 client.abandoned(op)
                 return ()
-            for attr in result.attrs:
-                client.cache.store_change(attr, token)
-            attr = result.attrs[0]
-            # A rename between two links of one file keeps both, and another client may have just
-            # created the second link.
-            single = attr.nlink == 1 or stat.S_ISDIR(attr.mode)
-            plain = single and not flags & RENAME_EXCHANGE and attr.ino == moved
-            if plain and shard_of(Ino(parent)) == shard:
-                cache = client.cache
-                cache.change_name(parent, CachedEntry(name, 0, 0, UNKNOWN_COOKIE, at), token)
-                kind = stat.S_IFMT(attr.mode)
-                entry = CachedEntry(new_name, moved, kind, UNKNOWN_COOKIE, at)
-                cache.change_name(new_parent, entry, token)
-            else:
-                client.cache.invalidate_name(parent, name)
-                client.cache.invalidate_name(new_parent, new_name)
+            self._renamed(op, moved, at, result, token)
         return result.attrs[3:]
+
+    def _renamed(
+        self, op: meta.Rename, moved: int, at: int, result: meta.OpResult, token: int
+    ) -> None:
+        """Update the cache with the reply to a rename."""
+        cache = self.client.cache
+        parent, name, new_parent, new_name = op.parent, op.name, op.new_parent, op.new_name
+        for attr in result.attrs:
+            cache.store_change(attr, token)
+        attr = result.attrs[0]
+        self.found_in(new_parent, attr.ino)
+        # A rename between two links of one file keeps both, and another client may have just
+        # created the second link.
+        single = attr.nlink == 1 or stat.S_ISDIR(attr.mode)
+        plain = single and not op.flags & RENAME_EXCHANGE and attr.ino == moved
+        if plain and shard_of(Ino(parent)) == shard_of(Ino(new_parent)):
+            cache.change_name(parent, CachedEntry(name, 0, 0, UNKNOWN_COOKIE, at), token)
+            entry = CachedEntry(new_name, moved, stat.S_IFMT(attr.mode), UNKNOWN_COOKIE, at)
+            cache.change_name(new_parent, entry, token)
+        else:
+            cache.invalidate_name(parent, name)
+            cache.invalidate_name(new_parent, new_name)
 
     def try_rename(
         self,

@@ -6,7 +6,6 @@ terms, until it stops leading; what is volatile (leases, latches) lives and dies
 
 from __future__ import annotations
 
-import errno
 import functools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
@@ -25,7 +24,6 @@ from cfs.core.api.gateways import GetReceipt, Receipt
 from cfs.core.api.insight import GetContended, GetHolders
 from cfs.core.api.layout import Layouts, LayoutsReply
 from cfs.core.api.locking import LOCK_GRACE_S, LockGraph, LockGraphReply
-from cfs.core.api.meta import Lease
 from cfs.core.api.methods import (
     META_ACCESSED,
     META_CHANGED,
@@ -75,7 +73,7 @@ from cfs.core.api.snapshots import (
 )
 from cfs.core.api.sorted_names import SortedNames
 from cfs.core.api.trash import FindTrash, ListTrash, PurgeTrash
-from cfs.core.errors import FsError, Malformed, Retryable, Unavailable
+from cfs.core.errors import Malformed, Retryable, Unavailable
 from cfs.core.ids import ROOT_GROUP, GroupId, Ino, ShardId, group_of, shard_of, shard_of_group
 from cfs.core.kv import Reader
 from cfs.core.meta import (
@@ -95,9 +93,18 @@ from cfs.fs.meta.leases.client_losses import ClientLosses
 from cfs.fs.meta.leases.holders import contended, holders
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group, Host
-from cfs.fs.meta.shard import access_times, backups, changes, layouts, snapshot_view, trash, xattrs
+from cfs.fs.meta.shard import (
+    access_times,
+    backups,
+    changes,
+    layouts,
+    lookups,
+    snapshot_view,
+    trash,
+    xattrs,
+)
 from cfs.fs.meta.shard.full_disk import check_replication
-from cfs.fs.meta.shard.leader import Belongs, MustWaitError, ShardLeader, not_leader
+from cfs.fs.meta.shard.leader import Belongs, ShardLeader, not_leader
 from cfs.fs.meta.shard.mutation import Mutations
 from cfs.fs.meta.shard.readers import check_reader, check_secondary
 from cfs.fs.meta.shard.reaper import reap
@@ -300,7 +307,16 @@ class MetaService:
         if request.snapshot:
             return leader.serve_read(functools.partial(snapshot_view.lookup, leader.group, request))
         session = _session(leader, request.session, context)
-        return leader.serve_read(functools.partial(_lookup_now, leader, session, request))
+        now = functools.partial(lookups.lookup, leader, session, request)
+        if request.following <= 0:
+            return leader.serve_read(now)
+
+        async def with_following() -> Any:
+            await lookups.free_following(leader, request)
+            reply = leader.serve_read(now)
+            return reply if isinstance(reply, meta.LookupReply) else await reply
+
+        return with_following()
 
     def _getattr(self, context: Context, request: meta.GetAttr, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
@@ -329,7 +345,7 @@ class MetaService:
                 functools.partial(snapshot_view.listing, leader.group, request)
             )
         session = _session(leader, request.session, context)
-        return leader.serve_read(functools.partial(_readdir_now, leader, session, request))
+        return leader.serve_read(functools.partial(lookups.listing, leader, session, request))
 
     def _sorted_names(self, context: Context, request: SortedNames, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
@@ -630,47 +646,3 @@ def _while_primary(
 def _session(leader: ShardLeader, session: int, context: Context) -> Session | None:
     """Find the caller's client session; session id 0 means reading without leases."""
     return leader.table.require_session(session, context.peer) if session else None
-
-
-def _lookup_now(
-    leader: ShardLeader, session: Session | None, request: meta.Lookup
-) -> meta.LookupReply:
-    state = leader.group.state
-    if request.committed:
-        entry = read.lookup(state, request.parent, request.name)
-        return meta.LookupReply(at=leader.group.applied, entry=entry, directory_lease=0, lease=0)
-    if lock := leader.locked((request.parent, request.name)):
-        raise MustWaitError(lock=lock)
-    reader = request.on_behalf or request.session
-    leader.check_readable(reader, (request.parent,), in_doubt=False)
-    entry = read.lookup(state, request.parent, request.name)
-    modes = Lease.READ if request.lease else Lease.NONE
-    lease = 0
-    if entry is not None and entry.attr is not None:
-        leader.check_readable(reader, (entry.ino,))
-        lease = leader.grant(session, entry.ino, modes)
-    directory_lease = leader.grant(session, request.parent, modes)
-    return meta.LookupReply(
-        at=leader.group.applied, entry=entry, directory_lease=directory_lease, lease=lease
-    )
-
-
-def _readdir_now(
-    leader: ShardLeader, session: Session | None, request: meta.ReadDir
-) -> meta.ReadDirReply:
-    state = leader.group.state
-    limit = min(request.limit, snapshot_view.ENTRIES_MAX)
-    try:
-        leader.check_readable(request.session, (request.ino,))
-        entries, end = read.listing(state, request.ino, request.cookie, limit, plain=request.plain)
-        leader.check_readable(request.session, (e.ino for e in entries if e.attr is not None))
-    except MustWaitError:
-        if request.ahead:
-            raise FsError(errno.EAGAIN, f"inode {request.ino}: others hold a lease") from None
-        raise
-    modes = Lease.READ if request.lease else Lease.NONE
-    leased = tuple(leader.grant(session, e.ino, modes) if e.attr else 0 for e in entries)
-    lease = leader.grant(session, request.ino, modes)
-    return meta.ReadDirReply(
-        at=leader.group.applied, entries=tuple(entries), end=end, lease=lease, leased=leased
-    )

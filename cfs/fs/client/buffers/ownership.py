@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import errno
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from itertools import islice
 
 import trio
@@ -134,8 +134,15 @@ class Ownership:
 
         At most an eighth of the limit on retained leases is released.
         """
-        idle = (f for f in self.files if f.idle and f.inode.pending is None)
-        for file in list(islice(idle, self._limits.writable // 8)):
+        self.release(list(islice(self.releasable(), self._limits.writable // 8)))
+
+    def releasable(self) -> Iterator[File]:
+        """Yield the closed files without uncommitted changes, those idle longest first."""
+        return (f for f in self.files if f.idle and f.inode.pending is None)
+
+    def release(self, files: list[File]) -> None:
+        """Stop using the leases of releasable files, and schedule their release."""
+        for file in files:
             self._leases.release(file.ino)
             self._cache.forget(file.ino)
             self._forget(file)

@@ -17,6 +17,7 @@ from __future__ import annotations
 import errno
 import math
 from collections import deque
+from collections.abc import Callable
 from contextlib import ExitStack
 
 import trio
@@ -287,7 +288,9 @@ class Writeback:
         self._buffer.add(file.put_back())  # the tail
         self._cleaned(file)
 
-    def queue_commit(self, file: File, *, awaited: bool) -> bool:
+    def queue_commit(
+        self, file: File, *, awaited: bool, on_reply: Callable[[PendingOp], None] | None = None
+    ) -> bool:
         """Queue the commit of a small file's dirty data ahead of a dependent operation.
 
         `awaited` means that the operation would otherwise wait for a flush, which raises the size
@@ -310,7 +313,7 @@ class Writeback:
             return False
         commit = _commit(file, self._inline(self._take(file)), file.size)
         token = self._fences.begin()
-        waiting = lane.enqueue(commit, chained=True, lazy=True)
+        waiting = lane.enqueue(commit, chained=True, lazy=True, on_reply=on_reply)
         file.commit_queued = True
         self._nursery.start_soon(self._finish_queued_commit, file, lane, waiting, token)
         return True

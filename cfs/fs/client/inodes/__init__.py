@@ -3,6 +3,9 @@
 inode               the in-memory inode and the inode table
 name                the cached directory entry
 cache               caches attributes and directory entries under leases
+file_names          keeps the names of leased files when their directory's lease ends
+kept_layouts        keeps prefetched layouts until their files are opened
+intents             predicts what else a lookup should fetch
 xattr_names         caches xattr names, for many inodes per request
 access_times        batches atime updates
 directory_reader    loads whole directories into the cache

@@ -27,6 +27,7 @@ import msgspec
 from cfs.core.api.meta import Attr, Entry, Held, Lease
 from cfs.core.meta import keys
 from cfs.core.meta.name_filter import NameFilter
+from cfs.fs.client.inodes.file_names import FileNames
 from cfs.fs.client.inodes.inode import UNREAD_NS, Inode, Inodes
 from cfs.fs.client.inodes.name import COOKIE, UNKNOWN_COOKIE, CachedEntry
 from cfs.fs.client.leases.fences import Fences
@@ -58,6 +59,7 @@ class Cache:
         self._fences = fences
         self._limits = limits
         self._leases = leases
+        self.file_names = FileNames(inodes, limits.inodes)
         self._entries = 0
         self._entries_max = limits.entries
         """Number of cached directory entries that triggers eviction.
@@ -95,6 +97,11 @@ class Cache:
         if entry is None and inode.complete and inode.decides(name):
             return CachedEntry(name, 0, 0, UNKNOWN_COOKIE, 0)
         return entry
+
+    def named_file(self, parent: int, name: bytes) -> Attr | None:
+        """Return a file's valid attributes if its own lease shows that it has this name."""
+        ino = self.file_names.get(parent, name)
+        return self.attr(ino) if ino and (parent, name) not in self._in_flight.names else None
 
     def listing(self, ino: int) -> list[CachedEntry] | None:
         """Return a directory's entries in cookie order, if all are cached and valid."""
@@ -166,6 +173,7 @@ class Cache:
 
         See `store_change`.
         """
+        self.file_names.changed(parent, name.name)
         inode = self._inodes.get(parent)
         if inode is not None and inode.modes & _DATA and self._fences.passes(token, parent):
             self.store_name(parent, name, token)
@@ -174,6 +182,7 @@ class Cache:
 
     def set_name(self, inode: Inode, name: CachedEntry) -> None:
         """Cache a directory entry changed by a locally applied operation."""
+        self.file_names.changed(inode.ino, name.name)
         old = inode.entries.pop(name.name, None)
         if old is None:
             self._entries += 1
@@ -216,6 +225,7 @@ class Cache:
 
     def invalidate_name(self, parent: int, name: bytes) -> None:
         """Invalidate a directory entry and keep replies to earlier requests out of the cache."""
+        self.file_names.changed(parent, name)
         self._fences.close_ino(parent)
         inode = self._inodes.get(parent)
         if inode is not None:

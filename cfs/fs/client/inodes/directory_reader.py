@@ -41,11 +41,13 @@ class DirectoryReader:
                 if worth_listing(inode):
                     nursery.start_soon(self.list, inode, deadline)
 
-    async def list(self, inode: Inode, deadline: float, *, ahead: bool = False) -> None:
+    async def list(
+        self, inode: Inode, deadline: float, *, ahead: bool = False, plain: bool = False
+    ) -> None:
         """Cache all entries of a directory, or only a Bloom filter of them if it is large.
 
         `ahead` marks a speculative listing, which fails with EAGAIN rather than recall another
-        client's lease.
+        client's lease. `plain` fetches no attributes, and so recalls no lease on the entries.
         """
         if inode.attr is not None and not inode.attr.size:
             inode.complete = True
@@ -63,7 +65,7 @@ class DirectoryReader:
                     limit=PAGE_ENTRIES,
                     lease=not large,
                     ahead=ahead,
-                    plain=large,
+                    plain=plain or large,
                 )
                 reply: meta.ReadDirReply = await self._session.read(
                     inode.shard, META_READDIR, request, deadline=deadline

@@ -49,12 +49,12 @@ class Recalls:
         await self._client.ownership.split_appends.finished(ino)
         async with self._client.leases.recalled(ino) as inode:
             try:
-                await self._finish(inode)
+                await self.finish(inode)
             finally:
                 if inode.file is not None:
                     self._client.ownership.settle(inode.file)
 
-    async def _finish(self, inode: Inode) -> None:
+    async def finish(self, inode: Inode) -> None:
         """For a lease recall, finish all pending work on the inode and invalidate its cache."""
         client, ino = self._client, inode.ino
         await client.queue.settled(ino)
@@ -71,6 +71,8 @@ class Recalls:
             client.leases.returned(inode)
             if file is None:
                 client.delegations.recalled(ino)
+        elif client.has_compounds and client.cache.leased(inode):
+            client.cache.file_names.save(inode)
         client.cache.forget(ino)
         await client.kernel.invalidate(ino)
         client.fences.close_ino(ino)

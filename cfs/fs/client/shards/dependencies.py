@@ -4,7 +4,8 @@ Most dependencies need no rule here, because the shard checks them: a queued ope
 inodes that it expects, so it is refused if a name is missing, taken, or leads to another inode.
 This module covers the cases in which the shard would accept an operation and do harm:
 
-* A file whose data or size was not stored must not get a name, or more data on top.
+* A file whose data or size was not stored must not get a name, or more data on top. Nor
+  may its lease be released.
 * A file whose new name was not stored must not lose the names that it still has.
 
 Operations on an inode that was never created are included, to save them the round trip.
@@ -23,6 +24,8 @@ def depends_on(op: Any, failed: Any) -> bool:
     if isinstance(failed, meta.Create):
         return failed.ino in OPERATIONS[type(op)].about(op) or failed.ino == _unlinked(op)
     if _changes_data(failed):
+        if isinstance(op, meta.Release):
+            return failed.ino in op.inos
         names_it = isinstance(op, meta.Link | meta.Rename)
         return (names_it or _changes_data(op)) and op.ino == failed.ino
     if isinstance(failed, meta.Link | meta.Rename):

@@ -108,6 +108,7 @@ class PendingOp:
         "op",
         "result",
         "size",
+        "tentative",
         "unleased",
         "withdrawn",
     )
@@ -117,6 +118,8 @@ class PendingOp:
     ) -> None:
         self.op = op
         self.chained = chained
+        self.tentative = False
+        """Whether the shard skips the operation rather than wait; see `meta.Mutate`."""
         self.on_reply = on_reply
         self.inos: tuple[int, ...] = ()
         """The inodes changed by a metadata operation that was acknowledged before being sent.
@@ -195,6 +198,7 @@ class Lane:
         *,
         chained: bool = False,
         lazy: bool = False,
+        tentative: bool = False,
         on_reply: Callable[[PendingOp], None] | None = None,
     ) -> PendingOp:
         """Add a metadata operation to the send queue of its shard.
@@ -202,6 +206,7 @@ class Lane:
         Get its result from `result` or through the `on_reply` callback.
         """
         waiting = PendingOp(op, chained=chained, on_reply=on_reply)
+        waiting.tentative = tentative
         self._queue.append(waiting)
         if not lazy:
             self._urgent = True
@@ -400,6 +405,7 @@ class Lane:
             acked=acked,
             ops=tuple(w.op for w in part),
             chained=part[0].chained,
+            tentative=tuple(index for index, w in enumerate(part) if w.tentative),
         )
         with trio.CancelScope() as self._sending:
             return await self._send(request)

@@ -45,6 +45,10 @@ class Latches:
     def __init__(self) -> None:
         self._latches: dict[Key, _Latch] = {}
 
+    def is_taken(self, key: Key) -> bool:
+        """Return whether an operation holds a latch or waits for it."""
+        return key in self._latches
+
     def try_take(self, keys: Mapping[Key, bool]) -> bool:
         """Take all the requested in-process metadata locks (latches) without waiting, or none.
 

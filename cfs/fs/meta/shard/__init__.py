@@ -3,6 +3,8 @@
 leader         lease handling around the replicated state machine
 mutation       executes a client's numbered operations
 readers        restricts read-only clients and secondary sites
+tentative      withdraws the optional operations of a request that would have to wait
+lookups        looks up and lists directory entries
 layouts        reads file extents
 xattrs         reads extended attributes
 snapshot_view  reads from snapshots

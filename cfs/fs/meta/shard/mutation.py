@@ -29,6 +29,7 @@ from cfs.core.meta.xattrs import VALUE_BYTES_MAX
 from cfs.fs.meta.leases.latch import Key, ino_key, name_key
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group
+from cfs.fs.meta.shard import tentative
 from cfs.fs.meta.shard.full_disk import needs_space
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.fs.meta.shard.readers import check_secondary
@@ -73,11 +74,13 @@ class Mutations:
         for op in request.ops:
             if isinstance(op, meta.Acquire) and op.more:
                 await leader.free_soon(session.session, op.more, of_readers=True)
+        full = self._is_full(leader.group)
+        if request.tentative:
+            request = tentative.settle(leader, session, request, full=full)
         results: list[OpResult] = []
         ops = tuple(_trimmed(leader, session.session, op) for op in request.ops)
         request = msgspec.structs.replace(request, ops=ops)
         at = 0
-        full = self._is_full(leader.group)
         while len(results) < len(ops):
             start = len(results)
             first_seq = request.first_seq + start

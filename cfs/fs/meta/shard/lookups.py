@@ -1,0 +1,112 @@
+"""Looks up and lists directory entries, and grants the leases that cover the answer.
+
+A lookup may be *compound*: it also returns what the client expects to need next. Every part is read
+from the same state and under the same rules as a request of its own. A part that would have to wait
+is left out. See `docs/design/compound-requests.md`.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from contextlib import suppress
+
+from cfs.core.api import meta
+from cfs.core.api.layout import Layouts
+from cfs.core.api.meta import Lease
+from cfs.core.errors import FsError
+from cfs.core.meta import read
+from cfs.fs.meta.leases.leases import Session
+from cfs.fs.meta.shard import layouts, snapshot_view
+from cfs.fs.meta.shard.leader import MustWaitError, ShardLeader
+
+
+def lookup(leader: ShardLeader, session: Session | None, request: meta.Lookup) -> meta.LookupReply:
+    """Look up one entry. Raises MustWaitError, and as `read.lookup`."""
+    state = leader.group.state
+    if request.committed:
+        entry = read.lookup(state, request.parent, request.name)
+        return meta.LookupReply(at=leader.group.applied, entry=entry, directory_lease=0, lease=0)
+    if lock := leader.locked((request.parent, request.name)):
+        raise MustWaitError(lock=lock)
+    reader = request.on_behalf or request.session
+    leader.check_readable(reader, (request.parent,), in_doubt=False)
+    entry = read.lookup(state, request.parent, request.name)
+    modes = Lease.READ if request.lease else Lease.NONE
+    lease, layout = 0, None
+    if entry is not None and entry.attr is not None:
+        leader.check_readable(reader, (entry.ino,))
+        lease = leader.grant(session, entry.ino, modes)
+        if request.layout > 0 and lease & Lease.READ and entry.attr.size:
+            wanted = Layouts(
+                shard=request.shard,
+                session=request.session,
+                inos=(entry.ino,),
+                length=request.layout,
+            )
+            layout = next(iter(layouts.layouts(leader, session, wanted).layouts), None)
+    return meta.LookupReply(
+        at=leader.group.applied,
+        entry=entry,
+        directory_lease=leader.grant(session, request.parent, modes),
+        lease=lease,
+        layout=layout,
+        following=_leased(leader, session, request, entry) if request.following > 0 else (),
+    )
+
+
+async def free_following(leader: ShardLeader, request: meta.Lookup) -> None:
+    """Recall other clients' WRITE leases on the files of a compound lookup, if that is quick."""
+    with suppress(FsError):  # the lookup reports it
+        entry = read.lookup(leader.group.state, request.parent, request.name)
+        if entry is not None:
+            files = [entry, *_following(leader, request, entry, plain=True)]
+            inos = [file.ino for file in files if file.kind == stat.S_IFREG]
+            await leader.free_soon(request.session, inos, of_readers=False)
+
+
+def _following(
+    leader: ShardLeader, request: meta.Lookup, entry: meta.Entry, *, plain: bool
+) -> tuple[meta.Entry, ...]:
+    limit = min(request.following, snapshot_view.ENTRIES_MAX)
+    return read.listing(leader.group.state, request.parent, entry.cookie, limit, plain=plain)[0]
+
+
+def _leased(
+    leader: ShardLeader, session: Session | None, request: meta.Lookup, entry: meta.Entry | None
+) -> tuple[meta.Entry, ...]:
+    """Return those entries after `entry` on whose inodes the session gets a READ lease at once."""
+
+    def is_granted(ino: int) -> bool:
+        try:
+            leader.check_readable(request.session, (ino,))
+        except MustWaitError:
+            return False
+        return bool(leader.grant(session, ino, Lease.READ) & Lease.READ)
+
+    if entry is None or leader.locked(request.parent):
+        return ()
+    entries = _following(leader, request, entry, plain=False)
+    return tuple(e for e in entries if e.attr is not None and is_granted(e.ino))
+
+
+def listing(
+    leader: ShardLeader, session: Session | None, request: meta.ReadDir
+) -> meta.ReadDirReply:
+    """Read one page of a directory. Raises MustWaitError, EAGAIN, and as `read.listing`."""
+    state = leader.group.state
+    limit = min(request.limit, snapshot_view.ENTRIES_MAX)
+    try:
+        leader.check_readable(request.session, (request.ino,))
+        entries, end = read.listing(state, request.ino, request.cookie, limit, plain=request.plain)
+        leader.check_readable(request.session, (e.ino for e in entries if e.attr is not None))
+    except MustWaitError:
+        if request.ahead:
+            raise FsError(errno.EAGAIN, f"inode {request.ino}: others hold a lease") from None
+        raise
+    modes = Lease.READ if request.lease else Lease.NONE
+    leased = tuple(leader.grant(session, e.ino, modes) if e.attr else 0 for e in entries)
+    lease = leader.grant(session, request.ino, modes)
+    return meta.ReadDirReply(
+        at=leader.group.applied, entries=tuple(entries), end=end, lease=lease, leased=leased
+    )

@@ -1,0 +1,147 @@
+"""Simulates compound requests under leader changes, stalls and crashes.
+
+    python -m tests.sim.compounds SEED...
+
+This is the ordinary simulation with all its checks, at the newest feature level. Its clients also
+publish closed files under absent names, and look up the names of a listing in order.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import errno
+import os
+import random
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import patch
+
+from cfs.core.errors import CfsError, FsError
+from cfs.fs.client.inodes import intents
+from cfs.fs.client.inodes.cache import Cache
+from cfs.fs.client.publishing import Publisher
+from cfs.fs.meta.shard import lookups, tentative
+from tests.sim import faults, run
+from tests.sim.workload import Worker
+
+WORK_S = 12.0
+KINDS = tuple(kind for kind in faults.KINDS if kind != "upgrade")
+PLAN = {"tree": 3, "file": 1, "swap": 4, "lock": 0, "logs": 1, "bases": 2, "names": 4, "readers": 1}
+"""`logs` selects the newest feature level."""
+
+
+class CompoundWorker(Worker):
+    """Uses the `swap` paths as a spool, in which an absent file reads as empty."""
+
+    async def swap(self) -> None:
+        number = self.rng.randrange(2)
+        name, object_ = b"s%d" % number, f"swap {number}"
+        if self.rng.random() < 0.5:
+            await self.perform(object_, "read", (), lambda: self._read_name(name))
+            return
+        data = self._bytes()
+        await self.perform(object_, "replace", (b"",), lambda: self._remove(name))
+        await self.perform(object_, "replace", (data,), lambda: self._publish(name, data))
+
+    async def _remove(self, name: bytes) -> None:
+        with _unless_absent():
+            await self.files.unlink(self.world.swap_dir, name)
+
+    async def _publish(self, name: bytes, data: bytes) -> None:
+        files, directory = self.files, self.world.swap_dir
+        temporary = b"%s.%d" % (self.name.encode(), self.count)
+        handle, _ = await files.create_file(directory, temporary, 0o644, os.O_WRONLY)
+        try:
+            await files.write(handle, 0, data)
+            await files.flush(handle)
+        finally:
+            await files.release(handle)
+        with _unless_absent():
+            await files.lookup(directory, name)
+        await files.rename(directory, temporary, directory, name)
+
+    async def _read_name(self, name: bytes) -> bytes:
+        with _unless_absent():
+            return await super()._read_name(name)
+        return b""
+
+    async def tree(self) -> None:
+        if self.rng.random() < 0.85:
+            await super().tree()
+            return
+        parent = self.rng.choice(self.world.bases)
+        with contextlib.suppress(CfsError):
+            for entry in [e async for page in self.files.pages(parent, plain=True) for e in page]:
+                await self._lookup(parent, entry.name)
+
+
+@contextlib.contextmanager
+def _unless_absent() -> Iterator[None]:
+    try:
+        yield
+    except FsError as error:
+        if error.errno != errno.ENOENT:
+            raise
+
+
+@contextlib.contextmanager
+def counting(counts: Counter[str]) -> Iterator[None]:
+    """Count how often each kind of compound request takes effect, and make them frequent."""
+
+    def counted(owner: Any, name: str, label: Any) -> Any:
+        original = getattr(owner, name)
+
+        def call(*args: Any, **keywords: Any) -> Any:
+            result = original(*args, **keywords)
+            counts.update(filter(None, label(result, *args)))
+            return result
+
+        return patch.object(owner, name, call)
+
+    def parts(reply: Any, *_: Any) -> tuple[Any, ...]:
+        return reply.layout and "layouts", reply.following and "following entries"
+
+    def outcome(_: Any, _self: Any, attempt: Any, *__: Any) -> tuple[str]:
+        return ("renames with data" if attempt.is_renamed else "renames sent again",)
+
+    with (
+        patch.object(intents, "MISSES_MIN", 1),
+        patch.object(intents, "LAYOUTS_PER_READ", 1),
+        counted(lookups, "lookup", parts),
+        counted(Cache, "named_file", lambda attr, *_: (attr and "names under a file's lease",)),
+        counted(tentative, "_downgrade", lambda done, *_: (done and "releases",)),
+        counted(Publisher, "_apply", outcome),
+    ):
+        yield
+
+
+def run_seed(seed: int, counts: Counter[str]) -> list[str]:
+    """Return the violations of one seed."""
+    rng = random.Random(f"{seed}/compounds")
+    schedule = faults.draw(rng, WORK_S, ("kill", "client_kill", *rng.sample(KINDS, 3)))
+    for kind, length_s in (("client_stall", 5.0), ("hand_over", 1.0)):
+        at = WORK_S * 0.8 * rng.random()
+        schedule.append(faults.Fault(at, kind, length_s, rng.getrandbits(32)))
+    options = run.Options(seed=seed, work_s=WORK_S, schedule=schedule, plan=PLAN)
+    with patch.object(run, "Worker", CompoundWorker), counting(counts):
+        report = run.run_seed(options)
+    counts.update({key: n for key, n in report.counts.items() if key.startswith("fault")})
+    return list(report.violations)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("seeds", nargs="+", type=int)
+    counts: Counter[str] = Counter()
+    for seed in parser.parse_args().seeds:
+        if violations := run_seed(seed, counts):
+            sys.exit(f"seed {seed}: {'; '.join(violations)}")
+        print("held:", seed, flush=True)
+    print(", ".join(f"{key}: {count}" for key, count in sorted(counts.items())))
+
+
+if __name__ == "__main__":
+    main()
