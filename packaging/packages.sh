@@ -21,6 +21,7 @@ samba="samba samba-vfs-modules libnss-wrapper smbclient"
 [ "${1:-}" = test ] && packages="$packages $samba libnfs13 libnfs-utils"
 [ "${1:-}" = guests ] && packages="$packages $samba samba-testsuite user-mode-linux kmod rpcbind nfs-common cifs-utils nfs-ganesha nfs-ganesha-vfs acl rsync sqlite3"
 [ "${1:-}" = guests ] && packages="$packages qemu-system-x86 busybox-static xz-utils"
+[ "${1:-}" = guests ] && packages="$packages winbind libnss-winbind samba-ad-dc samba-ad-provision samba-dsdb-modules krb5-user keyutils"
 case "${1:-}" in deploy | guests) packages="$packages ansible-core dpkg-dev openssh-client openssl" ;; esac
 as_root=""
 [ "$(id -u)" -eq 0 ] || as_root=sudo
@@ -48,7 +49,7 @@ services=""
 for package in $need; do
   case $package in
     samba) services="$services smbd nmbd samba-ad-dc" ;;
-    rpcbind | nfs-ganesha | postgresql) services="$services $package" ;;
+    rpcbind | nfs-ganesha | postgresql | winbind) services="$services $package" ;;
     user-mode-linux) services="$services uml-utilities" ;;
     nfs-common) services="$services nfs-client.target" ;;
   esac

@@ -35,6 +35,7 @@ Nodes
     saved_key       reads a saved master key or its shares
     cache_options   the --cache-dir and --cache-size options
     metrics_option  the shared --metrics option
+    smb_passwords   reads the password of an SMB or domain user
     client_node     the former location of `open_files`
 
 Parts of `cfs up`

@@ -475,6 +475,14 @@ cfs smb user add scanner --user 2001 --password-stdin
 cfs smb user list
 # Remove a user and end the user's sessions
 cfs smb user remove ann
+# Join a domain as the computer FILES
+cfs smb domain join ad.example.com --name files
+# Admit one group of the domain to a share, and let another read
+cfs smb share add hr /cfs/hr --allow 'EXAMPLE\\HR' --allow-read 'EXAMPLE\\Auditors'
+# Check that the gateways reach a domain controller
+cfs smb domain status
+# Leave the domain, and delete the computer's account
+cfs smb domain leave
 # Run the agent, as the unit cfs-upgrade does
 cfs serve upgrade
 # Use the old primary's version of a file

@@ -430,6 +430,20 @@ groups:
         annotations:
           summary: "The path of an NFS export or SMB share does not lead to a directory"
           description: "restore the directory, or remove the export or share; cfs status shows the details"
+      - alert: CfsDomainUnavailable
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="domain_unavailable"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="domain_unavailable"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "An SMB gateway cannot use the Active Directory domain, so its users cannot sign in"
+          description: "check the domain controllers; cfs smb domain status gives the cause; cfs status shows the details"
+      - alert: CfsAccountUnknown
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="account_unknown"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="account_unknown"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The allow list of an SMB share names an account that the domain does not have"
+          description: "correct the list with cfs smb share add; cfs status shows the details"
       - alert: CfsFullSoon
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="full_soon"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="full_soon"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1h

@@ -31,8 +31,9 @@ _SERVE = {"nfs": "--nfs", "smb": "--smb", "s3": "--s3=:9000"}
 class Gateway:
     """A machine that runs `cfs serve gateway`."""
 
-    def __init__(self, host, directory, protocols):
-        self.host, self._directory, self._protocols = host, directory, protocols
+    def __init__(self, host, directory, protocols, prefix=()):
+        self._prefix = prefix
+        self.host, self.directory, self._protocols = host, directory, protocols
         self.log = directory / "output.log"
         self.start()
 
@@ -40,7 +41,14 @@ class Gateway:
         self.host.ip("link set eth0 up")
         options = [_SERVE[protocol] for protocol in self._protocols]
         self.process = self.host.start(
-            *CFS, "serve", "gateway", "--dir", self._directory, *options, log=self.log
+            *self._prefix,
+            *CFS,
+            "serve",
+            "gateway",
+            "--dir",
+            self.directory,
+            *options,
+            log=self.log,
         )
 
         def listening():
@@ -68,10 +76,13 @@ class Gateway:
 class Rig:
     """A test cluster with NFS and SMB gateways on a private network.
 
-    Starts everything below `base`, and ends it when `stack` closes.
+    Starts everything below `base`, and ends it when `stack` closes. `prefix` is a command that
+    runs each gateway.
     """
 
-    def __init__(self, stack: contextlib.ExitStack, base: Path, protocols=tuple(PORTS), gateways=2):
+    def __init__(
+        self, stack: contextlib.ExitStack, base: Path, protocols=tuple(PORTS), gateways=2, prefix=()
+    ):
         self.base, self.protocols = base, protocols
         self.hub = Host(stack, 1)
         self.cluster = Cluster(base / "state", base / "mnt", functools.partial(self.hub.run, *CFS))
@@ -87,7 +98,9 @@ class Rig:
         for number in range(2, 2 + gateways):
             directory = self.cluster.join(f"gateway{number}", role="gateway")
             stack.callback(remove_runtime, directory)
-            self.gateways.append(Gateway(Host(stack, number, self.hub), directory, protocols))
+            self.gateways.append(
+                Gateway(Host(stack, number, self.hub), directory, protocols, prefix)
+            )
         self.serving()
 
     def start_guest(self):

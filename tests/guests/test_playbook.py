@@ -18,12 +18,14 @@ pytestmark = pytest.mark.acceptance
 
 CLIENTS = ("curl", "libnfs-utils", "smbclient")
 AVAILABLE = (
+    "libnss-winbind",
     "libnss-wrapper",
     "prometheus",
     "python3-apt",
     "samba",
     "samba-vfs-modules",
     "systemd-timesyncd",
+    "winbind",
     "xz-utils",
     *CLIENTS,
 )

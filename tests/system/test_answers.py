@@ -111,6 +111,7 @@ nfs export list
 nfs unlock 192.0.2.7
 smb share list
 smb user list
+smb domain status
 gateway address list
 gateway list
 gateway domains s3.example.com
@@ -221,6 +222,8 @@ UNRECORDED = {
     "cfs site pause",
     "cfs site resume",
     "cfs site throttle",
+    "cfs smb domain join",
+    "cfs smb domain leave",
     "cfs smb user add",
     "cfs smb user remove",
 }

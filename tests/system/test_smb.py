@@ -20,7 +20,16 @@ from cfs.fs.gateway.smb.links import CLIMB_MAX, MOUNT
 from cfs.fs.node import processes
 from tests.system.cluster import cfs, run, until
 from tests.system.conftest import running
-from tests.system.samba import PASSWORD, USERS, needs, remove_runtime, smbclient, smbclient_words
+from tests.system.samba import (
+    MODIFY,
+    PASSWORD,
+    USERS,
+    at_port_445,
+    needs,
+    remove_runtime,
+    smbclient,
+    smbclient_words,
+)
 
 pytestmark = needs("smbd", "smbclient")
 OPTIONS = ("--meta=1", "--storage=1", "--profile=1+0", "--shards=1", "--smb")
@@ -173,6 +182,51 @@ def test_a_team_edits_each_others_files_below_a_default_acl(office):
         output = office.client(f"cd team; put {__file__} plan; {commands}", user=user)
         assert "NT_STATUS" not in output
     assert (team / "drafts/new").stat().st_mode & 0o777 == 0o770
+
+
+@pytest.fixture
+def address(office):
+    with at_port_445(HOST, office.port) as address:
+        yield address
+
+
+def test_windows_permissions_are_kept_and_a_mount_grants_no_more(office, address):
+    def acls(user, *words):
+        login = "--configfile=/dev/null", "--use-kerberos=off", f"--user={user}%{PASSWORD}"
+        return run("smbcacls", *login, f"//{address}/{SHARE}", *words, check=user == "ann").stdout
+
+    def bob_may(script):
+        user = f"--reuid={USERS['bob']}", f"--regid={USERS['bob']}", "--clear-groups"
+        return not run("setpriv", *user, "sh", "-c", script, cwd=folder, check=False).returncode
+
+    folder, full = office.top / "windows", "ACL:CFS\\ann:ALLOWED/OI|CI/FULL"
+    office.client("mkdir windows")
+    acls("ann", "windows", "--set", f"{full},ACL:CFS\\bob:ALLOWED/OI|CI/{MODIFY}")
+    office.client(f"cd windows; put {__file__} plan; put {__file__} log; put {__file__} old")
+    assert bob_may("echo more >>plan && rm old")
+
+    append_only = "ACL:CFS\\bob:ALLOWED/0x0/0x0012008d"
+    acls("ann", "windows/log", "--set", f"ACL:CFS\\ann:ALLOWED/0x0/R,{append_only}")
+    assert append_only in acls("ann", "windows/log")
+    assert "ACCESS_DENIED" in office.client(f"put {__file__} windows/log", user="bob")
+    assert bob_may("cat log")
+    assert not bob_may("true >log || rm -f log")
+    assert "NT_STATUS" not in office.client("rename windows/plan windows/plan2", user="bob")
+
+    acls("ann", "windows/plan2", "--add", "ACL:Unix Group\\gid-4002:DENIED/0x0/0x00010116")
+    office.client("del windows/plan2", user="bob")
+    assert (folder / "plan2").exists()
+
+    (folder / "log").chmod(0o600)
+    assert append_only not in acls("ann", "windows/log")
+    assert "ACCESS_DENIED" in office.client("get windows/log -", user="bob")
+
+    (folder := office.top / "posix").mkdir(0o755)
+    (folder / "open").touch()
+    (folder / "open").chmod(0o777)
+    acls("bob", "posix/open", "--chown", "CFS\\bob")
+    office.client("del posix/open", user="bob")
+    assert (folder / "open").stat().st_uid == 0
 
 
 def test_unix_names_and_links_can_be_listed_and_deleted(office):

@@ -80,6 +80,7 @@ ELSEWHERE = {
     "cfs.fs.gateway.fuse.kernel.handover": "test_relay",
     "cfs.fs.root.reports.stored": "test_reports",
     "cfs.fs.gateway.nfs.handles": "test_nfs_formats",
+    "cfs.fs.gateway.smb.permissions.overlay": "test_smb_permissions",
 }
 """The stored formats whose version handling is tested elsewhere, and the test for each."""
 

@@ -48,6 +48,7 @@ shards            admin shards
 site              site, failover, failback
 site_replication  site pause, resume, throttle
 smb               smb
+smb_domain        smb domain
 snapshot          snapshot create, list, delete, schedule, diff, restore
 status            status
 sync              sync

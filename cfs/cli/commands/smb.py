@@ -12,16 +12,18 @@ from typing import Annotated
 import typer
 
 from cfs.cli.calls import call_admin
+from cfs.cli.commands import smb_domain
 from cfs.cli.commands.jobs import follow
 from cfs.cli.commands.status import fetch
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.mounted import path_inside
 from cfs.cli.output.gateways import print_table
 from cfs.cli.output.report import Json, report
+from cfs.cli.smb_passwords import PasswordStdin, read_password
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.quota import TREE
-from cfs.core.api.smb import POLL_S, Share, check_share
+from cfs.core.api.smb import POLL_S, Share, check_share, share_key
 from cfs.core.errors import Refused
 from cfs.fs.display.escaping import one_line, stored_path
 from cfs.fs.gateway.smb.passwords import nt_hash
@@ -29,16 +31,15 @@ from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_size
 from cfs.fs.node.s3_identity import group_id, identity_of
 
-PASSWORD_MAX = 256
-"""The longest password that Windows accepts."""
 RELOAD_S = 1.5
 """Time allowed for a gateway to reload Samba after its poll."""
 
-app = typer.Typer(help="Manage SMB shares and users.", no_args_is_help=True)
+app = typer.Typer(help="Manage SMB shares, users and the domain.", no_args_is_help=True)
 shares = typer.Typer(help="Add, list and remove SMB shares.", no_args_is_help=True)
 users = typer.Typer(help="Add, list and remove SMB users.", no_args_is_help=True)
 app.add_typer(shares, name="share")
 app.add_typer(users, name="user")
+app.add_typer(smb_domain.app, name="domain")
 
 
 def _text(value: str) -> str:
@@ -51,6 +52,17 @@ def _text(value: str) -> str:
 
 ShareName = Annotated[str, typer.Argument(help="The share name.", callback=_text)]
 UserName = Annotated[str, typer.Argument(help="The SMB login name.", callback=_text)]
+Allow = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAMES",
+        help="Admit only these, separated by commas: an SMB user, @GROUP of this machine, "
+        "or DOMAIN\\NAME for a user or group of the domain. Repeatable.",
+    ),
+]
+AllowRead = Annotated[
+    list[str] | None, typer.Option(metavar="NAMES", help="Like --allow, but for reading only.")
+]
 
 
 @shares.command("add")
@@ -73,21 +85,26 @@ def add_share(
             "Implies --smb-only.",
         ),
     ] = "",
+    allow: Allow = None,
+    allow_read: AllowRead = None,
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Share a directory over SMB, or replace the share of that name.
 
-    Every SMB user can connect, and has the same file permissions as on a mount.
+    Without an allow list, every SMB user can connect. File permissions apply in any case.
     """
     path = _text(path_inside(Path(path)))
     resolved = call_admin(directory, admin.Resolve(path=path))
     if not resolved.directory:
         raise Refused(f"{path} is not a directory; choose one")
+    writers, readers = _admitted(allow), _admitted(allow_read)
+    if writers or readers:
+        levels.require(levels.OFFICE, fetch(directory).map.level, "an allow list")
     if time_machine:
         if read_only:
             raise ConfigurationError("Time Machine writes to its share; omit --read-only")
-        check_share(Share(name=name, path=path))
+        check_share(Share(name=name, path=path, allow=writers, allow_read=readers))
         _limit_backups(directory, path, resolved.ino, parse_size(time_machine))
         smb_only = True
     request = admin.SmbShareAdd(
@@ -96,18 +113,27 @@ def add_share(
         smb_only=smb_only,
         read_only=read_only,
         time_machine=bool(time_machine),
+        allow=writers,
+        allow_read=readers,
     )
+    before = call_admin(directory, admin.SmbShareList()).shares
+    was_limited = any(
+        share_key(s.name) == share_key(name) and (s.allow or s.allow_read) for s in before
+    )
+    audience = f" to {_users_of(writers, readers)}" if writers or readers or was_limited else ""
     if changed := call_admin(directory, request).changed:
         _wait_for_gateways()
     report(
         "added",
-        f"share {name} serves {one_line(path)}",
+        f"share {name} serves {one_line(path)}{audience}",
         as_json=as_json,
         name=name,
         path=path,
         smb_only=smb_only,
         read_only=read_only,
         time_machine=bool(time_machine),
+        allow=writers,
+        allow_read=readers,
         changed=changed,
     )
 
@@ -136,10 +162,11 @@ def list_shares(directory: Administrator = ADMIN, as_json: Json = False) -> None
             row.path,
             "read-only" if row.read_only else "Time Machine" if row.time_machine else "read-write",
             "SMB only" if row.smb_only else "all protocols",
+            _users_of(row.allow, row.allow_read),
         )
         for row in rows
     ]
-    print_table(("share", "path", "access", "locks"), cells, "There are no SMB shares.")
+    print_table(("share", "path", "access", "locks", "users"), cells, "There are no SMB shares.")
 
 
 @shares.command("remove")
@@ -163,9 +190,7 @@ def add_user(
         list[str] | None,
         typer.Option("--groups", help="Further groups, by name or gid, separated by commas."),
     ] = None,
-    password_stdin: Annotated[  # noqa: FBT002
-        bool, typer.Option("--password-stdin", help="Read the password from standard input.")
-    ] = False,
+    password_stdin: PasswordStdin = False,  # noqa: FBT002
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
@@ -188,7 +213,7 @@ def add_user(
             f"SMB names ignore case, and {name} exists with uid {before}: choose another name, "
             f"or write {name} to replace that user"
         )
-    secret = nt_hash(_read_password(from_stdin=password_stdin))
+    secret = nt_hash(read_password(from_stdin=password_stdin))
     request = admin.SmbUserAdd(name=name, uid=uid, gid=gid, groups=groups, secret=secret)
     if changed := call_admin(directory, request).changed:
         _wait_for_gateways()
@@ -227,19 +252,22 @@ def remove_user(name: UserName, directory: Administrator = ADMIN, as_json: Json 
     report("removed", f"SMB user {name} is removed", as_json=as_json, name=name)
 
 
-def _read_password(*, from_stdin: bool) -> str:
-    if from_stdin:
-        line = sys.stdin.buffer.readline(8 * PASSWORD_MAX)
-        password = line.rstrip(b"\r\n").decode(errors="surrogateescape")
-    elif sys.stdin.isatty():
-        password = typer.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
-    else:
-        raise ConfigurationError("there is no terminal to ask for a password; use --password-stdin")
-    if not 0 < len(password) <= PASSWORD_MAX or not password.isprintable():
-        raise ConfigurationError(
-            f"the password is not valid; use 1 to {PASSWORD_MAX} printable characters"
-        )
-    return password
+def _admitted(names: list[str] | None) -> tuple[str, ...]:
+    """Return an allow list as it is stored, with the names of local groups resolved."""
+    stored = set()
+    for name in (one.strip() for text in names or () for one in _text(text).split(",")):
+        domain, separator, account = name.partition("\\")
+        if separator:
+            stored.add(f"{domain.removeprefix('@').upper()}\\{account}")
+        elif name.startswith("@") and name[1:]:
+            stored.add(f"@{group_id(name[1:], 0)}")
+        else:
+            stored.add(name.lower())
+    return tuple(sorted(stored))
+
+
+def _users_of(allow: tuple[str, ...], allow_read: tuple[str, ...]) -> str:
+    return ", ".join((*allow, *(f"{name} (read)" for name in allow_read))) or "everyone"
 
 
 def _wait_for_gateways() -> None:

@@ -12,6 +12,7 @@
     reports       the file index, cost, the forecast and the webhook
     gateways      gateway heartbeats, service addresses and NFS exports
     smb           SMB shares and users
+    smb_domain    membership of an Active Directory domain
     links         the transport of each connection (administrator -> any node)
     backup        full backups and restores
     protection    file attributes (chattr), retention and legal hold

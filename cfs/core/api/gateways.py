@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 
+from cfs.core.api.smb_domain import DomainReport
 from cfs.core.api.workers import WorkerStatus
 
 GATEWAYS_LEVEL = 4
@@ -57,6 +58,7 @@ class ServiceReport(msgspec.Struct, frozen=True, kw_only=True):
     """Why the protocol is not being served; empty if it is."""
     missing: tuple[str, ...] = ()
     """The first `MISSING_MAX` paths of exports or shares that do not lead to a directory."""
+    domain: DomainReport | None = None
 
 
 class GatewayHeartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -45,9 +45,10 @@ S3_KEYS = Secret(
     "cfs s3 key create, then cfs s3 key remove",
 )
 SMB_SECRETS = Secret(
-    "the SMB password hashes",
+    "the SMB password hashes and the domain's machine account",
     frozenset({Role.GATEWAY, Role.SITE}),
-    "if you use SMB, change all passwords, because it had their hashes: cfs smb user add",
+    "if you use SMB, change all passwords, because it had their hashes: cfs smb user add; "
+    "in a domain, also run cfs smb domain join again",
 )
 HTTPS_CERTIFICATES = Secret(
     "HTTPS certificates",

@@ -11,7 +11,8 @@ from typing import Annotated
 
 import msgspec
 
-from cfs.core.errors import Malformed
+from cfs.core.api import smb_domain
+from cfs.core.errors import Malformed, Refused
 from cfs.core.levels import OFFICE, Since
 
 LEVEL = 4
@@ -34,6 +35,7 @@ _SHARE_NAME = re.compile(r"\w( ?[\w.-])*\$?")
 _SHARE_NAME_MAX = 80
 _RESERVED_SHARES = {"global", "globals", "homes", "printers", "print$", "ipc$", "admin$"}
 _USER_NAME = re.compile(r"[a-z0-9_][a-z0-9._-]{0,31}")
+_GROUP_ID = re.compile(r"@[0-9]{1,10}")
 SYSTEM_USERS = {"root": 0, "nobody": 65_534}
 """The accounts that Samba itself needs."""
 
@@ -52,6 +54,13 @@ class Share(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     read_only: bool = False
     time_machine: Annotated[bool, Since(OFFICE)] = False
     """Whether Macs may store their backups here. Such a share is also SMB-only."""
+    allow: Annotated[tuple[str, ...], Since(OFFICE)] = ()
+    """The only users who may connect, besides `allow_read`; everyone if both are empty.
+
+    Each is a local user's name, `@` and a gid, or `DOMAIN\\account` for a user or a group.
+    """
+    allow_read: Annotated[tuple[str, ...], Since(OFFICE)] = ()
+    """The users who may connect, but may not write unless `allow` includes them."""
 
 
 class User(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -70,6 +79,7 @@ class Table(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     shares: tuple[Share, ...] = ()
     users: tuple[User, ...] = ()
+    domain: Annotated[smb_domain.Domain | None, Since(OFFICE)] = None
 
 
 class Server(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -117,7 +127,7 @@ def share_key(name: str) -> str:
 
 
 def check_share(share: Share) -> None:
-    """Raise Malformed unless a share's name and path are valid."""
+    """Raise Malformed unless a share's name, path and allow lists are valid."""
     name, path = share.name, share.path
     if len(name) > _SHARE_NAME_MAX or not _SHARE_NAME.fullmatch(name):
         raise Malformed(
@@ -133,6 +143,38 @@ def check_share(share: Share) -> None:
             f"{path!r} is not a valid share path: give up to {PATH_MAX} bytes from the CFS root, "
             "such as /projects"
         )
+    admitted = (*share.allow, *share.allow_read)
+    if len(admitted) > smb_domain.NAMES_MAX:
+        raise Malformed(f"share {name} admits more than {smb_domain.NAMES_MAX} names; use groups")
+    for one in admitted:
+        if not (
+            _USER_NAME.fullmatch(one) or _GROUP_ID.fullmatch(one) or smb_domain.is_account(one)
+        ):
+            raise Malformed(
+                f"{one!r} is not a user or group: write ann, @4100, or 'EXAMPLE\\Domain Users'"
+            )
+
+
+def check_join(table: Table, realm: str, computer: str, ids: tuple[int, int]) -> None:
+    """Raise Malformed or Refused unless a cluster may join a domain in this way."""
+    smb_domain.check_names(realm, computer)
+    smb_domain.check_ids(*ids)
+    now = table.domain
+    if (
+        now
+        and now.joined
+        and (now.realm, now.computer, now.first_id, now.last_id) != (realm, computer, *ids)
+    ):
+        raise Refused(
+            f"the cluster is in {now.realm} as {now.computer}, with the ids "
+            f"{now.first_id}-{now.last_id}: to change that, run cfs smb domain leave first"
+        )
+    for user in table.users:
+        if ids[0] <= user.uid <= ids[1]:
+            raise Refused(
+                f"SMB user {user.name} has uid {user.uid}, which a domain account would get too: "
+                "choose another range with --ids, or remove the user"
+            )
 
 
 def check_user(user: User) -> None:

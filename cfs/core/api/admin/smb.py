@@ -1,4 +1,4 @@
-"""Administrative commands for SMB shares and users."""
+"""Administrative commands for SMB shares, users and the domain."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import msgspec
 
 from cfs.core.api.admin.request import Done, Request, Rules
 from cfs.core.api.smb import LEVEL as SMB_LEVEL
+from cfs.core.levels import OFFICE
 
 
 class SmbChange(msgspec.Struct, frozen=True, kw_only=True):
@@ -24,6 +25,8 @@ class SmbShareAdd(Request[SmbChange], frozen=True, kw_only=True):
     smb_only: bool = False
     read_only: bool = False
     time_machine: bool = False
+    allow: tuple[str, ...] = ()
+    allow_read: tuple[str, ...] = ()
 
 
 class SmbShareRemove(Request[Done], frozen=True, kw_only=True):
@@ -42,6 +45,8 @@ class SmbShareRow(msgspec.Struct, frozen=True, kw_only=True):
     smb_only: bool
     read_only: bool
     time_machine: bool = False
+    allow: tuple[str, ...] = ()
+    allow_read: tuple[str, ...] = ()
 
 
 class SmbShares(msgspec.Struct, frozen=True, kw_only=True):
@@ -96,3 +101,64 @@ class SmbUserList(Request[SmbUsers], frozen=True, kw_only=True):
     """List the SMB users."""
 
     RULES = Rules("smb_user_list", audited=False)
+
+
+class SmbDomainCheck(Request[Done], frozen=True, kw_only=True):
+    """Raise the error that a join would, before anything changes in the domain."""
+
+    RULES = Rules(
+        "smb_domain_check",
+        audited=False,
+        level=OFFICE,
+        feature="Active Directory",
+        primary_only=True,
+    )
+
+    realm: str
+    computer: str
+    ids: tuple[int, int]
+
+
+class SmbDomainJoin(Request[SmbChange], frozen=True, kw_only=True):
+    """Store a machine account that the caller has created; see `cfs.core.api.smb_domain.Domain`."""
+
+    RULES = Rules("smb_domain_join", level=OFFICE, feature="Active Directory", primary_only=True)
+
+    realm: str
+    name: str
+    sid: str
+    computer: str
+    ids: tuple[int, int]
+    secret: bytes
+    ids_chosen: bool = False
+    """Whether the administrator gave the range, which a domain that replaces another requires."""
+
+
+class SmbDomainLeave(Request[SmbChange], frozen=True, kw_only=True):
+    """Forget the machine account. Raises NotFound."""
+
+    RULES = Rules("smb_domain_leave", level=OFFICE, feature="Active Directory", primary_only=True)
+
+
+class SmbDomainRow(msgspec.Struct, frozen=True, kw_only=True):
+    """A current or former membership, without the machine account's secrets."""
+
+    joined: bool
+    realm: str
+    name: str
+    sid: str
+    computer: str
+    first_id: int
+    last_id: int
+
+
+class SmbMembership(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster's domain; None if it has never joined one."""
+
+    domain: SmbDomainRow | None = None
+
+
+class SmbDomainGet(Request[SmbMembership], frozen=True, kw_only=True):
+    """Return the cluster's domain."""
+
+    RULES = Rules("smb_domain_get", role="operator", audited=False)

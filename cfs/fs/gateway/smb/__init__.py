@@ -10,6 +10,8 @@ fence              holds Samba back while the gateway's lease is in doubt
 names              translates the characters that Windows forbids
 forks              converts the resource forks of earlier releases
 links              keeps symbolic links from leading to the gateway's own files
+permissions        keeps Windows permissions, and derives POSIX permissions from them
+domain             membership of an Active Directory domain
 watchdog           a small parent process that kills Samba when the gateway exits
 previous_versions  names snapshots the way that Windows asks for them
 passwords          the NT hash of a password

@@ -13,19 +13,25 @@ from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
 from cfs.fs.gateway.smb import forks, names
 from cfs.fs.gateway.smb.durability import durable
 from cfs.fs.gateway.smb.fence import Fence
+from cfs.fs.gateway.smb.permissions.overlay import WindowsPermissions
+from cfs.fs.gateway.smb.permissions.trustees import Trustees
+
+_UMASK = 0o022
+"""Samba's `acl_xattr` module removes these bits from the configured masks."""
 
 
 class SambaMount:
     """Stacks the fence, the clients' spelling, fork conversion, team modes and durability."""
 
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: Files, trustees: Trustees) -> None:
+        self.overlay = WindowsPermissions(files, trustees)
         self.fence = Fence(files)
         self.macs = False
         """Whether names and forks are translated, which gateways of earlier releases do not do."""
         self._files = files
 
     def wrap(self, table: Table) -> Table:
-        plain = durable(table, self._files)
+        plain = durable(self.overlay.wrap(table), self._files)
         plain[Opcode.CREATE] = partial(_for_team, plain[Opcode.CREATE], 1, 0o776)
         plain[Opcode.MKDIR] = partial(_for_team, plain[Opcode.MKDIR], 0, 0o777)
         for_macs = names.translating(forks.converting(plain, self._files), self._files)
@@ -50,6 +56,6 @@ def _for_team(create: Handler, field: int, widest: int, request: Request) -> Han
     """
     fields = list(request.fields)
     mode, umask = fields[field : field + 2]
-    fields[field : field + 2] = mode | widest, umask | (0o777 & ~stat.S_IMODE(mode))
+    fields[field : field + 2] = mode | widest, umask | _UMASK | (0o777 & ~stat.S_IMODE(mode))
     request.fields = tuple(fields)
     return create(request)

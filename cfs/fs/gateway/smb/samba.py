@@ -6,7 +6,6 @@ import contextlib
 import os
 import signal
 import socket
-import struct
 import subprocess
 import sys
 from collections.abc import Collection
@@ -19,6 +18,8 @@ from cfs.core.api.smb import Table, share_key
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.gateway.smb import watchdog
 from cfs.fs.gateway.smb.configuration import Configuration
+from cfs.fs.gateway.smb.domain.winbind import Winbind
+from cfs.fs.gateway.smb.permissions.trustees import local_sid
 
 SMBD = "/usr/sbin/smbd"
 START_S = 60.0
@@ -82,7 +83,8 @@ class Samba:
 
     def __init__(self, configuration: Configuration, cluster_id: bytes) -> None:
         self._configuration = configuration
-        self._sid = "S-1-5-21-{}-{}-{}".format(*struct.unpack_from("<3I", cluster_id))
+        self._sid = local_sid(cluster_id)
+        self.winbind = Winbind(configuration)
         self._process: trio.Process | None = None
         self._table = Table()
         self._macs = True
@@ -91,6 +93,10 @@ class Samba:
     def running(self) -> bool:
         """Whether Samba was started and has not exited."""
         return self._process is not None and self._process.poll() is None
+
+    def can_apply(self, table: Table) -> bool:
+        """Return whether Samba runs, and needs no restart to serve a table."""
+        return self.running and table.domain == self._table.domain
 
     async def start(self, table: Table, device: int, *, macs: bool = True) -> None:
         """Start Samba, and return when it accepts connections. Raises SambaError, OSError.
@@ -103,9 +109,16 @@ class Samba:
         # smbd sets SO_REUSEPORT, so it would share the port with another instance.
         bind(configuration.host, configuration.port).close()
         configuration.create()
-        configuration.write(table, macs=macs)
+        configuration.write(table, macs=macs, online=False)
         self._table, self._macs = table, macs
+        if secrets := table.domain.secrets if table.domain else b"":
+            await self._execute(
+                ["tdbrestore", f"{configuration.home}/private/secrets.tdb"], secrets
+            )
         await self._run("net", "setlocalsid", self._sid)  # users keep their SIDs at a failover
+        if secrets:
+            await self.winbind.prepare(device)
+            await self._enter_domain()
         command = [
             sys.executable,
             "-I",
@@ -144,12 +157,16 @@ class Samba:
             with trio.move_on_after(STOP_S, shield=True):
                 await process.stdin.aclose()
                 await process.wait()
+        await self.winbind.stop()
 
     async def apply(self, table: Table) -> None:
         """Reload Samba's shares and users, and disconnect clients of changed or removed ones."""
+        if await self._enter_domain():
+            await self._run("smbcontrol", "smbd", "reload-config")
+        await self.winbind.revive()
         if table == self._table:
             return
-        self._configuration.write(table, macs=self._macs)
+        self._configuration.write(table, macs=self._macs, online=self.winbind.online)
         await self._run("smbcontrol", "smbd", "reload-config")
         if uids := {user.uid for user in set(self._table.users) - set(table.users)}:
             _terminate([row for row in await self._sessions() if row.uid in uids])
@@ -165,6 +182,14 @@ class Samba:
         if names := {f"ipv4:{host}:{port}" for host, port in peers}:
             _terminate([row for row in await self._sessions() if row.hostname in names])
 
+    async def _enter_domain(self) -> bool:
+        """Start to serve the domain's users if a controller has just been found."""
+        if not self.winbind.may_start:
+            return False
+        self._configuration.write(self._table, macs=self._macs, online=True)
+        await self.winbind.start()
+        return True
+
     async def _sessions(self) -> list[_Row]:
         return await self._status("--processes", "sessions")
 
@@ -177,10 +202,15 @@ class Samba:
             raise SambaError(f"cannot read the output of smbstatus: {error}") from None
 
     async def _run(self, program: str, *arguments: str) -> bytes:
-        configuration = self._configuration
+        option = f"--configfile={self._configuration.file}"
+        return await self._execute([program, option, *arguments])
+
+    async def _execute(self, command: list[str], stdin: bytes = b"") -> bytes:
+        configuration, program = self._configuration, command[0]
         with trio.move_on_after(TOOL_S):
             result = await trio.run_process(
-                [program, f"--configfile={configuration.file}", *arguments],
+                command,
+                stdin=stdin,
                 check=False,
                 cwd="/",
                 env=configuration.environment(),

@@ -33,9 +33,11 @@ from cfs.fs.gateway.served_paths import CHECK_S, ServedPaths
 from cfs.fs.gateway.service import listen_address
 from cfs.fs.gateway.smb import names
 from cfs.fs.gateway.smb.configuration import Configuration
+from cfs.fs.gateway.smb.domain import winbind
 from cfs.fs.gateway.smb.forwarder import Forwarder
 from cfs.fs.gateway.smb.links import check_target
 from cfs.fs.gateway.smb.mount import SambaMount
+from cfs.fs.gateway.smb.permissions.trustees import Trustees
 from cfs.fs.gateway.smb.previous_versions import names_by_time
 from cfs.fs.gateway.smb.samba import Samba, SambaError
 from cfs.net import interfaces
@@ -74,7 +76,8 @@ class SmbService:
         self._call = poll
         self._samba = Samba(configuration, cluster().cluster_id)
         self._cluster = cluster
-        self._adapter = SambaMount(files)
+        self._trustees = Trustees(cluster().cluster_id, self._samba.winbind)
+        self._adapter = SambaMount(files, self._trustees)
         self._forwarder: Forwarder
         self._table, self._digest = Table(), b""
         self._paths = ServedPaths(files, "smb_share_path_not_a_directory")
@@ -129,6 +132,7 @@ class SmbService:
             clients=tuple(sorted({address for address, _ in peers})),
             error=self._worker.last_error or self._start_error or self._forwarder.error,
             missing=tuple(self._paths.missing[:MISSING_MAX]),
+            domain=self._samba.winbind.report if self._table.domain else None,
         )
 
     async def address_gained(self, address: str) -> None:
@@ -191,12 +195,21 @@ class SmbService:
             tolerate=(CfsError, OSError),
             worker=self._worker,
         )
+        watch_domain = partial(
+            run_periodically,
+            lambda: self._samba.winbind.check(self._table),
+            winbind.CHECK_S,
+            failure_event="smb_domain_check_failed",
+            tolerate=(OSError,),
+            worker=Worker("smb-domain"),
+        )
         try:
             await self._supervise(device)
             started()
             async with open_tasks() as tasks:
                 tasks.start_soon(poll)
                 tasks.start_soon(supervise)
+                tasks.start_soon(watch_domain)
                 await stopped.wait()
                 tasks.cancel_scope.cancel()
         finally:
@@ -225,6 +238,7 @@ class SmbService:
         self._renew_fence()
         if reply.table is not None:
             self._table, self._digest = reply.table, reply.digest
+            self._trustees.follow(reply.table)
         await self._paths.refresh({share.path for share in self._table.shares})
         usable = {path: inodes for path, inodes in self._paths.inodes.items() if inodes}
         self._spelled = {path: self._spelled[path] for path in usable.keys() & self._spelled}
@@ -289,9 +303,10 @@ class SmbService:
             for share in self._table.shares
             if share.path in self._spelled and (leased or not share.smb_only)
         )
-        table = replace(self._table, shares=shares)
+        domain = self._samba.winbind.usable(self._table.domain)
+        table = replace(self._table, shares=shares, domain=domain)
         stranded, self._stranded = self._stranded, set()
-        if self._samba.running and self._samba_epoch == epoch:
+        if self._samba.can_apply(table) and self._samba_epoch == epoch:
             try:
                 await self._samba.apply(table)
                 await self._samba.disconnect(stranded)

@@ -5,6 +5,7 @@ api_tokens  the tokens of the admin API and the console
 s3          access keys and bucket settings
 nfs         exports
 smb         shares and users, and the poll of SMB gateways
+smb_domain  the rules for the Active Directory domain and for allow lists
 gateways    gateway heartbeats and service addresses
 problems    the gateways' lines in `cfs status`
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from cfs.fs.root.access import smb_domain
 from cfs.fs.root.access.api_tokens import TOKENS, ApiTokenCommands
 from cfs.fs.root.access.gateways import REGISTRY, Gateways
 from cfs.fs.root.access.nfs import EXPORTS, NfsCommands
@@ -37,4 +38,5 @@ class Access:
                 notes=lambda: failures(gateways.status()[0]),
             ),
             Feature(notes=lambda: missing_paths(gateways.status()[0])),
+            Feature(notes=lambda: smb_domain.problems(gateways.status()[0])),
         )

@@ -1,7 +1,7 @@
 """Administrative commands for SMB shares and users, and the poll of SMB gateways.
 
 The table (`cfs.core.api.smb.Table`) is one secret of the root group, wrapped under the master key:
-a msgpack array [1, shares, users]. Only the leader changes it, one change at a time. From
+a msgpack array [1, shares, users], and the domain if there is one. Only the leader changes it. From
 feature level 7, another secret names the gateway that serves the shares: [1, `Server`].
 """
 
@@ -17,9 +17,11 @@ from msgspec.structs import asdict, replace
 from cfs.core import levels
 from cfs.core.api import admin, smb
 from cfs.core.api.methods import ROOT_SMB
+from cfs.core.api.smb_domain import Domain
 from cfs.core.errors import NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.root.smb_lease import SmbLease
+from cfs.fs.root.access import smb_domain
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
@@ -35,7 +37,7 @@ _FORMAT = Format(
     "the table of SMB shares and users", "running gateways keep their table", levels=(smb.LEVEL,)
 )
 SMB = StoredTable(
-    "smb", smb.Table, _FORMAT, feature="SMB", inline=("shares", "users"), in_backup=True
+    "smb", smb.Table, _FORMAT, feature="SMB", inline=("shares", "users", "domain"), in_backup=True
 )
 _SERVER_FORMAT = Format("the gateway that serves SMB", "SMB pauses", levels=(levels.OFFICE,))
 SERVER = StoredTable("smb-server", smb.Server, _SERVER_FORMAT, feature="SMB")
@@ -59,6 +61,10 @@ class SmbCommands:
             admin.SmbUserAdd: self._add_user,
             admin.SmbUserRemove: self._remove_user,
             admin.SmbUserList: self._list_users,
+            admin.SmbDomainCheck: self._check_join,
+            admin.SmbDomainJoin: self._join,
+            admin.SmbDomainLeave: self._leave,
+            admin.SmbDomainGet: self._get_domain,
         }
         self.handlers: Mapping[str, Handler] = handles(ROOT_SMB, self._poll)
 
@@ -127,6 +133,33 @@ class SmbCommands:
         ]
         return admin.SmbUsers(users=tuple(rows))
 
+    async def _check_join(self, request: admin.SmbDomainCheck, _by: str) -> admin.Done:
+        smb.check_join(await self._read(), request.realm, request.computer, request.ids)
+        return admin.Done()
+
+    async def _join(self, request: admin.SmbDomainJoin, _by: str) -> admin.SmbChange:
+        domain = Domain(
+            realm=request.realm,
+            name=request.name,
+            sid=request.sid,
+            computer=request.computer,
+            first_id=request.ids[0],
+            last_id=request.ids[1],
+            secrets=request.secret,
+        )
+        return await self._change(
+            lambda table: smb_domain.joined(table, domain, ids_chosen=request.ids_chosen)
+        )
+
+    async def _leave(self, _request: admin.SmbDomainLeave, _by: str) -> admin.SmbChange:
+        return await self._change(smb_domain.left)
+
+    async def _get_domain(self, _request: admin.SmbDomainGet, _by: str) -> admin.SmbMembership:
+        if (domain := (await self._read()).domain) is None:
+            return admin.SmbMembership()
+        public = {name: value for name, value in asdict(domain).items() if name != "secrets"}
+        return admin.SmbMembership(domain=admin.SmbDomainRow(joined=domain.joined, **public))
+
     async def _read(self) -> smb.Table:
         await self._replica.read()
         return self._stored.get()
@@ -140,8 +173,9 @@ class SmbCommands:
 
 
 def with_share(table: smb.Table, share: smb.Share) -> smb.Table:
-    """Add a share or replace the one of that name. Raises Malformed."""
+    """Add a share or replace the one of that name. Raises Malformed, NotFound."""
     smb.check_share(share)
+    smb_domain.check_allow_lists(table, share)
     shares = (*_without_share(table, share.name).shares, share)
     return replace(table, shares=tuple(sorted(shares, key=lambda one: one.name)))
 
@@ -149,6 +183,7 @@ def with_share(table: smb.Table, share: smb.Share) -> smb.Table:
 def with_user(table: smb.Table, user: smb.User) -> smb.Table:
     """Add a user or replace the one of that name. Raises Malformed, Refused."""
     smb.check_user(user)
+    smb_domain.check_user(table, user)
     others = _without_user(table, user.name).users
     for other in others:
         if other.uid == user.uid:  # Samba derives the security identifier from the uid

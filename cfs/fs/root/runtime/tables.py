@@ -42,8 +42,8 @@ class StoredTable(Generic[_T]):
 
     def encode(self, value: _T) -> bytes:
         """Serialize a value, before encryption."""
-        fields = [getattr(value, name) for name in self.inline] if self.inline else [value]
-        return msgspec.msgpack.encode([self.form.version, *map(_plain, fields)])
+        fields = levels.plain(value)[: len(self.inline)] if self.inline else [_plain(value)]
+        return msgspec.msgpack.encode([self.form.version, *fields])
 
     def decode(self, packed: bytes) -> _T:
         """Decode a stored value. Raises Newer."""

@@ -13,6 +13,7 @@ from cfs.core.api import backup, reports, tier
 from cfs.core.api import smb as smb_api
 from cfs.core.api.gateways import Export, Exports
 from cfs.core.api.s3 import Access, Bucket, Key
+from cfs.core.api.smb_domain import Domain
 from cfs.core.errors import Refused
 from cfs.core.kv import MemoryStore
 from cfs.core.root import records
@@ -53,6 +54,12 @@ VALUES = {
     ),
     "smb/time-machine": smb_api.Table(
         shares=(smb_api.Share(name="s", path="/p", smb_only=True, time_machine=True),)
+    ),
+    "smb/domain": smb_api.Table(
+        shares=(smb_api.Share(name="s", path="/p", allow=("u",), allow_read=("@2",)),),
+        domain=Domain(
+            realm="R", name="N", sid="S", computer="C", first_id=1, last_id=2, secrets=b"x"
+        ),
     ),
     "smb-server": smb_api.Server(gateway="g", host="h", port=445, epoch=2),
     "gateways": gateways.Registry(addresses=("192.0.2.10",), names=("g",)),

@@ -17,6 +17,7 @@ operations    the dispatch table
 metering      wraps the dispatch table to collect metrics
 restrictions  wraps the dispatch table for subdirectory and read-only mounts
 adapter       lets a gateway wrap the dispatch table of its private mount
+overlay       lets it replace modes and extended attributes there
 prefetch      fills the page cache around random reads
 notify        sends cache notifications to the kernel
 signals       detects callers that are being killed

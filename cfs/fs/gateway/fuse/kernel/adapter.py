@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from cfs.fs.gateway.fuse.kernel.overlay import Overlay
 from cfs.fs.gateway.fuse.kernel.replies import DONE, Handler, HandlerResult
 
 Table = dict[int, Handler]
@@ -12,6 +13,11 @@ Table = dict[int, Handler]
 
 class Adapter(Protocol):
     """Adapts a mount to the one program that uses it."""
+
+    @property
+    def overlay(self) -> Overlay:
+        """The permissions that the program sees."""
+        ...
 
     def wrap(self, table: Table) -> Table:
         """Return the handlers to use. They see every request except READ."""

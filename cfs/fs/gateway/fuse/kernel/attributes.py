@@ -13,6 +13,7 @@ from __future__ import annotations
 import errno
 import functools
 import stat
+from collections.abc import Awaitable
 from struct import Struct
 from typing import TypedDict
 
@@ -24,6 +25,7 @@ from cfs.fs.gateway.fuse.control_requests import ATTRIBUTE, HANDLE_ATTRIBUTE
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.flags import GETATTR_FH, SETXATTR_ACL_KILL_SGID, Fattr
 from cfs.fs.gateway.fuse.kernel.message import Request
+from cfs.fs.gateway.fuse.kernel.overlay import Overlay
 from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult, Handlers, done
 from cfs.fs.gateway.fuse.permissions import Origin
 from cfs.fs.gateway.privileges import SET_IDS, drop_capabilities, may_have_privileges
@@ -82,6 +84,7 @@ class Attributes(Handlers):
                     self.files.handle(fh).check_fence()  # or the page cache would serve a read
                 self.inodes.reported(attr)
                 attr_s = self.files.trust_left_s(ino)
+                attr = self.replies.visible(attr)
                 return message.attributes(attr, attr_s, renumber=self.replies.renumber)
         return self._getattr(ino, fh if for_read else None)
 
@@ -117,6 +120,7 @@ class Attributes(Handlers):
         attr = await self._settled(ino)
         await self.invalidator.before_size(ino, attr.size)
         self.inodes.reported(attr)
+        attr = self.replies.visible(attr)
         return message.statx(attr, self.attr_s(ino), renumber=self.replies.renumber)
 
     def setattr(self, request: Request) -> HandlerResult:
@@ -210,12 +214,13 @@ class Attributes(Handlers):
             return _sized(self.replies.control.reply(request, ino), size)
         if name == _HANDLE:
             return _sized(self.replies.control.handle_of(ino), size)
+        if (overlay := self.replies.overlay) is not None and name in overlay.readable:
+            return _sized_later(overlay.getxattr(ino, name, request.pid), size)
         caller = self.caller(request)
         value = self.files.try_getxattr(ino, name, caller=caller)
-        return self._getxattr(ino, name, size, caller) if value is None else _sized(value, size)
-
-    async def _getxattr(self, ino: int, name: bytes, size: int, caller: Caller | None) -> bytes:
-        return _sized(await self.files.getxattr(ino, name, caller=caller), size)
+        if value is None:
+            return _sized_later(self.files.getxattr(ino, name, caller=caller), size)
+        return _sized(value, size)
 
     def listxattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE LISTXATTR request."""
@@ -241,12 +246,21 @@ class Attributes(Handlers):
         ino, value = request.node, data[:size]
         if name == _CONTROL:
             return done(self.replies.control.submit(request, ino, value))
+        if (overlay := self.replies.overlay) is not None and name in overlay.writable:
+            return self._set_in_overlay(overlay, ino, name, value)
         access.check_namespace(name)
 
         async def change(caller: Caller | None) -> None:
             await self.files.setxattr(ino, name, value, flags, caller=caller)
 
         return done(self.permissions.change_xattr(request, ino, name, change, drops_group_id=drops))
+
+    async def _set_in_overlay(self, overlay: Overlay, ino: int, name: bytes, value: bytes) -> bytes:
+        try:
+            await overlay.setxattr(ino, name, value)
+        finally:  # the kernel does not expect this attribute to change permissions
+            await self.invalidator.drop_attributes([ino])
+        return DONE
 
     def removexattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE REMOVEXATTR request."""
@@ -306,6 +320,10 @@ def _sized(value: bytes, size: int) -> bytes:
     if len(value) > size:
         raise FsError(errno.ERANGE)
     return value
+
+
+async def _sized_later(value: Awaitable[bytes], size: int) -> bytes:
+    return _sized(await value, size)
 
 
 def _joined(names: frozenset[bytes]) -> bytes:

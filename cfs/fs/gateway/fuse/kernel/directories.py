@@ -273,6 +273,7 @@ class Directories(Handlers):
             if self._may_instantiate(attr, parent, name):
                 self.replies.record_entry(attr, parent, name)
                 name_s = self.entries.grant_timeout(parent, name, left_s, raced=None)
+                attr = self.replies.visible(attr, parent)
                 entry = message.entry(attr, name_s, self.attr_s(ino), renumber=page.renumber)
             page.add(ino, listed.cookie, listed.kind, name, entry)
 

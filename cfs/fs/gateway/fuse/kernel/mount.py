@@ -174,6 +174,7 @@ def build(
         wanted &= ~Init.EXPORT_SUPPORT
     if adapter is not None:
         table, operations.replies.shown = adapter.wrap(table), adapter.shown
+        operations.replies.overlay = adapter.overlay
     if meter is not None:
         table = meter.wrap(table)
     fetcher = files.client.fetches

@@ -26,6 +26,7 @@ from cfs.fs.gateway.fuse.kernel.entries import Entries
 from cfs.fs.gateway.fuse.kernel.journals import Journals
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.moved_directories import MovedDirectories
+from cfs.fs.gateway.fuse.kernel.overlay import Overlay
 from cfs.fs.gateway.fuse.kernel.prefetch import RegionPrefetcher
 from cfs.fs.gateway.fuse.kernel.reopening import Reopening
 from cfs.fs.gateway.fuse.known_inodes import Inodes
@@ -60,6 +61,7 @@ class Replies:
         """The mount option that gives inodes from before feature level 6 distinct low bits."""
         self.shown: Callable[[bytes], bytes] | None = None
         """Translates the names in listings; see `adapter`."""
+        self.overlay: Overlay | None = None
         self.root = 0
         """The root inode of a subdirectory mount; 0 if the whole file system is mounted."""
 
@@ -67,6 +69,10 @@ class Replies:
         """Return the cache timeout, in seconds, for attributes about to be sent to the kernel."""
         unsettled = self.invalidator.pending(ino) or ino in self.entries.guarded
         return 0.0 if unsettled else self.files.trust_left_s(ino)
+
+    def visible(self, attr: Attr, parent: int = 0) -> Attr:
+        """Return the attributes to send to the kernel, with an entry of `parent` if that is set."""
+        return attr if self.overlay is None else self.overlay.shown(attr, parent)
 
     def knows_size(self, ino: int) -> bool:
         """Return whether the kernel has certainly seen the size of a file's current lease."""
@@ -110,7 +116,7 @@ class Replies:
         raced = thread if thread is not None and self.inodes.is_cached(ino) else None
         self.record_entry(attr, parent, name)
         return message.entry(
-            attr,
+            self.visible(attr, parent),
             self.entry_s(parent, name, ino, raced=raced),
             self.attr_s(ino),
             renumber=self.renumber,
@@ -147,7 +153,7 @@ class Replies:
         """
         self.inodes.reported(attr, set_here=set_here)
         attr_s = 0.0 if self.moves.is_due(attr) else self.attr_s(attr.ino)
-        return message.attributes(attr, attr_s, renumber=self.renumber)
+        return message.attributes(self.visible(attr), attr_s, renumber=self.renumber)
 
 
 class Handlers:

@@ -404,6 +404,18 @@ SHARE_UNSERVED = Kind(
     fact="the path of an NFS export or SMB share does not lead to a directory",
     action="restore the directory, or remove the export or share",
 )
+DOMAIN_UNAVAILABLE = Kind(
+    name="domain_unavailable",
+    severity=WARNING,
+    fact="an SMB gateway cannot use the Active Directory domain, so its users cannot sign in",
+    action="check the domain controllers; cfs smb domain status gives the cause",
+)
+ACCOUNT_UNKNOWN = Kind(
+    name="account_unknown",
+    severity=WARNING,
+    fact="the allow list of an SMB share names an account that the domain does not have",
+    action="correct the list with cfs smb share add",
+)
 
 # --- reports
 

@@ -14,7 +14,8 @@ cfs_primary_site: site-a
 cfs_directories: []
 # {path, to, read_only, squash}, as for `cfs nfs export add`. path and to are required.
 cfs_nfs_exports: []
-# {name, path, read_only, smb_only, time_machine}, as for `cfs smb share add`. name and path are required.
+# {name, path, read_only, smb_only, time_machine, allow, allow_read}, as for `cfs smb share add`.
+# name and path are required; allow and allow_read are lists.
 cfs_smb_shares: []
 # {name, password, uid, gid}. Keep the passwords in Ansible Vault.
 cfs_smb_users: []

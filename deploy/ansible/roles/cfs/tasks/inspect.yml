@@ -18,7 +18,9 @@
       - cfs_disks | length > 0 and cfs_disks | reject('abs') | list == []
       - cfs_directories | map('list') | flatten is subset(['path', 'owner', 'group', 'mode'])
       - cfs_nfs_exports | map('list') | flatten is subset(['path', 'to', 'read_only', 'squash'])
-      - cfs_smb_shares | map('list') | flatten is subset(['name', 'path', 'read_only', 'smb_only', 'time_machine'])
+      - >-
+        cfs_smb_shares | map('list') | flatten
+        is subset(['name', 'path', 'read_only', 'smb_only', 'time_machine', 'allow', 'allow_read'])
       - cfs_smb_users | map('sort') | reject('eq', ['gid', 'name', 'password', 'uid']) | list == []
     fail_msg: A variable fails the assertion above. See roles/cfs/defaults/main.yml.
     quiet: true

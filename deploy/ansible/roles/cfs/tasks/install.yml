@@ -10,7 +10,7 @@
     src: /dev/null
     state: link
     follow: false
-  loop: [smbd, nmbd, samba-ad-dc]
+  loop: [smbd, nmbd, samba-ad-dc, winbind]
   when: cfs_serves_smb
 
 - name: Install Debian packages
@@ -18,7 +18,8 @@
     name: >-
       {{ ['fuse3', 'xz-utils']
          + ([] if cfs_machine.has_time_daemon else ['systemd-timesyncd'])
-         + (['samba', 'samba-vfs-modules', 'libnss-wrapper'] if cfs_serves_smb else [])
+         + (['samba', 'samba-vfs-modules', 'libnss-wrapper', 'winbind', 'libnss-winbind']
+            if cfs_serves_smb else [])
          + (['prometheus'] if 'prometheus' in cfs_roles else []) }}
     install_recommends: false
     update_cache: true
