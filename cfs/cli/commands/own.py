@@ -1,7 +1,8 @@
 """`cfs node own`: transfer a node's directory and disks to its service user.
 
 The systemd units run this as root before each start, so that a node that used to run as root, or in
-which root has left files, can run as the user `cfs`. Only files owned by root are changed.
+which root has left files, can run as the user `cfs`. Only files owned by root are changed,
+and on an adopted disk those of its former owner, whose uid a reinstallation may have changed.
 
 After the first run the service user can rewrite `cfs.toml`, so that file alone never decides which
 paths change owner. A disk is transferred only when root names it: with `--disk`, or in a `cfs.toml`
@@ -15,6 +16,7 @@ import contextlib
 import os
 import pwd
 import stat
+from collections.abc import Collection
 from pathlib import Path
 from typing import Annotated
 
@@ -26,6 +28,7 @@ from cfs.core.errors import Refused
 from cfs.fs.display.escaping import quoted
 from cfs.fs.node.configuration import FILE_NAME as CONFIGURATION
 from cfs.fs.node.process import configuration_of
+from cfs.fs.store.identity import FILE_NAME as IDENTITY
 from cfs.fs.store.ledger import FILE_NAME as LEDGER
 
 USER = "cfs"
@@ -171,22 +174,31 @@ def _chown_disks(disks: list[Pinned], account: pwd.struct_passwd) -> int:
         _admit(disk, account)
     for disk in disks:
         mark(disk, account.pw_uid)
-    return sum(_chown_tree(disk, account) for disk in disks)
+    return sum(
+        _chown_tree(disk, account, {0, _former_owner(disk)} - {account.pw_uid}) for disk in disks
+    )
 
 
-def _chown_tree(directory: Pinned, account: pwd.struct_passwd) -> int:
-    """Chown the root-owned files in a tree, the top directory last, and return their number."""
+def _former_owner(disk: Pinned) -> int:
+    """Return the owner of a directory that holds a node's data, and 0 for any other."""
+    return disk.status.st_uid if os.path.lexists(disk.handle / IDENTITY) else 0
+
+
+def _chown_tree(
+    directory: Pinned, account: pwd.struct_passwd, owners: Collection[int] = (0,)
+) -> int:
+    """Chown the files of some owners in a tree, the top directory last, and return their number."""
     changed = 0
     for name in os.listdir(directory.handle):  # noqa: PTH208 names, to open by the descriptor
         with contextlib.ExitStack() as descriptors, contextlib.suppress(FileNotFoundError):
             entry = pin_entry(directory, name, descriptors)
             status = entry.status
-            if stat.S_ISDIR(status.st_mode) and status.st_uid in {0, account.pw_uid}:
-                changed += _chown_tree(entry, account)
-            elif stat.S_ISREG(status.st_mode) and status.st_uid == 0 and _has_one_link(entry):
+            if stat.S_ISDIR(status.st_mode) and status.st_uid in {*owners, account.pw_uid}:
+                changed += _chown_tree(entry, account, owners)
+            elif stat.S_ISREG(status.st_mode) and status.st_uid in owners and _has_one_link(entry):
                 entry.chown(account.pw_uid, account.pw_gid)
                 changed += 1
-    if os.fstat(directory.descriptor).st_uid == 0:
+    if os.fstat(directory.descriptor).st_uid in owners:
         directory.chown(account.pw_uid, account.pw_gid)
         changed += 1
     return changed

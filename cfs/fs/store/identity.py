@@ -28,7 +28,8 @@ from cfs.net.ports import Entropy
 
 _FORMAT = Format("the identity of a disk", "the disk stays as it is, out of use")
 FORMAT = _FORMAT.version
-_NAMES = ("cfs-disk.json", "cfs-disk.copy.json")
+FILE_NAME = "cfs-disk.json"
+_NAMES = (FILE_NAME, "cfs-disk.copy.json")
 _PROBE = "probe"
 
 

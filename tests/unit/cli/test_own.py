@@ -58,6 +58,18 @@ def test_linked_and_foreign_files_keep_their_owner(node, tmp_path):
     assert (directory / "anothers").stat().st_uid == 1234
 
 
+@pytest.mark.parametrize("has_data", [True, False])
+def test_only_a_disk_with_data_is_taken_from_its_former_owner(node, has_data):
+    directory, disk = node
+    if has_data:
+        (disk / "cfs-disk.json").touch()
+    paths = (disk, *disk.rglob("*"))
+    for path in paths:
+        os.chown(path, 1234, 1234)
+    own.own(directory, "nobody")
+    assert {path.stat().st_uid for path in paths} == {NOBODY.pw_uid if has_data else 1234}
+
+
 def test_an_unknown_user_is_refused(node):
     with pytest.raises(Refused, match="no user nobody-at-all"):
         own.own(node[0], "nobody-at-all")
