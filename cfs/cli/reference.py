@@ -18,6 +18,7 @@ Each node and client has a file `cfs.toml` in its directory. `cfs cluster init` 
 write it; a process reads it when it starts. Omitted keys have the default shown in parentheses.
 Sizes, rates and durations may be strings with a unit: `cache_bytes = "256M"`, `flush_s = "2s"`.
 Unknown keys and impossible values are refused, with file, line and the nearest known name.
+A key that the role does not use is logged at the start, and for a node shown by `cfs status`.
 
 Cluster-wide options are not in this file; see [settings](settings.md).
 """

@@ -208,6 +208,13 @@ groups:
         annotations:
           summary: "A stored time lies in the future"
           description: "check the clocks; cfs status names the record; cfs status shows the details"
+      - alert: CfsKeyNotApplied
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="key_not_applied"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="key_not_applied"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: info}
+        annotations:
+          summary: "A key in a node's cfs.toml has no effect"
+          description: "cfs status names the node and the key; cfs status shows the details"
       - alert: CfsVersionsDiffer
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="versions_differ"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="versions_differ"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1d

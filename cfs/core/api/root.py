@@ -241,6 +241,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The process's background workers. The cluster status does not repeat them."""
     address: tuple[str, int] | None = None
     """The address to which the node has moved, until the cluster map has it."""
+    unapplied: tuple[str, ...] = ()
+    """Describes each key of the node's configuration file that has no effect."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -76,7 +76,9 @@ class HeartbeatSender:
         peers: Callable[[], Iterable[Peer]] = tuple,
         connections: Callable[[], dict[str, int] | None] = lambda: None,
         workers: Callable[[], Iterable[WorkerStatus]] = tuple,
+        unapplied: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
+        self._unapplied = unapplied
         self._node_id = node_id
         self._view = view
         self._leader = leader
@@ -202,6 +204,7 @@ class HeartbeatSender:
             connections=self._connections(),
             workers=for_heartbeat(self._workers()),
             address=self._view.own_move,
+            unapplied=self._unapplied(),
         )
 
 

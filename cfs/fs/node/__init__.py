@@ -13,6 +13,7 @@ Assembly
     buckets        a storage node's access to S3 services
     links          the RDMA setting, and the transport that each connection uses
     capabilities   drops the capabilities that a gateway does not need
+    unapplied      finds the configuration keys that have no effect
     site_link      the connection to the peer site
     cache_settings the directory and size of a client's disk cache
     volume_keys    fetches a client's encryption keys

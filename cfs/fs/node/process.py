@@ -30,6 +30,7 @@ from cfs.fs.node.links import LinkReporter
 from cfs.fs.node.malloc import DATA, Memory, keep_freed, trim_periodically
 from cfs.fs.node.ports import Ports, SystemPorts
 from cfs.fs.node.stopping import wait_for_mounts
+from cfs.fs.node.unapplied import edited_domain, keys_of_other_roles
 from cfs.net import native
 from cfs.net.accounts import BOUNDS
 from cfs.net.counters import Counters
@@ -126,6 +127,18 @@ class Process:
         transport.on_reload.append(update)
         self.view.watch(update)
         return trust
+
+    def unapplied_keys(self) -> tuple[str, ...]:
+        """Describe the keys of a node's configuration that have no effect."""
+        node = self.view.node(self.member.node_id)
+        if node is None or node.parent:
+            return ()
+        domain = edited_domain(self.configuration, joined=self.member.domain, current=node.domain)
+        return (*self._keys_of_other_roles, *domain)
+
+    @functools.cached_property
+    def _keys_of_other_roles(self) -> tuple[str, ...]:
+        return keys_of_other_roles(self.configuration, self.member.role)
 
     async def listen(self, handlers: Mapping[str, Handler]) -> Server:
         """Bind the node's address. Raises ProcessError when it is taken."""
@@ -236,6 +249,8 @@ def run_until_signal(
 
     configuration = configuration or configuration_of(directory)
     logs.configure(configuration.log, directory)
+    for advice in keys_of_other_roles(configuration, configuration.node.role or name):
+        LOG.warning("key_not_applied", directory=str(directory), advice=advice)
     _test_libraries(name)
     if claim:
         processes.claim(directory)

@@ -10,7 +10,6 @@ from cfs.fs.membership import moves
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.configuration import FILE_NAME, NodeSection
 from cfs.fs.node.quantity import ConfigurationError, check_port, parse_host
-from cfs.net.log import LOG
 
 
 def apply_section(node_directory: NodeDirectory, section: NodeSection) -> None:
@@ -29,13 +28,6 @@ def apply_section(node_directory: NodeDirectory, section: NodeSection) -> None:
     node = None if cluster_map is None else cluster_map.node(member.node_id)
     if cluster_map is None or node is None:
         return
-    if section.domain not in ("", member.domain, node.domain):
-        LOG.warning(
-            "domain_differs",
-            configured=section.domain,
-            domain=node.domain,
-            remedy="change it with cfs node set --domain",
-        )
     host, port = section.host or member.host, section.port or member.port
     if (host, port) == (member.host, member.port):
         return

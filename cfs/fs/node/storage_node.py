@@ -112,6 +112,7 @@ class StorageNode:
             requests=process.usage.totals,
             connections=process.connections,
             workers=process.workers.statuses,
+            unapplied=process.unapplied_keys,
         )
 
     async def run(self, nursery: trio.Nursery) -> None:

@@ -41,6 +41,7 @@ _WITHOUT_FILE_NAMES = frozenset(
         kinds.NODE_DOWN,
         kinds.NODE_OUT,
         kinds.MAINTENANCE,
+        kinds.KEY_NOT_APPLIED,
         kinds.NODE_UNHEARD,
         kinds.NODE_NOT_STARTED,
         kinds.NODE_UNREACHABLE,

@@ -375,6 +375,20 @@ def expiring(kv: Reader, nodes: Iterable[NodeStatus], now_ms: int) -> tuple[Prob
     return tuple(result)
 
 
+def unapplied_keys(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
+    """Report the keys in the nodes' configuration files that have no effect."""
+    names: dict[str, list[str]] = {}
+    for node in nodes:
+        for text in node.heartbeat.unapplied if node.heartbeat is not None else ():
+            names.setdefault(text, []).append(node.name)
+    return tuple(
+        Problem(
+            kinds.KEY_NOT_APPLIED, f"a key in cfs.toml of {join_names(where)} has no effect: {text}"
+        )
+        for text, where in names.items()
+    )
+
+
 def versions(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
     """Report nodes whose version differs from the majority's, as in an unfinished upgrade."""
     running: dict[str, list[str]] = {}

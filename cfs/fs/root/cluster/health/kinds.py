@@ -169,6 +169,13 @@ TIME_IN_FUTURE = Kind(
     fact="a stored time lies in the future",
     action="check the clocks; cfs status names the record",
 )
+KEY_NOT_APPLIED = Kind(
+    name="key_not_applied",
+    severity=INFO,
+    after_s=HOUR_S,
+    fact="a key in a node's cfs.toml has no effect",
+    action="cfs status names the node and the key",
+)
 VERSIONS_DIFFER = Kind(
     name="versions_differ",
     severity=INFO,

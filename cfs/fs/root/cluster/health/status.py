@@ -131,6 +131,7 @@ class StatusBuilder:
             classes = storage_classes.describe(cluster_map, space, absent)
             troubles += tuple(storage_classes.troubles(cluster_map, space))
         notes = self._version_and_time_notes(cluster_map, nodes)
+        notes += conditions.unapplied_keys(nodes)
         replication = self.replication()
         troubles += replication_lag.troubles(replication)
         notes += replication_lag.notes(replication, settings.site_period_s)
