@@ -1,13 +1,24 @@
 """Nodes keep their data when their addresses change or their system disks are lost."""
 
+import json
 import random
 import shutil
 
 import pytest
 
-from tests.system.cluster import cfs, until
+from cfs.fs.membership.directory import NodeDirectory
+from tests.system.cluster import cfs, cfs_json, until
 from tests.system.conftest import running
-from tests.system.under_load import kill, start, under_load
+from tests.system.nodes import configure
+from tests.system.under_load import (
+    WAIT_S,
+    audited,
+    kill,
+    root_leader,
+    start,
+    under_load,
+    wait_for_health,
+)
 
 DATA = random.Random(1).randbytes(3 << 20)
 SMALL = ("--shards", 1, "--groups", 8)
@@ -15,10 +26,6 @@ SMALL = ("--shards", 1, "--groups", 8)
 
 def addresses(cluster):
     return {node["name"]: node["address"].split(":")[0] for node in cluster.status()["nodes"]}
-
-
-def wait_for_health(cluster):
-    until(lambda: cluster.status()["health"] == "ok", seconds=90, what=cluster.status)
 
 
 @pytest.mark.parametrize("metas", [1, pytest.param(3, marks=pytest.mark.acceptance)])
@@ -30,8 +37,12 @@ def test_nodes_move_singly_and_all_at_once_under_a_running_mount(tmp_path, metas
         cluster.kill("storage1")
         file = cluster.state / "storage1/cfs.toml"
         file.write_text(file.read_text().replace('"127.0.0.1"', '"127.0.0.2"  # moved'))
+        configure(cluster, "storage1", "meta", pack_after_s=1)
         start(cluster, "storage1")
         until(lambda: addresses(cluster)["storage1"] == "127.0.0.2", seconds=60, what="announced")
+        assert "storage1 has no effect: delete meta.pack_after_s" in str(
+            cluster.status()["problems"]
+        )
 
         for name in names:
             cluster.kill(name)
@@ -49,6 +60,7 @@ def test_nodes_move_singly_and_all_at_once_under_a_running_mount(tmp_path, metas
             assert (second / "file").read_bytes() == DATA
             assert (second / "later").read_bytes() == DATA[::-1]
         refused = cfs("node", "readdress", "127.0.0.9=127.0.0.3", *exchange[2:], check=False)
+        assert len(audited(cluster, "node_readdress")) == 1 + len(names)
         assert "no node is at 127.0.0.9" in refused.stderr
 
 
@@ -86,3 +98,73 @@ def test_a_node_moves_under_load_and_is_killed_halfway(tmp_path):
         load.crash("storage1")
         until(lambda: addresses(cluster)["storage1"] == "127.0.0.2", seconds=60, what="announced")
         wait_for_health(cluster)
+
+
+@pytest.mark.acceptance
+def test_a_reinstalled_machine_adopts_its_disk_under_load(tmp_path):
+    with running(tmp_path, *SMALL) as cluster, under_load(cluster) as load:
+        old = next(node for node in cluster.status()["nodes"] if node["name"] == "storage1")
+        leader = root_leader(cluster)
+        kill(cluster, "storage1")
+        disk = shutil.move(cluster.state / "storage1/disk", tmp_path / "another chassis")
+        shutil.rmtree(cluster.state / "storage1")
+        load.progress()
+        token = cfs("node", "token", "--role", "storage", "--dir", cluster.state / "admin").stdout
+        kill(cluster, leader)
+        place = ("--host", "127.0.0.2", "--port", old["address"].split(":")[1], "--disk", disk)
+        identity = ("--token", token.strip(), "--name", "storage7")
+        cfs("node", "join", *identity, "--dir", cluster.state / "storage7", *place)
+        start(cluster, leader, "storage7")
+        load.crash("storage7")
+        wait_for_health(cluster)
+        assert any("adopted_node" in entry for entry in audited(cluster, "node_join"))
+        kill(cluster, "storage2")  # the comparison needs the adopted fragments
+
+
+@pytest.mark.acceptance
+def test_a_site_moves_under_load_and_the_next_leader_of_the_other_follows(tmp_path):
+    smallest = (*SMALL, "--storage", 1, "--profile", "1+0")
+    invitation = tmp_path / "invitation"
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    with running(tmp_path / "a", *smallest, "--meta", 1, "--name", "a") as a:
+        invited = cfs_json("site", "invite", "b", "--dir", a.state / "admin").stdout
+        invitation.write_text(json.loads(invited)["invitation"])
+        with running(tmp_path / "b", *smallest, "--name", "b", "--follow", invitation) as b:
+            cfs("admin", "set", "site_period_s", 1, "--dir", b.state / "admin")
+
+            def wait_for_copy(source, target, name):
+                (source.mount / name).write_text(name)
+                cfs("sync", source.mount)
+                until((target.mount / name).exists, seconds=WAIT_S, what=f"{name} is replicated")
+
+            def known_hosts(cluster, name):
+                peer = NodeDirectory(cluster.state / name / "site").load_map()
+                return {node.host for node in peer.nodes if node.is_meta_node} if peer else set()
+
+            with under_load(a) as load:
+                wait_for_copy(a, b, "before")
+                leader = root_leader(b)
+                kill(a, "meta1", "storage1")
+                kill(b, leader)
+                for state in (a.state, *(b.state / name for name in b.nodes("meta"))):
+                    directory = state if state == a.state else state / "site"
+                    cfs("node", "readdress", "127.0.0.1=127.0.0.2", "--dir", directory)
+                (a.state / "meta1/site/moves").unlink()  # on loopback, b has the old address too
+                start(a, "meta1", "storage1")
+                wait_for_copy(a, b, "moved")
+                start(b, leader)
+                until(
+                    lambda: known_hosts(b, leader) == {"127.0.0.2"},
+                    seconds=WAIT_S,
+                    what="a follower learns the addresses",
+                )
+            wait_for_copy(a, b, "last")
+            load.compare(b.mount)
+
+            # The primary has no reason to call the secondary, and still follows it.
+            kill(b, leader)
+            file = b.state / leader / "cfs.toml"
+            file.write_text(file.read_text().replace('"127.0.0.1"', '"127.0.0.3"'))
+            start(b, leader)
+            until(lambda: "127.0.0.3" in known_hosts(a, "meta1"), seconds=WAIT_S, what="a visit")

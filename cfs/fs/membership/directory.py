@@ -136,14 +136,7 @@ class NodeDirectory:
     def load_map(self) -> ClusterMap | None:
         """Read the last known cluster map; None when there is none. Raises Corrupt, Newer."""
         data = _read(self.path / "map")
-        if data is None:
-            return None
-        if data[:1] != _MAP_VERSION and has_check(data):
-            raise _MAP.later(data[0], f"{self.path}/map")
-        try:
-            return _MAP_DECODER.decode(data[1:])
-        except UNREADABLE as error:
-            raise Corrupt(f"{self.path}/map cannot be read: {error}; remove it") from error
+        return None if data is None else decode_map(data, f"{self.path}/map")
 
     def save_map(self, cluster_map: ClusterMap) -> None:
         """Store the cluster map durably and mark the directory with its feature level.
@@ -274,6 +267,16 @@ class NodeDirectory:
         _make_directory(self.path)
         lines = "".join(f"{disk.absolute()}\n" for disk in disks)
         write_whole(self.path / "disks", lines.encode(), mode=0o644)
+
+
+def decode_map(data: bytes, name: str) -> ClusterMap:
+    """Decode the contents of a directory's file `map`. Raises Corrupt, Newer."""
+    if data[:1] != _MAP_VERSION and has_check(data):
+        raise _MAP.later(data[0], name)
+    try:
+        return _MAP_DECODER.decode(data[1:])
+    except UNREADABLE as error:
+        raise Corrupt(f"{name} cannot be read: {error}; remove it") from error
 
 
 def _level_of(member: bytes) -> int:

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from cfs.core.api import audit
+from cfs.core.api import audit, root
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import BY_NAME
 from cfs.core.errors import CfsError, NotLeader
@@ -24,8 +24,16 @@ from cfs.net.rpc import Context, Handler, Peer
 _Select = Callable[[Any], dict[str, Any] | None]
 """Returns the arguments to record for a request, or None if it is not an operator's action."""
 
+
+def _join_arguments(request: root.Enrol) -> dict[str, Any]:
+    arguments: dict[str, Any] = {"role": request.role, "name": request.name, "host": request.host}
+    if request.adopted_node:
+        arguments |= {"adopted_node": request.adopted_node, "disks": len(request.adopted_disks)}
+    return arguments
+
+
 _SELECTED: dict[str, tuple[str, _Select]] = {
-    "root.enrol": ("node_join", lambda r: {"role": r.role, "name": r.name, "host": r.host}),
+    "root.enrol": ("node_join", _join_arguments),
     "root.renew": (
         "admin_recover",
         lambda r: {"name": r.administrator} if r.administrator else None,

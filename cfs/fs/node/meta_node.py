@@ -129,6 +129,7 @@ class MetaNode:
             handlers={**self.service.handlers, **self.journals.handlers},
         )
         self.service.transactions.leaders = self.leaders
+        self._links = SiteLinks(process.directory, lambda: self.root_server.vault)
         self.root_server = self._root_office(uploader)
         self.leaders.serve(self.root_server.handlers)
 
@@ -150,7 +151,7 @@ class MetaNode:
             data=self._data(uploader),
             connect=self._connect,
             scrub_days=process.configuration.meta.scrub_days,
-            links=SiteLinks(process.directory, lambda: self.root_server.vault),
+            links=self._links,
             number=self._numbers.make,
             outgrown=process.outgrown,
             workers=process.workers,
@@ -246,6 +247,7 @@ class MetaNode:
             requests=process.usage.totals,
             connections=process.connections,
             workers=process.workers.statuses,
+            unapplied=process.unapplied_keys,
             older_mounts=lambda: _older_mounts(server.peers),
             peers=lambda: server.peers,
         )
@@ -280,6 +282,7 @@ class MetaNode:
         nursery.start_soon(self.process.renew)
         if isinstance(self.process.ports, SystemPorts):
             nursery.start_soon(self._shard_processes.run)
+            nursery.start_soon(self._links.run, self.root_server.replica)
 
     def _show(self, page: Page) -> None:
         for exported in self._shard_processes.metrics():

@@ -1,7 +1,8 @@
 """The replication link: this site's identity in the peer cluster, and the connection to it.
 
-The identity is a node directory, `DIR/site`, on the current root leader. The root group stores its
-files as an encrypted secret, so that the next leader has them too.
+The identity is a node directory, `DIR/site`, which the root leader uses. The root group stores its
+files as an encrypted secret, again whenever the certificate or the peer's addresses change. Every
+replica keeps a copy of the directory, so that `cfs node readdress` reaches the next leader too.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.disk.whole import write_whole
-from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.membership.directory import NodeDirectory, decode_map
 from cfs.fs.membership.join import join
 from cfs.fs.node.client_node import connect
 from cfs.fs.node.configuration import Configuration, NodeSection, write_configuration
@@ -48,14 +49,22 @@ from cfs.net.certificates import subject_of
 from cfs.net.handlers import Handler, handles
 from cfs.net.identity import Identity
 from cfs.net.idle_timeout import IdleTimeoutCalls
+from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks
+from cfs.net.workers import Worker
 
 DIRECTORY = "site"
-FILES = ("identity/identity.pem", "identity/ca.pem", "identity/member", "map", "cfs.toml")
+_IDENTITY = "identity/identity.pem"
+FILES = (_IDENTITY, "identity/ca.pem", "identity/member", "map", "cfs.toml")
 PIECE_S = 60.0
 BEGIN_S = 90.0
 KEEP_S = 5.0
+POLL_S = 2.0
+VISIT_EVERY_S = 30.0
+"""How often a site that has no other reason to call its peer fetches the peer's addresses."""
+VISIT_S = 5.0
+"""The duration of such a connection, which suffices to renew its certificate."""
 
 
 def enrol(token: str, directory: Path, name: str) -> dict[str, bytes]:
@@ -114,16 +123,46 @@ class SiteLinks:
     def __init__(self, directory: Path, vault: Callable[[], Vault]) -> None:
         self._directory = directory / DIRECTORY
         self._vault = vault
+        self._changing = trio.Lock()
+        """Held while the directory and the stored copy are made to agree."""
+        self._copied = b""
+        """The stored secret that was last written to the directory."""
+        self._connections = 0
+        self._visit = trio.CancelScope()
+
+    async def run(self, replica: RootReplica) -> None:
+        """Keep the directory and the stored copy current until cancelled."""
+        visit_at = trio.current_time() + VISIT_EVERY_S
+
+        async def step() -> None:
+            nonlocal visit_at
+            if replica.group is None:
+                return
+            await self._copy(replica)
+            if not (self._copied and replica.leads):
+                return
+            with suppress(CfsError):  # replication reports a peer that is unreachable
+                await self._keep(replica)
+                if not self._connections and trio.current_time() >= visit_at:
+                    visit_at = trio.current_time() + VISIT_EVERY_S
+                    await self._visit_peer(replica)
+
+        await run_periodically(
+            step,
+            POLL_S,
+            worker=Worker("site-link"),
+            failure_event="site_link_not_copied",
+            tolerate=(CfsError, OSError),
+        )
 
     async def enrol(self, replica: RootReplica, token: str) -> None:
         """Join the peer site's cluster, and store the credentials in the root Raft group."""
         name = replica.cluster().name
-        files = await trio.to_thread.run_sync(enrol, token, self._directory, name)
-        await self._store_identity(replica, files)
-
-    async def _store_identity(self, replica: RootReplica, files: dict[str, bytes]) -> None:
-        blob = self._vault().wrap_named(SECRET_LINK, msgspec.msgpack.encode(files))
-        await replica.propose(commands.PutSecret(name=SECRET_LINK, blob=blob))
+        self._visit.cancel()
+        async with self._changing:
+            self._copied = b""
+            files = await trio.to_thread.run_sync(enrol, token, self._directory, name)
+            await self._store_identity(replica, files)
 
     def known(self, state: Reader) -> bool:
         """Return whether credentials for a peer site are stored."""
@@ -134,43 +173,98 @@ class SiteLinks:
 
     async def forget(self, replica: RootReplica) -> None:
         """Delete the credentials for the peer site."""
-        await replica.propose(commands.PutSecret(name=SECRET_LINK, blob=b""))
-        await trio.to_thread.run_sync(
-            functools.partial(shutil.rmtree, self._directory, ignore_errors=True)
-        )
+        self._visit.cancel()
+        async with self._changing:
+            await replica.propose(commands.PutSecret(name=SECRET_LINK, blob=b""))
+            await self._remove()
 
     @asynccontextmanager
     async def connect(self, replica: RootReplica) -> AsyncIterator[SiteLink]:
         """Connect to the other site. Raises NotFound when there is none, Unavailable."""
-        if not self.known(replica.state):
+        await self._copy(replica, always=True)
+        if not self._copied:
             raise NotFound("no other site is configured: add one with cfs site invite")
-        packed = self._vault().unwrap_named(replica.state, SECRET_LINK)
-        stored = msgspec.msgpack.decode(packed, type=dict[str, bytes])
-        await trio.to_thread.run_sync(self._write, stored)
+        self._connections += 1
         try:
             async with linked(lambda handlers: Process(self._directory, handlers=handlers)) as link:
                 yield link
         finally:
-            with trio.move_on_after(KEEP_S) as scope, suppress(CfsError, FileNotFoundError):
-                scope.shield = True  # save a renewed certificate even if the link is cancelled
+            self._connections -= 1
+            # Save a renewed certificate even if the link is cancelled.
+            with trio.move_on_after(KEEP_S, shield=True), suppress(CfsError, FileNotFoundError):
+                await self._keep(replica)
+
+    async def _visit_peer(self, replica: RootReplica) -> None:
+        self._visit = trio.move_on_after(VISIT_S)
+        with self._visit:
+            async with self.connect(replica) as link:
+                await link.refresh()
+                await trio.sleep_forever()
+
+    async def _copy(self, replica: RootReplica, *, always: bool = False) -> None:
+        """Bring the directory up to date with the stored files, or remove it if they are gone."""
+        async with self._changing:
+            if not self.known(replica.state):
+                if self._copied:
+                    await self._remove()
+            elif (secret := read_secret(replica.state, SECRET_LINK)) != self._copied or always:
+                await trio.to_thread.run_sync(self._write, self._stored(replica))
+                self._copied = secret
+
+    async def _keep(self, replica: RootReplica) -> None:
+        """Store the directory's files if they have a newer certificate or newer addresses."""
+        async with self._changing:
+            if self.known(replica.state):
                 files = await trio.to_thread.run_sync(files_of, self._directory)
-                if files["identity/identity.pem"] != stored["identity/identity.pem"]:
+                if await trio.to_thread.run_sync(_is_newer, files, self._stored(replica)):
                     await self._store_identity(replica, files)
 
+    async def _remove(self) -> None:
+        self._copied = b""
+        await trio.to_thread.run_sync(
+            functools.partial(shutil.rmtree, self._directory, ignore_errors=True)
+        )
+
+    def _stored(self, replica: RootReplica) -> dict[str, bytes]:
+        packed = self._vault().unwrap_named(replica.state, SECRET_LINK)
+        return msgspec.msgpack.decode(packed, type=dict[str, bytes])
+
+    async def _store_identity(self, replica: RootReplica, files: dict[str, bytes]) -> None:
+        blob = self._vault().wrap_named(SECRET_LINK, msgspec.msgpack.encode(files))
+        await replica.propose(commands.PutSecret(name=SECRET_LINK, blob=blob))
+
     def _write(self, files: dict[str, bytes]) -> None:
-        """Write the identity files, unless the same or a newer certificate is already on disk."""
+        """Write the stored files, but keep a certificate or a map that is at least as new."""
+        wanted = dict(files)
         with suppress(CfsError):
             existing = Identity.load(self._directory / "identity")
-            here_s = subject_of(files["identity/identity.pem"]).renew_at_s
-            if existing.subject.renew_at_s >= here_s:
-                return
-        for name, data in files.items():
+            if existing.subject.renew_at_s >= subject_of(files[_IDENTITY]).renew_at_s:
+                wanted = {"map": files["map"]}
+        with suppress(CfsError):
+            here, stored = NodeDirectory(self._directory).load_map(), _map_of(files)
+            if here and here.cluster_id == stored.cluster_id and here.epoch >= stored.epoch:
+                del wanted["map"]
+        for name, data in wanted.items():
             path = self._directory / name
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if name == "map" and path.exists():
-                continue  # keep the newest map that this node has seen
             if not path.exists() or path.read_bytes() != data:
                 write_whole(path, data, mode=0o600)
+
+
+def _map_of(files: dict[str, bytes]) -> ClusterMap:
+    return decode_map(files["map"], "the map of the other site")
+
+
+def _is_newer(files: dict[str, bytes], stored: dict[str, bytes]) -> bool:
+    """Return whether a directory has another certificate, or later addresses of metadata nodes."""
+
+    def addresses(cluster_map: ClusterMap) -> set[tuple[int, str, int]]:
+        return {(n.node_id, n.host, n.port) for n in cluster_map.nodes if n.is_meta_node}
+
+    if files[_IDENTITY] != stored[_IDENTITY]:
+        return True
+    here, there = _map_of(files), _map_of(stored)
+    return here.epoch > there.epoch and addresses(here) != addresses(there)
 
 
 @asynccontextmanager
@@ -243,6 +337,10 @@ class SiteLink:
     def map(self) -> ClusterMap:
         """The peer site's cluster map."""
         return self._process.view.map
+
+    async def refresh(self) -> None:
+        """Fetch the peer site's cluster map. Raises Unavailable."""
+        await self._process.view.refresh()
 
     async def call(
         self, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float = 15.0

@@ -162,6 +162,7 @@ class RootServer:
             number=number,
             session_key=runtime.node_directory.session_key(),
             avoid_leaders=cluster.avoid_leaders,
+            record=cluster.audit.record,
         )
         return Feature(commands=service.table, handlers=service.handlers)
 

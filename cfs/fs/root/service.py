@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from cfs.core import levels
 from cfs.core.api import admin as api
-from cfs.core.api import meta, root, scrub
+from cfs.core.api import audit, meta, root, scrub
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import (
     ROOT_ENROL,
@@ -73,6 +73,8 @@ _WAITING_MAX = 100
 """Maximum cluster members with unknown certificates that are remembered for `cfs node readmit`."""
 
 
+MOVE_S = 10.0
+"""How long the leader tries to store and audit a node's new address."""
 Number = Callable[[int, str, str], int]
 """Callback that derives a client session id from a counter and the client's role and name.
 
@@ -101,17 +103,20 @@ class RootService:
         number: Number = plain_session_number,
         session_key: bytes = b"",
         avoid_leaders: Callable[[], tuple[int, ...]] = tuple,
+        record: Callable[[audit.Action], Awaitable[None]] | None = None,
     ) -> None:
         """Build the dispatch table of the cluster-control RPCs.
 
         `repairer` returns the storage node that is repairing a segment, or 0. `session_key` derives
-        session numbers, and is sent to new metadata nodes.
+        session numbers, and is sent to new metadata nodes. `record` writes to the audit log.
         """
         self._session_key = session_key
         self._replica = replica
         self._repairer = repairer
         self._avoid_leaders = avoid_leaders
         self._number = number
+        self._audit = record
+        self._moving = trio.Lock()
         self._view = view
         self._history = MapHistory(view.map)
         view.watch(self._history.record)
@@ -393,9 +398,21 @@ class RootService:
         self, node_id: int, host: str, port: int, reply: root.HeartbeatReply
     ) -> root.HeartbeatReply:
         """Record the address that a node has announced."""
-        node = self._view.map.node(node_id)
-        if node is not None and (node.host, node.port) != (host, port):
-            await self._replica.propose(commands.SetNode(node_id=node_id, host=host, port=port))
+        async with self._moving:  # the node repeats its announcement until it has the new map
+            node = next((r.node for r in self._replica.nodes() if r.node.node_id == node_id), None)
+            if node is None or (node.host, node.port) == (host, port):
+                return reply
+            with trio.move_on_after(MOVE_S, shield=True):  # a heartbeat's timeout is short
+                await self._replica.propose(commands.SetNode(node_id=node_id, host=host, port=port))
+                change = {"old": f"{node.host}:{node.port}", "new": f"{host}:{port}"}
+                action = audit.Action(
+                    name="node_readdress",
+                    outcome=audit.OK,
+                    identity=node.name,
+                    arguments=audit.describe(change),
+                )
+                if self._audit is not None:
+                    await self._audit(action)
         return reply
 
     async def _status(

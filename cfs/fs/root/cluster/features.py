@@ -50,6 +50,7 @@ class Cluster:
         audit, hold = AuditLog(replica), RestoreHold(replica, detector.newest_epoch)
         self.rollouts = Rollouts(replica, runtime.jobs, status.build, audit)
         upgrade = Upgrade(replica, status.nodes, self.rollouts.in_progress)
+        self.audit = audit
         clock = ClusterClock(replica, runtime.time)
         maintenance = Maintenance(
             replica, windows, status, gateways=gateways, upgrading=self.rollouts.in_progress
