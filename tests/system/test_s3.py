@@ -440,14 +440,16 @@ def test_a_private_bucket_opens_to_a_network_behind_a_trusted_proxy(cluster, s3)
 
 
 def test_the_commands_of_the_migration_guide(cluster, s3, key, tree, tmp_path):
-    """A local directory stands for the NFS mount, and a local remote for the old bucket."""
+    """A local directory stands for the NFS mount, and another bucket for the old one."""
     needs("rclone")
     old = tmp_path / "old"
     shutil.copytree(tree, old)
     (old / "deep/link").hardlink_to(old / "large")
     run("setfacl", "-m", "u:1001:r", old / "plain")
     os.setxattr(old / "plain", "user.colour", b"red")
-    settings = environment(key) | {"RCLONE_CONFIG_OLD_TYPE": "local"}
+    settings = environment(key)
+    settings |= {k.replace("_CFS_", "_OLD_"): v for k, v in settings.items() if "G_CFS_" in k}
+    run("rclone", "copy", tree, "old:old-photos", env=settings)
     settings["PATH"] = f"{Path(sys.executable).parent}:{settings['PATH']}"
     commands = re.findall(r"^ +# (.*)", (DOCS / "migrate.md").read_text(), re.MULTILINE)
     assert len(commands) == 8
@@ -457,7 +459,7 @@ def test_the_commands_of_the_migration_guide(cluster, s3, key, tree, tmp_path):
         for name, actual in (
             ("/cfs", cluster.mount),
             ("/mnt/old", old),
-            ("old:photos", f"old:{tree}"),
+            ("old:photos", "old:old-photos"),
         ):
             command = command.replace(f" {name}", f" {actual}")  # noqa: PLW2901
         printed = run("sh", "-c", command, env=settings).stdout

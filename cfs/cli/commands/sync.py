@@ -25,7 +25,8 @@ def sync(
 ) -> None:
     """Flush a mount or a file to durable storage.
 
-    Use this instead of sync(1) or syncfs(2), which the kernel does not pass on to FUSE.
+    Use this instead of sync(1) or syncfs(2), which the kernel does not pass on to FUSE. It copies
+    nothing: for that, see "Migrate data into CFS" in the manual.
     """
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
