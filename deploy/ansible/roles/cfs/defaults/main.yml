@@ -50,8 +50,11 @@ cfs_roles: [meta, storage, client]
 cfs_name: "{{ inventory_hostname }}"
 # The address at which the other machines of both sites reach this one.
 cfs_host: "{{ ansible_host | default(inventory_hostname) }}"
+# After a reinstallation, the machine's former cfs_name. Its data disks are adopted, and its other
+# members are removed.
+cfs_former_name: ""
 # The failure domain, largest unit first: zone1/rack2/host3.
-cfs_domain: "{{ cfs_name }}"
+cfs_domain: "{{ cfs_former_name or cfs_name }}"
 # One directory on each data disk. Mount the disks first.
 cfs_disks: [/srv/cfs]
 # The classes of disks for which the detected one is wrong: {/srv/disk3: ssd}.
@@ -68,3 +71,11 @@ cfs_console_options: []
 # /metrics and /health have no authentication. They listen on all addresses unless one is given.
 cfs_metrics_host: ""
 cfs_metrics_ports: {meta: 9310, storage: 9311, client: 9312, gateway: 9313}
+
+# --- For operate.yml, given with -e
+
+# The name of a file in tasks/operations, and the machine of the inventory that it concerns.
+cfs_operation: ""
+cfs_target: ""
+# The longest time that a machine in maintenance may be away.
+cfs_duration: 2h

@@ -47,6 +47,7 @@
     cfs_declared:
       id: "{{ inventory_hostname }}"
       name: "{{ cfs_name }}"
+      former_name: "{{ cfs_former_name }}"
       site: "{{ cfs_site }}"
       roles: "{{ cfs_roles }}"
       has_units: "{{ cfs_unit_roles | length > 0 }}"

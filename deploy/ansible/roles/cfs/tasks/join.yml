@@ -45,6 +45,14 @@
     state: started
   when: cfs_release_key | length > 0 and cfs_unit_roles | length > 0
 
+# The restarts wait for a healthy cluster, which has no node that is down.
+- name: Retire the former members of reinstalled machines
+  ansible.builtin.include_tasks: retire.yml
+  loop: "{{ cfs_site_machines | map(attribute='former_name') | select | list }}"
+  loop_control:
+    loop_var: cfs_old
+  when: cfs_is_admin
+
 - name: Restart units with changed options, one machine at a time
   ansible.builtin.script: restart-changed.sh
   throttle: 1

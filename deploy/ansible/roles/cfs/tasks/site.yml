@@ -24,13 +24,8 @@
   register: cfs_address
   changed_when: cfs_address.rc == 0 and (cfs_address.stdout | from_json).changed
 
-- name: Wait until the site is healthy
-  ansible.builtin.command: cfs status --json {{ cfs_admin_option }}
-  register: cfs_status
-  until: cfs_status.rc == 0 and (cfs_status.stdout | from_json).health == 'ok'
-  retries: 60
-  delay: 5
-  changed_when: false
+- name: Wait for the site
+  ansible.builtin.import_tasks: wait_for_health.yml
 
 - name: Wait until the sites are connected
   ansible.builtin.command: cfs site status --json {{ cfs_admin_option }}
