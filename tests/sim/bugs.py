@@ -15,6 +15,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.locking import Lock, LockKind
+from cfs.core.api.session import SHORT_TURN_MS, Empty
 from cfs.core.errors import CfsError
 from cfs.core.meta import (
     collection,
@@ -39,6 +40,7 @@ from cfs.fs.client.buffers.writeback import Writeback
 from cfs.fs.client.client import Client
 from cfs.fs.client.files import Files
 from cfs.fs.client.leases import lock_table
+from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.recall import Recalls as ClientRecalls
 from cfs.fs.client.leases.states import Leases as ClientLeases
 from cfs.fs.client.loans import Loan
@@ -48,6 +50,7 @@ from cfs.fs.data.sender import Sender
 from cfs.fs.disk.memory import MemoryFile
 from cfs.fs.meta.journal import replayer
 from cfs.fs.meta.leases import leases
+from cfs.fs.meta.leases.entry_history import EntryHistory
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.fs.meta.log.wal import Wal
@@ -239,8 +242,8 @@ def readers_not_recalled() -> None:
 def recall_answered_early() -> None:
     original = ClientRecalls._release
 
-    async def give_back(self: Any, ino: int) -> None:
-        self._client.nursery.start_soon(original, self, ino)
+    async def give_back(self: Any, ino: int, closed: Any, **how: bool) -> None:
+        self._client.nursery.start_soon(lambda: original(self, ino, closed, **how))
         await trio.lowlevel.checkpoint()
 
     ClientRecalls._release = give_back  # type: ignore[method-assign]
@@ -275,6 +278,70 @@ def no_grace() -> None:
         await trio.lowlevel.checkpoint()
 
     Recalls._barrier = barrier  # type: ignore[method-assign]
+
+
+# --- turns
+
+TURNS: dict[str, Any] = {"turns": 9, "swap": 0, "large": 0.0, "workers": 1}
+
+
+@bug("a recall is answered when the turn begins, not when it ends", file=3, tree=3, **TURNS)
+def turn_outlives_recall() -> None:
+    original = ClientRecalls.handle
+
+    async def handle(self: Any, request: Any) -> Any:
+        if max(request.turns_ms.values(), default=0) <= SHORT_TURN_MS:
+            return await original(self, request)
+        self._client.nursery.start_soon(original, self, request)
+        return Empty()
+
+    ClientRecalls.handle = handle  # type: ignore[method-assign]
+
+
+@bug("a grant on its way survives the recall of its WRITE lease", "slow_link", file=9, **TURNS)
+def grant_survives_recall() -> None:
+    Fences.passes_grant = lambda *_: True  # type: ignore[method-assign]
+
+
+@bug(
+    "a turn resumes without the entries that changed under an earlier leader",
+    "kill",
+    "hand_over",
+    tree=9,
+    file=0,
+    lock=0,
+    bases=1,
+    **TURNS,
+)
+def history_gap_ignored() -> None:
+    original = EntryHistory.between
+    EntryHistory.between = lambda *args: original(*args) or ()  # type: ignore[method-assign]
+
+
+@bug("the leader forgets the READ lease of a downgrade", file=9, tree=0, readers=2, **TURNS)
+def downgrade_not_recorded() -> None:
+    leases.LeaseTable.downgrade = lambda *_: None  # type: ignore[method-assign]
+
+
+@bug(
+    "the locks that are held at the end of a turn are not reported",
+    "client_stall",
+    length_s=6.0,
+    lock=9,
+    file=0,
+    tree=0,
+    holds=0.05,
+    **TURNS,
+)
+def turn_locks_not_reported() -> None:
+    original = lock_table.LockTable.report
+
+    def report(self: Any, ino: int, lane: Any) -> Any:
+        for record in self.of(ino).values() if self._session.turns.of_locks(ino) else ():
+            record.reported = record.ranges or record.reported
+        return original(self, ino, lane)
+
+    lock_table.LockTable.report = report  # type: ignore[method-assign]
 
 
 # --- exactly once, transactions

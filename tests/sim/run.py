@@ -180,6 +180,7 @@ class Run:
         self.quota = rng.choice(OPERATIONS) // self.shape.clients
         self.plan.rate = self.quota / self.work_s / self.plan.workers
         self.plan.logs = random.Random(f"{seed}/logs").choice((0, 0, 3, 10))
+        self.plan.turns = random.Random(f"{seed}/turns").choice((0, 0, 1, 3))
         racing = random.Random(f"{seed}/races")
         self.plan.racers = racing.choice((0, 0, 1, 2))
         # nothing but the outcome of a race may depend on how long removed inodes are kept
@@ -267,7 +268,7 @@ class Run:
             await files.close()
 
         with trio.fail_after(120):
-            if self.plan.logs or self.stalls:
+            if self.plan.logs or self.plan.turns or self.stalls:
                 await self.nemesis.upgrades.finish(random.Random(f"{self.seed}/level"))
                 await self.cluster.wait_healthy(HEAL_S)
             await self.cluster.client(machine, work)

@@ -67,6 +67,8 @@ TREE_OPS = {
 ON_PRESENT = frozenset({"unlink", "rename", "rmdir", "lookup"})
 FILE_OPS = {"write": 5, "append": 2, "truncate": 1, "read": 6, "sync": 2}
 BUSY_BYTES = 200_000
+BURST_TICK_S, BURST_PAUSE_S = 0.25, 0.01
+"""The interval at which bursts begin, and the longest pause within one."""
 
 
 class Unobserved(Unavailable):
@@ -110,6 +112,11 @@ class Plan:
         """
         self.logs = 0
         """Relative frequency of repeated small fsyncs in the simulated workload.
+
+        If it is nonzero, the newest feature level is used.
+        """
+        self.turns = 0
+        """Relative frequency of bursts on one shared object, in which clients take turns.
 
         If it is nonzero, the newest feature level is used.
         """
@@ -257,8 +264,8 @@ class Worker:
     async def run(self) -> None:
         """Run random file system operations until the simulated workload ends."""
         world, plan = self.world, self.world.plan
-        kinds = ["tree", "file", "swap", "lock"]
-        weights = [plan.tree, plan.file, plan.swap, plan.lock]
+        kinds = ["tree", "file", "swap", "lock", "burst"]
+        weights = [plan.tree, plan.file, plan.swap, plan.lock, plan.turns]
         while world.should_continue(self.client):
             if world.stays and world.left[self.client] <= world.kept:
                 await trio.sleep(0.1)
@@ -270,6 +277,38 @@ class Worker:
             world.left[self.client] -= 1
             pause = self.rng.random() < 0.3 and self.now < world.stop_at
             await trio.sleep(self.rng.expovariate(0.3 * plan.rate) if pause else 0)
+
+    async def burst(self) -> None:
+        """Use one directory, file or lock many times in quick succession.
+
+        All clients begin at the same ticks, and choose the same object.
+        """
+        world, plan = self.world, self.world.plan
+        await trio.sleep(BURST_TICK_S - self.now % BURST_TICK_S)
+        common = random.Random(round(self.now / BURST_TICK_S) // 2)
+        (kind,) = common.choices(("tree", "file", "lock"), (plan.tree, plan.file, plan.lock))
+        number = common.randrange(2)
+        inos = {"tree": world.bases[:1] * 2, "file": world.files, "lock": world.lock_files}
+        ino = inos[kind][number]
+        try:
+            fh = 0 if kind == "tree" else await self.files.open(ino, os.O_RDWR)
+        except CfsError:
+            return
+        for _ in range(self.rng.randrange(6, 24)):
+            if kind == "tree":
+                await self.tree(ino)
+            elif kind == "lock":
+                await self._hold_lock(ino, fh, flock=number == 1, pause_s=BURST_PAUSE_S)
+            elif self.rng.random() < 0.7:
+                await self._write(ino, f"file {number}", "append")
+            else:
+                await self.perform(f"file {number}", "read", (), lambda: self._read(ino))
+            shared = getattr(self.files.client.turns.shared.get(ino), "turn_s", 0)
+            self.history.trace.counts[f"{kind} used while a recall waits"] += bool(shared)
+            world.left[self.client] -= 1
+            await trio.sleep(BURST_PAUSE_S * self.rng.random())
+        if fh:
+            await self.files.release(fh)
 
     async def watch(self, number: int) -> None:
         """Keep reading one file and looking up one name, to expose stale client caches.
@@ -387,10 +426,11 @@ class Worker:
     def _name(self) -> bytes:
         return NAMES[self.rng.randrange(self.world.plan.names)]
 
-    async def tree(self) -> None:
+    async def tree(self, only: int = 0) -> None:
         kind = self.rng.choices(list(TREE_OPS), list(TREE_OPS.values()))[0]
-        parent, name, files = self._parent(), self._name(), self.files
-        visited = {*self.world.bases, *self.directories}  # the model may not know other inodes yet
+        parent, name, files = only or self._parent(), self._name(), self.files
+        # The model may not know other inodes yet.
+        visited = {only} if only else {*self.world.bases, *self.directories}
         present = [entry for entry in list(self.world.present)[-8:] if entry[0] in visited]
         if kind in ON_PRESENT and present and self.rng.random() < 0.6:
             parent, name = self.rng.choice(present)
@@ -411,7 +451,8 @@ class Worker:
                 remove = getattr(files, kind)
                 await self.perform("tree", kind, (parent, name), lambda: remove(parent, name))
             case "rename":
-                to, new = self._target(parent), self._name()
+                stays = only and self.rng.random() < 0.7
+                to, new = parent if stays else self._target(parent), self._name()
                 await self.perform(
                     "tree",
                     kind,
@@ -684,7 +725,9 @@ class Worker:
             await self._hold_lock(ino, fh, flock=flock)
         await self.files.release(fh)
 
-    async def _hold_lock(self, ino: int, fh: int | None, *, flock: bool) -> None:
+    async def _hold_lock(
+        self, ino: int, fh: int | None, *, flock: bool, pause_s: float = 0.02
+    ) -> None:
         """Hold an exclusive lock and record the interval when it was certainly held.
 
         That includes a stall, if the client still claims the lock once its session is renewed.
@@ -718,7 +761,7 @@ class Worker:
             until = self.now
             if iteration and long and (until > over or until > self.world.stop_at):
                 break
-            await trio.sleep(0.02 * rng.random())
+            await trio.sleep(pause_s * rng.random())
         counts["lock held for seconds"] += until - began > 1
         self.world.held.append((ino, f"{self.name}/{self.number}", began, until))
         try:

@@ -5,6 +5,7 @@
     layout        batched extent lookups (client -> shard leader)
     attr          inode attributes, directory entries, caller credentials
     access_times  atime updates (client -> shard leader)
+    entry_changes the names that changed in a shared directory (client -> shard leader)
     entry_checks  whether directory entries still exist (mount -> shard leader)
     audit         entries of the audit log (any node or administrator -> root leader)
     annex         hidden subdirectories for gateway state

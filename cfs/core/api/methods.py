@@ -24,6 +24,7 @@ from cfs.core.api import (
     chunks,
     disks,
     drills,
+    entry_changes,
     entry_checks,
     garbage,
     gateways,
@@ -264,6 +265,9 @@ META_CHANGED = _row(168, "meta.changed", snapshots.GetChanged, snapshots.Changed
 META_NAMES = _row(169, "meta.names", snapshots.FindNames, snapshots.FoundNames, _READERS)
 META_CHECK_ENTRIES = _row(
     187, "meta.check_entries", entry_checks.CheckEntries, entry_checks.OutdatedEntries, _READERS
+)
+META_ENTRY_CHANGES = _row(
+    227, "meta.entry_changes", entry_changes.GetEntryChanges, entry_changes.EntryChanges, _READERS
 )
 META_COMPARE_ENTRIES = _row(
     170, "meta.compare_entries", snapshots.CompareEntries, snapshots.ChangedEntries, _READERS

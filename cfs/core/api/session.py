@@ -109,6 +109,10 @@ class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
 
 
+SHORT_TURN_MS = 2
+"""The turn for which any request waits: enough for the operation that asked for the lease."""
+
+
 class Recall(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A leader's request that a client downgrade or release leases.
 
@@ -119,10 +123,22 @@ class Recall(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     session: int
     at: int
     leases: tuple[Held, ...]
-    """For each recalled inode, the lease modes that the client may keep: NONE or READ.
+    """For each recalled inode, the lease modes that do not conflict: NONE or READ.
 
-    OPEN is untouched.
+    The client keeps READ only on those in `downgraded`. OPEN is untouched.
     """
+    reads_only: tuple[int, ...] = ()
+    """The inodes on which the session had no WRITE lease when this was sent.
+
+    The reply gives up no WRITE lease on them, so a grant that is on its way stays valid.
+    """
+    turns_ms: dict[int, int] = {}
+    """The length of the client's turn on some inodes, which it may finish before it answers.
+
+    For an inode that is not in `leases`, it shortens the turn of an earlier recall.
+    """
+    downgraded: tuple[int, ...] = ()
+    """The write-leased files on which the leader records a READ lease when it gets the reply."""
 
 
 class Empty(msgspec.Struct, frozen=True, array_like=True):

@@ -43,6 +43,7 @@ from cfs.fs.client.leases.local_changes import LocalChanges
 from cfs.fs.client.leases.lock_table import LockTable
 from cfs.fs.client.leases.queue import Queue
 from cfs.fs.client.leases.states import Leases
+from cfs.fs.client.leases.turns import Turns
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
 from cfs.fs.client.receive_buffer import ReceiveBuffer
@@ -155,6 +156,11 @@ class Client:
         """Callbacks for each shard in which the session, with its leases and locks, expires."""
         self._ended = trio.Event()
 
+    @property
+    def turns(self) -> Turns:
+        """The client's turns on the inodes that it shares with others."""
+        return self.session.turns
+
     @functools.cached_property
     def recovery_log(self) -> RecoveryLog:
         """The record from which another process can continue this client; a mount starts it."""
@@ -196,6 +202,7 @@ class Client:
     async def _trim_cache(self) -> None:
         async def step() -> None:
             self.cache.trim()
+            self.delegations.kept.trim()
 
         await run_periodically(step, CACHE_TRIM_S, wait_first=True)
 
@@ -318,6 +325,7 @@ class Client:
             if file.inode.shard == shard:
                 file.pinned = False
         self.locks.expired(shard)
+        self.delegations.kept.clear()
         self.session.data_lane_of(shard).cancel(self._needs_lost_lease)
         for callback in self.on_expired:
             callback(shard)

@@ -322,7 +322,8 @@ class Contents:
             await client.session.ensure(handle.file.inode.shard, client.deadline())
         if handle.file.unclean:
             try:
-                await client.writeback.sync(handle.file, client.deadline())
+                with client.turns.using(handle.file.ino):
+                    await client.writeback.sync(handle.file, client.deadline())
             except FsError:
                 self._report_at_fsync(handle)
                 raise

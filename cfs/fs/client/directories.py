@@ -64,6 +64,7 @@ class Directories:
             raise FsError(errno.ENOTDIR)
         access.check(attr, caller, access.READ)
         self._prefetcher.opened(ino)
+        self.client.turns.opened_directory(ino)
         return self._handles.open_directory(ino)
 
     async def releasedir(self, handle: int) -> None:
@@ -134,6 +135,7 @@ class Directories:
         if inode is not None and await inode.wait_for_prefetch():
             listed = self._list_cached(directory.ino, cookie, limit)
         if listed is None:
+            self.client.turns.listing(directory.ino)
             listed = await self._list_page(directory, cookie, limit, plain=plain)
         self._names.touch(directory.ino)
         return listed

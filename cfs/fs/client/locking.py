@@ -101,7 +101,13 @@ class Locking:
     ) -> None:
         self._check_fence(fh)
         table, key = self.client.locks, (flock, owner)
-        if not table.is_local(ino):
+        if kind == LockKind.WRITE:
+            self.client.turns.write_locking(ino)
+        await table.end_of_turn(ino)
+        queues = (
+            wait and kind == LockKind.WRITE and not table.of(ino) and table.queues_for_turn(ino)
+        )
+        if not queues and not table.is_local(ino):
             await table.claim(ino, self.client.deadline())
         if self.try_setlk(ino, owner, start, end, kind, pid, wait=wait, flock=flock, fh=fh):
             return
@@ -121,11 +127,13 @@ class Locking:
         record.busy += 1
         self.client.recovery_log.locked(ino, key, record)
         try:
-            if not await self._take(op, record, wait=wait):
+            if queues or not await self._take(op, record, wait=wait):
                 await self._wait_and_take(op, record)
         finally:
             record.busy -= 1
             table.tidy(ino, key, record)
+        if queues:
+            await table.begin_turn(ino)
         try:
             self._check_fence(fh)  # the owner's earlier locks may have been lost meanwhile
         except FsError:
@@ -325,6 +333,9 @@ class Locking:
             except FsError as error:
                 if error.errno != errno.EAGAIN:
                     raise
+                rival = error.detail.get("keeper") or error.detail.get("session")
+                if op.kind == LockKind.WRITE and rival not in {None, self.client.session.id}:
+                    self.client.locks.conflicted(op.ino)
                 if "keeper" in error.detail:
                     await self._recall_local_locks(op, deadline)
                     await trio.sleep(pause_s)

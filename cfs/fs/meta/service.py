@@ -19,6 +19,7 @@ from cfs.core.api import meta
 from cfs.core.api.access_times import Accessed
 from cfs.core.api.backup import LoadRecords, ReadRecords
 from cfs.core.api.cluster import Role
+from cfs.core.api.entry_changes import EntryChanges, GetEntryChanges
 from cfs.core.api.entry_checks import CheckEntries, OutdatedEntries
 from cfs.core.api.gateways import GetReceipt, Receipt
 from cfs.core.api.insight import GetContended, GetHolders
@@ -31,6 +32,7 @@ from cfs.core.api.methods import (
     META_COLLECT,
     META_COMPARE_ENTRIES,
     META_CONTENDED,
+    META_ENTRY_CHANGES,
     META_FEED,
     META_FIND_TRASH,
     META_GETATTR,
@@ -205,6 +207,7 @@ class MetaService:
             **handles(META_CHANGED, self._changed),
             **handles(META_NAMES, self._names),
             **handles(META_CHECK_ENTRIES, self._check_entries),
+            **handles(META_ENTRY_CHANGES, self._entry_changes),
             **handles(META_COMPARE_ENTRIES, self._compare_entries),
             **handles(META_RECORDS, self._records),
             **handles(META_LOAD, self._load),
@@ -440,6 +443,8 @@ class MetaService:
     ) -> meta.LockWaitReply:
         leader = self.shard_leader(request.shard)
         leader.table.require_session(request.session, context.peer)
+        if request.kind == meta.LockKind.WRITE and not (request.host or request.leave):
+            leader.turns.note_writer(request.session, request.ino, wants_turn=True)
         return await leader.locks.wait(request)
 
     def _lockgraph(self, _context: Context, request: LockGraph, _payload: Any) -> LockGraphReply:
@@ -506,6 +511,19 @@ class MetaService:
             if not request.later:
                 leader.check_readable(request.session, (request.ino,))
             return changed_inodes.compare_entries(leader.group.state, request)
+
+        return leader.serve_read(now)
+
+    def _entry_changes(self, context: Context, request: GetEntryChanges, _payload: Any) -> Any:
+        leader = self.shard_leader(request.shard)
+        _session(leader, request.session, context)
+
+        def now() -> EntryChanges:
+            leader.check_readable(request.session, (request.ino,))
+            state, ino = leader.group.state, request.ino
+            version = read.attr(state, ino).data_version
+            changed = leader.entry_history.between(state, ino, request.since, version)
+            return EntryChanges(at=leader.group.applied, version=version, entries=changed)
 
         return leader.serve_read(now)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from itertools import islice
 
 import trio
@@ -167,12 +168,28 @@ class Ownership:
                     skip_batch = True
                     if await self.acquire_batch(file.ino, deadline):
                         continue
-                await self.wait_for_return(inode, deadline)
-                with self._fences.request() as token:
-                    _, result = await self._session.mutate(
-                        inode.shard, meta.Acquire(ino=file.ino), deadline=deadline
-                    )
-                    self.granted(file, result.attrs[0], token)
+                await self.request_write(inode, partial(self.granted, file), deadline)
+
+    async def request_write(
+        self,
+        inode: Inode,
+        adopt: Callable[[meta.Attr, int], None],
+        deadline: float,
+        more: tuple[int, ...] = (),
+    ) -> None:
+        """Send one `Acquire`, and call `adopt` with each granted inode and its fence token."""
+        await self._wait_for_return(inode, deadline)
+        with self._session.turns.acquiring(inode.ino), self._fences.request() as token:
+            _, result = await self._session.mutate(
+                inode.shard, meta.Acquire(ino=inode.ino, more=more), deadline=deadline
+            )
+            for attr in result.attrs[1:]:
+                adopt(attr, token)
+            while inode.recall is not None and self._fences.passes_grant(token, inode.ino):
+                await inode.recall.wait()
+            with self._fences.request() as fresh:
+                is_valid = self._fences.passes_grant(token, inode.ino)
+                adopt(result.attrs[0], fresh if is_valid else token)
 
     async def revalidate(self, file: File, deadline: float) -> None:
         """Wait until the file's dirty data is covered by a valid lease or is discarded."""
@@ -184,7 +201,7 @@ class Ownership:
             else:
                 return
 
-    async def wait_for_return(self, inode: Inode, deadline: float) -> None:
+    async def _wait_for_return(self, inode: Inode, deadline: float) -> None:
         """Wait until the metadata shard has processed the return of a recalled WRITE lease.
 
         The shard may process our reply to the recall late, and would then silently revoke a lease

@@ -112,6 +112,8 @@ class Writeback:
         """Register a written file for write-back, and add `change` bytes to the dirty total."""
         self._buffer.add(change)
         self._ownership.recovery_log.dirtied(file.ino)
+        if self._session.turns.shared:
+            self._session.turns.wrote(file.ino, file.held)
         if file not in self._unclean:
             file.dirty_since = trio.current_time()
             self._unclean[file] = None

@@ -93,6 +93,8 @@ class Cache:
         inode = self._inodes.get(parent)
         if inode is None or not self.leased(inode) or (parent, name) in self._in_flight.names:
             return None
+        if self._session.turns.listings:
+            self._session.turns.looked_up(parent)
         entry = inode.entries.get(name)
         if entry is None and inode.complete and inode.decides(name):
             return CachedEntry(name, 0, 0, UNKNOWN_COOKIE, 0)
@@ -157,6 +159,7 @@ class Cache:
         be cached (a lease was reasserted in the meantime), the older attributes are dropped and
         replies to earlier requests are fenced off.
         """
+        self._fences.outdate_grant(attr.ino)
         inode = self._inodes.get(attr.ino)
         if inode is None:
             self._fences.close_ino(attr.ino)
@@ -276,14 +279,32 @@ class Cache:
             inode.complete = True
             inode.folded = folded or inode.folded
 
+    def restore(
+        self, inode: Inode, entries: dict[bytes, CachedEntry], folded: NameFilter | None
+    ) -> None:
+        """Replace the cached entries of a delegated directory with a complete, current set."""
+        self._entries += len(entries) - len(inode.entries)
+        inode.entries, inode.folded, inode.complete = entries, folded, True
+        inode.listing = None
+        if self._entries > self._entries_max:
+            self._shrink()
+
     # --- invalidation and eviction
 
-    def forget(self, ino: int) -> None:
-        """Drop an inode's cached state and lease modes."""
-        self._fences.close_ino(ino)
+    def forget(self, ino: int, *, grants: bool = True) -> None:
+        """Drop an inode's cached state and lease modes; `grants` is as in `Fences.close_ino`."""
+        self._fences.close_ino(ino, grants=grants)
         inode = self._inodes.get(ino)
         if inode is not None:
             self._clear(inode)
+
+    def downgrade(self, inode: Inode) -> None:
+        """Like `forget`, but keep a clean file's attributes under a READ lease."""
+        attr, xattr_names = self.attr(inode.ino), inode.xattr_names
+        self.forget(inode.ino)
+        if attr is not None and inode.pending is None:
+            self._leases.granted(inode, Lease.READ)
+            inode.attr, inode.xattr_names = attr, xattr_names
 
     def forget_shard(self, shard: int) -> list[Inode]:
         """Drop the cached state of all inodes of a metadata shard, and return those inodes."""

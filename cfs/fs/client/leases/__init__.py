@@ -4,6 +4,8 @@ states         the lease state machine and the lock ordering
 fences         keeps replies that raced with a lease loss out of the cache
 recall         handles lease recalls from a shard leader
 idle_leases    releases finished files before other clients have to recall them
+turns          puts off a recall while a shared inode is in use
+kept_entries   keeps a shared directory's entries from one turn to the next
 backoff        delays requesting a recalled lease again
 delegation     directories and other inodes that only this client may change
 entry_leases   acquires leases on directory entries in batches

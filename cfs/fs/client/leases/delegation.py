@@ -2,8 +2,8 @@
 
 A delegation is the WRITE lease on a directory. It is granted with a directory that this client
 creates, and requested on the second change to a directory held under a READ lease. After a recall
-the client backs off exponentially, so that two clients working in one directory do not keep taking
-it from each other.
+the clients take turns (`turns`). Below level 7 they back off exponentially instead, so that they
+do not keep taking the lease from each other.
 
 Entries are changed locally only while the directory is `complete` in the cache. A newly delegated
 directory is therefore listed first, unless that would cost more than its use so far justifies. For
@@ -20,6 +20,7 @@ from collections.abc import Callable
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Lease
 from cfs.core.errors import CfsError, FsError
@@ -32,7 +33,9 @@ from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.leases.backoff import in_backoff, start_backoff
 from cfs.fs.client.leases.entry_leases import EntryLeases
 from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.kept_entries import KeptEntries
 from cfs.fs.client.leases.states import Leases
+from cfs.fs.client.leases.turns import Shared
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
 from cfs.net.log import LOG
@@ -41,6 +44,8 @@ FAILED_MAX = 65_536
 """Maximum number of directories with an unreported error."""
 ENTRIES_PER_USE = 128
 """A large directory is cached and leased exclusively once its changes reach 1/N of its entries."""
+HANDING_OVER_S = 0.05
+"""How long a change waits for the kernel's part of a recall, which its directory lock may block."""
 
 
 class Delegations:
@@ -72,6 +77,8 @@ class Delegations:
         self._invalidate_kernel = invalidate_kernel
         self._retained: OrderedDict[int, None] = OrderedDict()
         self.reader = DirectoryReader(session, fences, cache, limits)
+        self._turns = session.turns
+        self.kept = KeptEntries(session, fences, cache, limits)
         self.entries = EntryLeases(
             session=session,
             fences=fences,
@@ -108,6 +115,11 @@ class Delegations:
             return None
         return inode
 
+    def has_turn(self, ino: int) -> bool:
+        """Return whether a directory is delegated, and was recalled a short time ago."""
+        shared = self._turns.shared.get(ino)
+        return shared is not None and shared.is_recent and self.owned(ino) is not None
+
     def keep(self, ino: int) -> None:
         """Retain the WRITE lease on a directory or other non-regular inode for later use.
 
@@ -126,10 +138,18 @@ class Delegations:
                 self._cache.forget(old)
                 self._invalidate_kernel(old)
 
-    def recalled(self, ino: int) -> None:
-        """Delay new requests for a directory's exclusive lease after that lease was recalled."""
-        start_backoff(self._inodes[ino], self._limits)
-        self._retained.pop(ino, None)
+    def recalled(self, inode: Inode) -> None:
+        """Decide when to request a directory's delegation again, before its cache is dropped."""
+        attr, was_delegated = inode.attr, bool(inode.modes & Lease.WRITE)
+        if was_delegated:
+            self._retained.pop(inode.ino, None)
+        if attr is not None and stat.S_ISDIR(attr.mode) and self._session.level() >= levels.TURNS:
+            self._turns.share(inode.ino).size = attr.size
+            if was_delegated:
+                inode.uses = 0
+                self.kept.keep(inode)
+        elif was_delegated:
+            start_backoff(inode, self._limits)
 
     def created(self, ino: int) -> None:
         """Record a directory that this client created without receiving a lease on it."""
@@ -146,10 +166,13 @@ class Delegations:
         return inode if inode is not None else await self._take(ino, deadline)
 
     def _candidate(self, ino: int) -> Inode | None:
+        if not self._limits.delegate:
+            return None
+        if (shared := self._turns.shared.get(ino)) is not None and shared.size >= 0:
+            return self._shared_candidate(self._inodes[ino], shared)
         inode = self._inodes.get(ino)
         if (
-            not self._limits.delegate
-            or inode is None
+            inode is None
             or inode.attr is None
             or not stat.S_ISDIR(inode.attr.mode)
             or not inode.attr.nlink
@@ -165,32 +188,64 @@ class Delegations:
             return inode if inode.attr.size < uses * ENTRIES_PER_USE else None
         return inode
 
+    def _shared_candidate(self, inode: Inode, shared: Shared) -> Inode | None:
+        """Decide on a directory that other clients use too, whose lease is rarely held."""
+        if shared.is_paused and not inode.writable:
+            return None
+        inode.uses += 1
+        size = shared.size if inode.attr is None else inode.attr.size
+        affordable = max(self._limits.delegate_entries, inode.uses * ENTRIES_PER_USE)
+        if size > affordable and not inode.complete and inode.ino not in self.kept:
+            return None
+        return inode if shared.paid or inode.uses >= 2 else None
+
     async def _take(self, ino: int, deadline: float) -> Inode | None:
         inode = self._candidate(ino)
         if inode is None:
             return None
         if inode.taking is None:
             inode.taking = FifoLock()
-        async with inode.taking:
-            try:
-                if self.owned(ino) is None:
-                    await self._acquire(inode, deadline)
-                if self.owned(ino) is not None and not inode.complete:
-                    await self.reader.list(inode, deadline)
-            except CfsError as error:
-                LOG.debug("delegation_not_taken", ino=ino, error=str(error))
+        inode.pins += 1
+        try:
+            async with inode.taking:
+                if (shared := self._turns.shared.get(ino)) is not None:
+                    await self._take_turn(inode, shared, deadline)
+                    return self.local_directory(ino)
+                if self.owned(ino) is None and not await self.entries.acquire_batch(ino, deadline):
+                    await self._ownership.request_write(inode, self._adopt, deadline)
+                await self._complete(inode, deadline)
+        except CfsError as error:
+            LOG.debug("delegation_not_taken", ino=ino, error=str(error))
+        finally:
+            inode.pins -= 1
         return self.local_directory(ino)
 
-    async def _acquire(self, inode: Inode, deadline: float) -> None:
-        if await self.entries.acquire_batch(inode.ino, deadline):
+    async def _take_turn(self, inode: Inode, shared: Shared, deadline: float) -> None:
+        if (recall := inode.recall) is not None:
+            if inode.pending is not None:
+                with trio.move_on_at(deadline):
+                    await inode.pending.done.wait()
+            with trio.move_on_after(HANDING_OVER_S):
+                await recall.wait()
+        if inode.recall is not None:
+            shared.pause()
             return
-        await self._ownership.wait_for_return(inode, deadline)
-        with self._fences.request() as token:
-            _, result = await self._session.mutate(
-                inode.shard, meta.Acquire(ino=inode.ino), deadline=deadline
-            )
-            if self._cache.store_attr(result.attrs[0], Lease.WRITE, token) is not None:
-                self.keep(inode.ino)
+        with self._turns.acquiring(inode.ino):
+            if self.owned(inode.ino) is None:
+                await self._ownership.request_write(inode, self._adopt, deadline)
+            await self._complete(inode, deadline)
+
+    async def _complete(self, inode: Inode, deadline: float) -> None:
+        """Cache all entries of a directory, if it is delegated."""
+        if self.owned(inode.ino) is not None and not inode.complete:
+            await self.kept.resume(inode, deadline)
+        if self.owned(inode.ino) is not None and not inode.complete:
+            await self.reader.list(inode, deadline, plain=inode.ino in self._turns.shared)
+
+    def _adopt(self, attr: Attr, token: int) -> None:
+        if (inode := self._cache.store_attr(attr, Lease.WRITE, token)) is not None:
+            inode.uses = 0
+            self.keep(attr.ino)
 
     # --- inode numbers
 

@@ -83,17 +83,15 @@ class EntryLeases:
         stride = directory.strides.get(kind)
         if stride is None:
             stride = directory.strides[kind] = Stride(entry, max(0, self._last_streak))
+
+        def adopt(attr: Attr, token: int) -> None:
+            self._granted(attr, token)
+            if stride.guess is not None and stride.guess.ino == attr.ino:
+                stride.version = attr.version
+
         try:
             more = await self._predict(parent, stride, entry, deadline)
-            await self._ownership.wait_for_return(inode, deadline)
-            with self._fences.request() as token:
-                _, result = await self._session.mutate(
-                    inode.shard, meta.Acquire(ino=inode.ino, more=more), deadline=deadline
-                )
-                for attr in result.attrs:
-                    self._granted(attr, token)
-                    if stride.guess is not None and stride.guess.ino == attr.ino:
-                        stride.version = attr.version
+            await self._ownership.request_write(inode, adopt, deadline, more)
             if entry.kind == stat.S_IFDIR and more:
                 row = entry.ino, *more
                 for ino in row:

@@ -5,6 +5,9 @@ the inode's fence is raised to the newest token. When a shard's session is reope
 fence is raised. A reply whose token is not above both fences refers to a lost lease: it is valid
 for its caller but must not be cached.
 
+A request for WRITE may wait while the leader has the client's READ lease recalled. That recall
+cannot concern the lease that is granted afterwards, so grants have a second fence, which it spares.
+
 An inode's fence is discarded once no request that it could affect is in flight.
 """
 
@@ -19,12 +22,13 @@ from cfs.core.ids import Ino, shard_of
 class Fences:
     """Tracks in-flight requests, to keep replies that raced with a lease loss out of the cache."""
 
-    __slots__ = ("_dropping", "_in_flight", "_inos", "_shards", "_token")
+    __slots__ = ("_dropping", "_grants", "_in_flight", "_inos", "_shards", "_token")
 
     def __init__(self) -> None:
         self._token = 0
         self._in_flight: dict[int, None] = {}
         self._inos: dict[int, int] = {}
+        self._grants: dict[int, int] = {}
         self._shards: dict[int, int] = {}
         self._dropping: set[int] = set()
 
@@ -46,17 +50,29 @@ class Fences:
     def end(self, token: int) -> None:
         """Stop checking a metadata request for a stale reply, once it is processed or abandoned."""
         del self._in_flight[token]
-        if self._inos:
+        if self._inos or self._grants:
             if not self._in_flight:
                 self._inos.clear()
-            elif len(self._inos) > 4096:
+                self._grants.clear()
+            elif max(len(self._inos), len(self._grants)) > 4096:
                 oldest = next(iter(self._in_flight))
                 self._inos = {i: t for i, t in self._inos.items() if t >= oldest}
+                self._grants = {i: t for i, t in self._grants.items() if t >= oldest}
 
-    def close_ino(self, ino: int) -> None:
-        """Make the replies to in-flight requests uncacheable for one inode."""
+    def close_ino(self, ino: int, *, grants: bool = True) -> None:
+        """Make the replies to in-flight requests uncacheable for one inode.
+
+        Without `grants`, a grant of WRITE stays valid.
+        """
         if self._in_flight:
             self._inos[ino] = self._token
+            if grants:
+                self._grants[ino] = self._token
+
+    def outdate_grant(self, ino: int) -> None:
+        """Note a change by this client, which the attributes in a grant on its way may predate."""
+        if self._in_flight:
+            self._grants[ino] = self._token
 
     def hold_ino(self, ino: int) -> None:
         """Prevent caching of replies about an inode while its lease is being released."""
@@ -81,6 +97,14 @@ class Fences:
         """
         return (
             token > self._inos.get(ino, 0)
+            and token > self._shards.get(shard_of(Ino(ino)), 0)
+            and ino not in self._dropping
+        )
+
+    def passes_grant(self, token: int, ino: int) -> bool:
+        """Return whether at most READ leases on the inode were recalled since a request began."""
+        return (
+            token > self._grants.get(ino, 0)
             and token > self._shards.get(shard_of(Ino(ino)), 0)
             and ino not in self._dropping
         )

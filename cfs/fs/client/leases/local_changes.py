@@ -585,6 +585,7 @@ class LocalChanges:
 
     def _set_name(self, inode: Inode, name: bytes, ino: int, kind: int) -> None:
         self._fences.close_ino(inode.ino)  # replies to earlier requests are now stale
+        self._session.turns.changed(inode.ino)
         self._cache.set_name(inode, CachedEntry(name, ino, kind, UNKNOWN_COOKIE, 0))
 
     def _count(self, inode: Inode, now: int, *, came: int, subdirectories: int) -> None:

@@ -13,6 +13,10 @@ From level 6, the shard may revoke the lease of a stalled client without ending 
 locking therefore needs a *blanket lock* in the shard, which keeps other clients out until the real
 locks are reported behind it. It blocks more than they would, so it is given up as soon as the
 file's locks stop changing.
+
+From level 7, clients that compete for write locks on a file take turns (`turns`), and each grants
+the locks of its turn locally. A blocking request gets its turn from the shard's wait queue: once it
+has the lock, its blanket lock goes ahead of the waiters, which recall it.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 
 import trio
+from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import meta
@@ -52,6 +57,8 @@ USES_MIN = 4
 
 This applies to files without a WRITE lease.
 """
+CLAIM_S = 1.0
+"""How long a program that has got its lock waits for the right to grant the next ones locally."""
 BLANKET_IDLE_S = 0.25
 """A blanket lock is released after one to two such periods without a change of the file's locks."""
 
@@ -157,6 +164,7 @@ class LockTable:
     def _note_use(self, ino: int) -> None:
         if (blanket := self._blankets.get(ino)) is not None:
             blanket.used = True
+        self._session.turns.changed(ino)
 
     def blocker(self, ino: int, key: Owner, start: int, end: int, kind: int) -> Range | None:
         """Return a conflicting lock held by another local owner, if any."""
@@ -182,6 +190,8 @@ class LockTable:
             self.tidy(ino, key, record)
             raise FsError(errno.ENOLCK, f"too many ranges of inode {ino} are locked")
         record.ranges = after
+        if wanted.kind == LockKind.WRITE:
+            self._session.turns.write_locking(ino)
         self._note_use(ino)
         return record
 
@@ -264,32 +274,76 @@ class LockTable:
     def recalled(self, ino: int) -> None:
         """Stop granting a file's locks locally, because the file's lease was recalled.
 
-        This also starts the lease backoff.
+        This also starts the lease backoff, unless the clients take turns.
         """
         file = self._inodes.file(ino)
         if file is None or file.local_locks_epoch != file.inode.epoch:
             return
         file.local_locks_epoch = -1
-        start_backoff(file.inode, self._limits)
+        if self._session.turns.of_locks(ino) is None:
+            start_backoff(file.inode, self._limits)
 
-    async def claim(self, ino: int, deadline: float) -> None:
-        """Try to obtain the right to grant a frequently locked file's locks in the client."""
+    def conflicted(self, ino: int) -> None:
+        """Note that a request for a write lock has met another client."""
+        if self._session.level() >= levels.TURNS:
+            self._session.turns.share(ino)
+            self._session.turns.write_locking(ino)
+
+    async def end_of_turn(self, ino: int) -> None:
+        """Wait while a turn is being handed over, so that a new lock does not stay behind."""
+        inode = self._inodes.get(ino)
+        if inode is not None and inode.recall is not None and self._session.turns.of_locks(ino):
+            await inode.recall.wait()
+
+    def queues_for_turn(self, ino: int) -> bool:
+        """Return whether a blocking request for a write lock starts in the shard's wait queue."""
+        file = self._inodes.file(ino)
+        if file is None or file.local_locks_epoch == file.inode.epoch or not self._limits.delegate:
+            return False
+        shared = self._session.turns.of_locks(ino)
+        return shared is not None and not shared.is_paused
+
+    async def begin_turn(self, ino: int) -> None:
+        """Claim a file on which the shard has just granted a write lock.
+
+        It is not cancellable, because the caller would lose track of that lock.
+        """
+        deadline = trio.current_time() + CLAIM_S
+        with trio.CancelScope(shield=True, deadline=deadline):
+            await self.claim(ino, deadline, overtakes=True)
+
+    async def claim(self, ino: int, deadline: float, *, overtakes: bool = False) -> None:
+        """Try to obtain the right to grant a frequently locked file's locks in the client.
+
+        With `overtakes`, the waiters that this client's locks are blocking do not prevent that.
+        """
         file = self._candidate(ino)
         if file is None:
             return
         try:
-            if not file.inode.writable:
-                await self._ownership.acquire(file, deadline)
-            epoch = file.inode.epoch
-            blankets = self._session.level() >= levels.STALLS
-            free = await (self._take_blanket if blankets else self._is_free)(file, deadline)
-            if free and file.inode.epoch == epoch and file.inode.writable:
-                file.local_locks_epoch = epoch
-                return
+            with self._session.turns.acquiring(ino):
+                if await self._claim(file, deadline, overtakes=overtakes):
+                    return
         except CfsError as error:
             LOG.debug("locks_not_claimed", ino=ino, error=str(error))
         self._hand_back(ino)
-        start_backoff(file.inode, self._limits)
+        if (shared := self._session.turns.of_locks(ino)) is not None:
+            shared.pause()
+        else:
+            start_backoff(file.inode, self._limits)
+
+    async def _claim(self, file: File, deadline: float, *, overtakes: bool) -> bool:
+        if not file.inode.writable:
+            await self._ownership.acquire(file, deadline)
+        epoch = file.inode.epoch
+        if self._session.level() >= levels.STALLS:
+            free = await self._take_blanket(file, deadline, overtakes=overtakes)
+        else:
+            free = await self._is_free(file, deadline)
+        if not free or file.inode.epoch != epoch or not file.inode.writable:
+            return False
+        file.local_locks_epoch = epoch
+        return True
 
     async def _is_free(self, file: File, deadline: float) -> bool:
         """Return whether no other client holds or awaits a lock on a file."""
@@ -307,7 +361,7 @@ class LockTable:
             )
             return reply.holder is None and self._fences.passes(token, file.ino)
 
-    async def _take_blanket(self, file: File, deadline: float) -> bool:
+    async def _take_blanket(self, file: File, deadline: float, *, overtakes: bool) -> bool:
         """Take a file's blanket lock; return whether it is held."""
         ino = file.ino
         lane = await self._session.data_lane(file.inode.shard, deadline)
@@ -316,7 +370,8 @@ class LockTable:
             if not file.inode.writable:
                 return False
             self._ownership.recovery_log.put(Event.BLANKET, ino, 1)
-            requests = [lane.enqueue(op) for op in _blanket_locks(ino, int(LockKind.WRITE))]
+            ops = _blanket_locks(ino, int(LockKind.WRITE))
+            requests = [lane.enqueue(replace(op, waits=not overtakes)) for op in ops]
             blanket = self._blankets[ino] = _Blanket(requests)
             try_start(self._nursery, self._end_when_idle, ino, blanket)
         with trio.move_on_at(deadline):
@@ -337,12 +392,15 @@ class LockTable:
             return None
         if self._may_grant(file) or file.inode.recall is not None:
             return None
-        if in_backoff(file.inode):
+        shared = self._session.turns.of_locks(ino)
+        if in_backoff(file.inode) if shared is None else shared.is_paused:
             return None
         if any(record.busy for record in self.of(ino).values()):
             return None
         if file.local_locks_epoch == file.inode.epoch:
             return file  # only its blanket lock is missing
+        if shared is not None:
+            return file
         file.inode.uses += 1
         return file if file.inode.uses >= (2 if file.inode.writable else USES_MIN) else None
 

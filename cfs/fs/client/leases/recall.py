@@ -1,9 +1,13 @@
 """Handles lease recalls from a metadata shard leader.
 
-For each inode the client blocks new writes and queued operations, waits for the queue, commits
-dirty data, reports local locks, and drops its own and the kernel's cache. Then it replies, and the
-leader may grant the lease to another client. READ is released together with WRITE and requested
-again on demand.
+For each inode the client first finishes its turn, if it has one (`turns`). It then blocks new
+writes and queued operations, waits for the queue, commits dirty data, reports local locks, and
+drops its own and the kernel's cache. Then it replies, and the leader may grant the lease to another
+client. READ is released together with WRITE, unless the leader *downgrades* the lease: the client
+then keeps the attributes of a file that it has open.
+
+Most recalled files were written, closed and never used again. The kernel forgets those in one
+step for the whole recall.
 
 Nothing here waits for an operation that could itself wait for the recalled lease: a flush needs
 only the data lane and the file's flush lock.
@@ -37,25 +41,75 @@ class Recalls:
         """Release all leases named in a recall request."""
         if request.session != self._client.session.id:
             return meta.Empty()  # an earlier session, of which no state remains
+        reads_only = frozenset(request.reads_only)
+        closed: list[int] = []
+        if not request.leases:
+            for ino, turn_ms in request.turns_ms.items():
+                self._client.turns.shorten(ino, turn_ms / 1000)
+
+        async def release(ino: int) -> None:
+            writes = ino not in reads_only
+            if turn_ms := request.turns_ms.get(ino):
+                inode = self._client.inodes[ino]
+                await self._client.turns.finish(inode, turn_ms / 1000, writes=writes)
+            await self._release(ino, closed, writes=writes, keeps=ino in request.downgraded)
+
         if len(request.leases) == 1:
-            await self._release(request.leases[0].ino)
+            await release(request.leases[0].ino)
         else:
             async with open_tasks() as nursery:
                 for lease in request.leases:
-                    nursery.start_soon(self._release, lease.ino)
+                    nursery.start_soon(release, lease.ino)
+        if closed:
+            await self._client.kernel.let_go(closed)
+        for ino in closed:
+            self._client.fences.close_ino(ino)
         return meta.Empty()
 
-    async def _release(self, ino: int) -> None:
+    async def _release(self, ino: int, closed: list[int], *, writes: bool, keeps: bool) -> None:
         await self._client.ownership.split_appends.finished(ino)
-        async with self._client.leases.recalled(ino) as inode:
+        async with self._client.leases.recalled(ino, writes=writes) as inode:
             try:
-                await self.finish(inode)
+                await self._finish(inode, closed, writes=writes, keeps=keeps)
             finally:
                 if inode.file is not None:
                     self._client.ownership.settle(inode.file)
 
     async def finish(self, inode: Inode) -> None:
-        """For a lease recall, finish all pending work on the inode and invalidate its cache."""
+        """Finish all pending work on an inode that is marked as recalled, and drop its lease."""
+        await self._finish(inode, None, writes=True, keeps=False)
+
+    async def _finish(
+        self, inode: Inode, closed: list[int] | None, *, writes: bool, keeps: bool
+    ) -> None:
+        """For a lease recall, finish all pending work on the inode and invalidate its cache.
+
+        A closed file that was write-leased is added to `closed`, and left in the kernel's cache.
+        """
+        await self._store(inode)
+        client, ino = self._client, inode.ino
+        file = inode.file
+        if inode.modes & Lease.WRITE:
+            client.locks.recalled(ino)
+            client.leases.returned(inode)
+        elif client.has_compounds and client.cache.leased(inode):
+            client.cache.file_names.save(inode)
+        if file is None:
+            client.delegations.recalled(inode)
+        was_written = bool(inode.modes & Lease.WRITE)
+        writes = writes or was_written
+        if keeps and was_written and file is not None and file.opens and not file.unclean:
+            client.cache.downgrade(inode)
+        else:
+            client.cache.forget(ino, grants=writes)
+        if closed is not None and was_written and file is not None and file.idle:
+            closed.append(ino)
+            return
+        await client.kernel.invalidate(ino)
+        client.fences.close_ino(ino, grants=writes)
+
+    async def _store(self, inode: Inode) -> None:
+        """Wait until the shard has all that the client has done under an inode's lease."""
         client, ino = self._client, inode.ino
         await client.queue.settled(ino)
         file = inode.file
@@ -66,16 +120,6 @@ class Recalls:
             async with file.flush_lock:
                 pass  # wait for a setattr that is visible locally but not yet to other clients
         await client.locks.settle(ino, math.inf)  # the leader limits the recall
-        if inode.modes & Lease.WRITE:
-            client.locks.recalled(ino)
-            client.leases.returned(inode)
-            if file is None:
-                client.delegations.recalled(ino)
-        elif client.has_compounds and client.cache.leased(inode):
-            client.cache.file_names.save(inode)
-        client.cache.forget(ino)
-        await client.kernel.invalidate(ino)
-        client.fences.close_ino(ino)
 
     async def _pin(self, ino: int) -> None:
         """Register a file as open with its shard, since its lease will no longer keep it alive."""

@@ -8,10 +8,12 @@
 
 Each transition is a method here, and nothing else changes `Inode.modes` or `Inode.recall`. Cached
 state is valid in READ and WRITE, and in RECALLED until it is dropped (`lost`), as long as the
-shard's session is trusted. An interrupted recall leaves the lease as it is at that point.
+shard's session is trusted. An interrupted recall leaves the lease as it is at that point. A recall
+that downgrades the lease grants READ before it is answered, and so ends in READ.
 
-When the client wants a recalled WRITE lease again, the shard may not have processed its return yet.
-The client therefore requests READ first (`returned`), which the shard grants only afterwards.
+When the client wants a recalled WRITE lease again, the shard may not have processed its return yet,
+so the leader makes the request wait for that. Below level 7 the client does not rely on this, and
+requests READ first (`returned`), which the shard grants only afterwards.
 
 The client also releases leases voluntarily when it holds too many: READ with a renewal
 (`Session.release_later`), WRITE as an ordered operation (`release`), which `granted` cancels if it
@@ -35,6 +37,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.meta import Lease
 from cfs.core.errors import CfsError
@@ -141,9 +144,12 @@ class Leases:
     # --- recalled
 
     @contextlib.asynccontextmanager
-    async def recalled(self, ino: int) -> AsyncIterator[Inode]:
-        """Mark an inode's lease as being recalled during a `with` block, one recall at a time."""
-        self._fences.close_ino(ino)
+    async def recalled(self, ino: int, *, writes: bool = True) -> AsyncIterator[Inode]:
+        """Mark an inode's lease as being recalled during a `with` block, one recall at a time.
+
+        `writes` is False if the leader recalls only READ.
+        """
+        self._fences.close_ino(ino, grants=writes)
         inode = self._inodes[ino]
         inode.pins += 1
         try:
@@ -160,6 +166,8 @@ class Leases:
 
     def returned(self, inode: Inode) -> None:
         """Record that a recalled WRITE lease was returned but the shard may not know yet."""
+        if self._session.level() >= levels.TURNS:
+            return
         self._returned[inode.ino] = None
         self._returned.move_to_end(inode.ino)
         if len(self._returned) > RETURNED_MAX:

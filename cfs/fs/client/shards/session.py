@@ -24,11 +24,20 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
-from cfs.core.api.methods import META_MUTATE, META_RENEW, META_SESSION, Method, ReplyT, RequestT
+from cfs.core.api.methods import (
+    META_LOCKWAIT,
+    META_MUTATE,
+    META_RENEW,
+    META_SESSION,
+    Method,
+    ReplyT,
+    RequestT,
+)
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, SessionExpired, SessionUnknown
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.queue import Queue
+from cfs.fs.client.leases.turns import Turns
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Holder
 from cfs.fs.client.recovery_log import Event
@@ -52,6 +61,7 @@ class Session:
         self, router: Router, fences: Fences, holder: Holder, queue: Queue, limits: Limits
     ) -> None:
         self.id = 0
+        self.turns = Turns()
         self._queue = queue
         self._router = router
         self._fences = fences
@@ -179,9 +189,11 @@ class Session:
         self, shard: int, method: Method[RequestT, ReplyT], request: RequestT, *, deadline: float
     ) -> ReplyT:
         """Send a read request to a shard, reopening the session if the leader requires it."""
-        await self._queue.before_read(request, deadline)
-        await self.ensure(shard, deadline)
-        return await self._call(shard, method, request, deadline)
+        ino = getattr(request, "ino", 0) or getattr(request, "parent", 0)
+        with self.turns.using(0 if method is META_LOCKWAIT else ino):
+            await self._queue.before_read(request, deadline)
+            await self.ensure(shard, deadline)
+            return await self._call(shard, method, request, deadline)
 
     async def mutate(self, shard: int, op: Any, *, deadline: float) -> tuple[int, meta.OpResult]:
         """Apply a metadata operation in its shard exactly once, after all queued operations.

@@ -138,6 +138,8 @@ class Invalidator:
         were read under (`Inodes.may_keep`), and the kernel then drops them. Two thread calls for
         each of thousands of files would halve a client's file creation rate.
         """
+        for storing in [self._stores[ino] for ino in inos if ino in self._stores]:
+            await storing.wait()  # or its pages could arrive after the next open
         in_flight = [self._pending[ino] for ino in inos if ino in self._pending]
         cached = [ino for ino in inos if self._inodes.is_cached(ino) and ino not in self._pending]
         if cached and not self._stopped:

@@ -2,6 +2,8 @@
 
 leases         the table of sessions and their READ leases and OPEN pins
 recalls        recalls leases from clients
+turns          shares out contended inodes in bounded turns
+entry_history  the names that changed in shared directories, from one turn to the next
 revocations    takes leases and locks from clients that do not answer
 latch          in-process locks on directory entries and inodes
 lock_queue     wait queues for file locks

@@ -232,6 +232,11 @@ class LeaseTable:
         held = Lease.READ if free and ino in entry.read else Lease.NONE
         return held | (Lease.OPEN if ino in entry.opened else Lease.NONE)
 
+    def downgrade(self, entry: Session, ino: int) -> None:
+        """Record the READ lease that a client keeps of its WRITE lease, even on a pending inode."""
+        if self.sessions.get(entry.session) is entry:
+            self._add(entry, ino, Lease.READ)
+
     def drop(self, entry: Session, ino: int, modes: int) -> None:
         """Remove lease modes from a client session, ignoring those that it does not hold."""
         self._remove(entry, ino, modes)

@@ -12,7 +12,8 @@ go first. So only held locks can form a cycle, and a cycle of POSIX locks is ref
 
 A blocking session that is presumed dead is expired, which releases its locks (`revocations`). A
 client with WRITE on the file may have granted locks locally, so that lease is recalled before the
-queue applies.
+queue applies. From level 7, a client that has got its lock may take a blanket lock ahead of the
+waiters, for one turn (`turns`). They recall its lease, which ends the blanket lock.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from typing import Any
 import msgspec
 import trio
 
-from cfs.core.api.locking import LockEdge
+from cfs.core.api.locking import BLANKET, LockEdge
 from cfs.core.api.meta import (
     GetLock,
     Lease,
@@ -172,9 +173,9 @@ class LockQueue:
                 raise NotLeader("the shard's leader changed", leader=self._group.leader)
             if trio.current_time() >= self._sweep_at:
                 self.sweep()
-            if not waiter.recalled:
+            if not waiter.recalled or self._is_blanketed(waiter):
                 await self._recalls.recall((waiter.ino,), but=waiter.session, keep=Lease.READ)
-                waiter.recalled = True  # from now on no client grants locks locally
+                waiter.recalled = True  # from now on, local locks need a blanket lock
                 continue
             holders = list(self._holders(waiter))
             if not holders and not self._is_behind(waiter):
@@ -199,6 +200,12 @@ class LockQueue:
         """Yield the current waiters of all files."""
         now = trio.current_time()
         return (w for queue in self._queues.values() for w in queue if not w.expired(now))
+
+    def _is_blanketed(self, waiter: Waiter) -> bool:
+        """Return whether another client that blocks a waiter is granting locks locally."""
+        writer = read.write_lease(self._group.state, waiter.ino)
+        blankets = (h.session for h in self._holders(waiter) if h.owner == BLANKET)
+        return writer is not None and writer != waiter.session and writer in blankets
 
     def first_conflict(self, request: GetLock) -> LockHolder | None:
         """Return the first known lock that conflicts with a `GetLock` request."""
@@ -259,6 +266,9 @@ class LockQueue:
         queue = self._queues.get(op.ino)
         if not queue:
             return
+        if op.owner == BLANKET and op.kind != LockKind.NONE:
+            for waiter in queue:
+                waiter.event.set()  # to recall it
         for waiter in queue:
             if waiter.key == (op.host or session, op.flock, op.owner) and (
                 (waiter.start, waiter.end, waiter.kind) == (op.start, op.end, op.kind)

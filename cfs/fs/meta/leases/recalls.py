@@ -12,7 +12,9 @@ Time during which this leader was suspended is not counted, since no client coul
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+import contextlib
+import stat
+from collections.abc import Awaitable, Callable, Container, Iterable
 from typing import Any
 
 import trio
@@ -20,10 +22,13 @@ import trio
 from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
 from cfs.core.api.methods import CLIENT_RECALL
+from cfs.core.api.session import SHORT_TURN_MS
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
+from cfs.core.kv import Reader
 from cfs.core.meta import commands, read
 from cfs.fs.meta.leases.leases import LeaseTable, Session, grace_ends
 from cfs.fs.meta.leases.revocations import Revocations
+from cfs.fs.meta.leases.turns import Turns
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.replicas.ticks import TICK_S
 from cfs.net.tasks import open_tasks
@@ -34,6 +39,8 @@ SPECULATIVE_S_MAX = 1.0
 """The timeout of a best-effort lease recall; it ends before the client's lease can expire."""
 CALL_TIMEOUT_S = 5.0
 """The timeout of one attempt to recall leases from a client over one connection."""
+CONFLICT_INOS_MAX = 4
+"""The most inodes that one operation changes. A larger recall is a scan, and starts no turns."""
 AWAKE_S = 3 * TICK_S
 """The time that a resumed process needs to notice that it was suspended."""
 
@@ -41,10 +48,12 @@ AWAKE_S = 3 * TICK_S
 class _Recall:
     """A lease recall that awaits the client's reply, with its start time and optional timeout."""
 
-    __slots__ = ("began", "done", "soft_timeout_s")
+    __slots__ = ("began", "done", "grants_turn", "soft_timeout_s")
 
-    def __init__(self, began: float, soft_timeout_s: float) -> None:
+    def __init__(self, began: float, soft_timeout_s: float, *, grants_turn: bool) -> None:
         self.began = began
+        self.grants_turn = grants_turn
+        """Whether all requests that wait for this recall let the client finish its turn."""
         self.soft_timeout_s = soft_timeout_s
         """Seconds after which to abandon a lease recall; 0 waits for a reply or a revocation."""
         self.done = trio.Event()
@@ -67,6 +76,7 @@ class Recalls:
         propose: Callable[..., Any],
         outliving: Callable[..., Awaitable[Any]],
         revocations: Revocations,
+        turns: Turns,
     ) -> None:
         """Set up the lease recalls of one metadata shard leader.
 
@@ -82,6 +92,7 @@ class Recalls:
         self._propose = propose
         self._outliving = outliving
         self._revocations = revocations
+        self._turns = turns
         self._running: dict[tuple[int, int], _Recall] = {}
         self._stopped_s = 0.0
 
@@ -114,7 +125,7 @@ class Recalls:
     async def recall(self, inos: Iterable[int], *, but: int, keep: int) -> bool:
         """Recall other clients' leases on the given inodes; return whether there were any.
 
-        The leases are downgraded to `keep`.
+        The leases are downgraded to `keep`. `but` is the session that needs them, or 0.
         """
         recalled = False
         while True:
@@ -124,11 +135,11 @@ class Recalls:
             recalled = True
             if len(holders) == 1:
                 ((session, held),) = holders.items()
-                await self._recall_session(session, held, keep)
+                await self._recall_session(session, held, keep, but)
                 continue
             async with open_tasks() as nursery:
                 for session, held in holders.items():
-                    nursery.start_soon(self._recall_session, session, held, keep)
+                    nursery.start_soon(self._recall_session, session, held, keep, but)
 
     async def try_recall(self, inos: Iterable[int]) -> None:
         """Try once to recall the write leases on some inodes; a slow client keeps its lease."""
@@ -136,7 +147,7 @@ class Recalls:
         async with open_tasks() as nursery:
             for session, held in holders.items():
                 nursery.start_soon(
-                    self._recall_session, session, held, Lease.READ, TRY_RECALL_S_MAX
+                    self._recall_session, session, held, Lease.READ, 0, TRY_RECALL_S_MAX
                 )
 
     async def recall_speculatively(self, inos: Iterable[int], *, but: int, readers: bool) -> None:
@@ -154,7 +165,9 @@ class Recalls:
             for session, held in holders.items():
                 entry = self._table.sessions.get(session)
                 if entry is not None and entry.trusted_until() - now > SPECULATIVE_S_MAX:
-                    nursery.start_soon(self._recall_session, session, held, keep, SPECULATIVE_S_MAX)
+                    nursery.start_soon(
+                        self._recall_session, session, held, keep, 0, SPECULATIVE_S_MAX
+                    )
 
     def running(self, session: int, ino: int) -> bool:
         """Return whether a client session's lease on the inode is being recalled."""
@@ -196,20 +209,27 @@ class Recalls:
                 await asserted.wait()
 
     async def _recall_session(
-        self, session: int, inos: list[int], keep: int, soft_timeout_s: float = 0.0
+        self, session: int, inos: list[int], keep: int, needed_by: int, soft_timeout_s: float = 0.0
     ) -> None:
         """Recall leases from one client session, optionally giving up if it is slow.
 
         `soft_timeout_s` sets when to give up.
         """
         running = [self._running[session, i] for i in inos if (session, i) in self._running]
+        grants_turn = len(inos) <= CONFLICT_INOS_MAX and all(
+            self._turns.waits_for_turns(needed_by, ino) for ino in inos
+        )
         if running:
+            if not grants_turn:
+                await self._cut_turns(session, inos)
             for recall in running:
                 if not soft_timeout_s:
                     recall.soft_timeout_s = 0.0
                 await recall.done.wait()
             return  # the caller checks the holders again
-        recall = _Recall(trio.current_time() - self._stopped_s, soft_timeout_s)
+        recall = _Recall(
+            trio.current_time() - self._stopped_s, soft_timeout_s, grants_turn=grants_turn
+        )
         for ino in inos:
             self._running[session, ino] = recall
         try:
@@ -217,6 +237,22 @@ class Recalls:
         except CfsError:  # outside the term, the recall task never ran
             self._ended(recall, session, inos)
             raise
+
+    async def _cut_turns(self, session: int, inos: list[int]) -> None:
+        """Ask a client to answer the running recalls of these inodes without finishing its turn."""
+        turns_ms: dict[int, int] = {}
+        for ino in inos:
+            recall = self._running.get((session, ino))
+            if recall is not None and recall.grants_turn:
+                recall.grants_turn = False
+                turns_ms[ino] = SHORT_TURN_MS
+        entry = self._table.sessions.get(session)
+        if turns_ms and entry is not None:
+            message = meta.Recall(
+                shard=self._shard, session=session, at=0, leases=(), turns_ms=turns_ms
+            )
+            with contextlib.suppress(Unavailable, DeadlineExceeded):
+                await entry.peer.call(CLIENT_RECALL, message, timeout_s=SPECULATIVE_S_MAX)
 
     async def _run_recall(self, recall: _Recall, session: int, inos: list[int], keep: int) -> None:
         try:
@@ -262,27 +298,71 @@ class Recalls:
                 confirmed = await self._was_awake()
                 continue
             reconnected = entry.reconnected
-            if await self._recall_once(entry, inos, keep):
+            if await self._recall_once(recall, entry, inos, keep):
                 return True
             with trio.move_on_after(max(0.02, min(0.5, entry.trusted_until() - now))):
                 await reconnected.wait()
 
-    async def _recall_once(self, entry: Session, inos: list[int], keep: int) -> bool:
+    async def _recall_once(
+        self, recall: _Recall, entry: Session, inos: list[int], keep: int
+    ) -> bool:
         peer = entry.peer
         if peer is None or peer.closed.is_set():
             return False
-        leases = tuple(Held(ino, keep) for ino in inos)
+        session, state = entry.session, self._group.state
+        written = dict.fromkeys(inos)  # below level 7, any of them may be
+        if self._turns.is_enabled():
+            written = {i: None for i in inos if read.write_lease(state, i) == session}
+        is_scan = len(inos) > CONFLICT_INOS_MAX or recall.soft_timeout_s
+        turns_ms = {} if is_scan else self._offer_turns(recall, session, inos, written)
+        # A file that one client writes and others watch will be written again.
+        is_watched = keep and not recall.grants_turn
+        downgraded = [i for i in turns_ms if is_watched and i in written and _is_file(state, i)]
         message = meta.Recall(
-            shard=self._shard, session=entry.session, at=self._group.applied, leases=leases
+            shard=self._shard,
+            session=session,
+            at=self._group.applied,
+            leases=tuple(Held(ino, keep) for ino in inos),
+            reads_only=tuple(ino for ino in inos if ino not in written),
+            turns_ms=turns_ms,
+            downgraded=tuple(downgraded),
         )
+        sent = trio.current_time()
         try:
             await peer.call(CLIENT_RECALL, message, timeout_s=CALL_TIMEOUT_S)
         except (Unavailable, DeadlineExceeded):
             return False
+        answered = trio.current_time()
         for ino in inos:
-            self._table.drop(entry, ino, Lease.READ)  # released too, regardless of `keep`
+            self._table.drop(entry, ino, Lease.READ)
+            if ino in turns_ms and ino not in written:
+                self._turns.note_listing(ino, answered - sent)
+        for ino in downgraded:
+            self._table.downgrade(entry, ino)
         state = self._group.state
-        written = tuple(i for i in inos if read.write_lease(state, i) == entry.session)
-        if written:
-            await self._propose(commands.DropLeases(session=entry.session, inos=written))
+        # A WRITE lease that was granted since the message is not part of the answer.
+        if returned := tuple(i for i in written if read.write_lease(state, i) == session):
+            await self._propose(commands.DropLeases(session=session, inos=returned))
+            self._turns.note_commit(trio.current_time() - answered)
         return True
+
+    def _offer_turns(
+        self, recall: _Recall, session: int, inos: list[int], written: Container[int]
+    ) -> dict[int, int]:
+        """Return `meta.Recall.turns_ms`, and note the conflicts."""
+        turns, turns_ms = self._turns, {}
+        for ino in inos:
+            writes = ino in written
+            if turn_ms := turns.offer_ms(
+                session, ino, writes=writes, is_awaited=recall.grants_turn
+            ):
+                turns_ms[ino] = turn_ms
+            if writes:
+                turns.note_conflict(ino)
+                turns.note_writer(session, ino, wants_turn=True)
+        return turns_ms
+
+
+def _is_file(state: Reader, ino: int) -> bool:
+    inode = read.inode(state, ino)
+    return inode is not None and stat.S_ISREG(inode.mode)

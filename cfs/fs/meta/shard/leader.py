@@ -13,6 +13,8 @@ A read never waits for stage 3 of another session's mutation: it is served from 
 without a lease. It does wait for another session's WRITE lease to be recalled, and for a
 cross-shard transaction that locks the records it reads.
 
+A request for a WRITE lease lets those reads pass between stages 1 and 2 (`turns`).
+
 A new leader does not know the READ leases. Mutations wait until every session in the replicated
 state has reasserted its leases, or a lease term has passed.
 """
@@ -21,7 +23,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
 
 import structlog
@@ -48,12 +50,14 @@ from cfs.core.meta.records import STATE
 from cfs.core.meta.trash import is_enabled
 from cfs.fs.meta.journal.replayer import Replayer, ended_by
 from cfs.fs.meta.leases.contention import Contention
+from cfs.fs.meta.leases.entry_history import EntryHistory
 from cfs.fs.meta.leases.latch import Latches
 from cfs.fs.meta.leases.leases import FORGET_S, TERM_MS, LeaseTable, Session, not_owned
 from cfs.fs.meta.leases.lock_graph import DeadlockDetector
 from cfs.fs.meta.leases.lock_queue import LockQueue
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.leases.revocations import Revocations
+from cfs.fs.meta.leases.turns import Turns
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.freezer import Freezer
 from cfs.fs.meta.shard.quota_share import QuotaShares
@@ -126,8 +130,7 @@ class ShardLeader:
         `level` returns the cluster's feature level, as far as this node knows.
         """
         self._belongs = belongs
-        self.shard = shard
-        self.group = group
+        self.shard, self.group = shard, group
         self.term = group.term
         self.table = LeaseTable()
         self.latches = Latches()
@@ -139,6 +142,8 @@ class ShardLeader:
             level=lambda: max(level(), group.level),
             lock_grace_s=lock_grace_s,
         )
+        self.turns = Turns(lambda: max(level(), group.level) >= levels.TURNS)
+        self.entry_history = EntryHistory(self.turns.is_shared)
         self.recalls = Recalls(
             shard=shard,
             group=group,
@@ -146,6 +151,7 @@ class ShardLeader:
             propose=self.propose,
             outliving=self.outliving,
             revocations=self.revocations,
+            turns=self.turns,
         )
         self.locks = LockQueue(group=group, recalls=self.recalls, revocations=self.revocations)
         self.contention = Contention()
@@ -174,8 +180,7 @@ class ShardLeader:
         """The count of transactions started in this term, which makes their ids unique."""
         self.unlocked: dict[bytes, trio.Event] = {}
         self._session_sweep = SessionSweep()
-        self._clock = clock
-        self._expiry_clock = expiry_clock
+        self._clock, self._expiry_clock = clock, expiry_clock
         self._level = level
         self._staggered = False
         self._resolve = resolve
@@ -350,24 +355,26 @@ class ShardLeader:
         raise error
 
     async def _read_later(self, now: Callable[[], _T], wait: MustWaitError | None) -> _T:
-        while True:
-            if wait is not None:
-                if wait.lock:
-                    await self.wait_unlocked(*wait.lock)
-                if wait.event is not None:
-                    await wait.event.wait()
-                if wait.inos:
-                    with self.contention.waiting(wait.reader, inos=wait.inos):
-                        await self.recalls.recall(wait.inos, but=0, keep=Lease.READ)
-            await self.group.read_barrier()
-            if self.barrier.closed:
-                await self.barrier.wait(self)
-            try:
-                return now()
-            except MustWaitError as again:
-                wait = again
-            except Corrupt as error:
-                return await self._diagnose(error)  # type: ignore[no-any-return]
+        with ExitStack() as places:
+            while True:
+                if wait is not None:
+                    if wait.lock:
+                        await self.wait_unlocked(*wait.lock)
+                    if wait.event is not None:
+                        await wait.event.wait()
+                    if wait.inos:
+                        places.enter_context(self.turns.reading(wait.inos))
+                        with self.contention.waiting(wait.reader, inos=wait.inos):
+                            await self.recalls.recall(wait.inos, but=wait.reader, keep=Lease.READ)
+                await self.group.read_barrier()
+                if self.barrier.closed:
+                    await self.barrier.wait(self)
+                try:
+                    return now()
+                except MustWaitError as again:
+                    wait = again
+                except Corrupt as error:
+                    return await self._diagnose(error)  # type: ignore[no-any-return]
 
     def check_readable(self, session: int, inos: Iterable[int], *, in_doubt: bool = True) -> None:
         """Make a read of inodes wait for another client's write lease or a transaction's lock.

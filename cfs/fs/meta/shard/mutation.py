@@ -18,6 +18,7 @@ import msgspec
 import trio
 
 from cfs.core.api import meta
+from cfs.core.api.locking import BLANKET
 from cfs.core.api.meta import Lease, OpResult
 from cfs.core.errors import FsError, Locked, NotLeader, PlanAgain, Unavailable, from_wire
 from cfs.core.ids import Ino, shard_of
@@ -224,11 +225,15 @@ class Mutations:
         keys = {ino_key(i): i in acquired for i in inos if read.write_lease(state, i) != own}
         protected = [op.ino for op in ops if isinstance(op, meta.Protect)]
         keys |= {ino_key(i): True for i in protected}
+        wanted = [op.ino for op in ops if isinstance(op, meta.Acquire) and ino_key(op.ino) in keys]
+        if not request.chained:
+            _join_queues(leader, own, inos, wanted)
         await leader.latches.take(keys)
         try:
+            recalled = await _wait_for_turns(leader, own, wanted)
             leader.table.mark_pending(own, inos)
             try:
-                if await leader.recalls.clear(own, inos) and not request.chained:
+                if (await leader.recalls.clear(own, inos) or recalled) and not request.chained:
                     self._check_unchanged(leader, ops, inos)
                 if protected:  # the sender's own buffered writes are committed first, too
                     await leader.recalls.recall(protected, but=NO_SESSION, keep=Lease.READ)
@@ -291,6 +296,7 @@ class Mutations:
         gone: set[int],
     ) -> None:
         for op, answer in zip(ops, answers, strict=False):
+            _note_for_turns(leader, session.session, op, answer)
             if answer.error is not None:
                 continue
             match op:
@@ -308,6 +314,43 @@ class Mutations:
                     for attr in answer.attrs:
                         if attr.nlink == 0 and attr.ino not in gone:
                             leader.orphaned(attr.ino, lingers=leader.may_linger(attr))
+
+
+def _join_queues(
+    leader: ShardLeader, session: int, inos: Sequence[int], wanted: Sequence[int]
+) -> None:
+    """Count a session among the writers of the contended inodes that it is about to change."""
+    turns = leader.turns
+    for ino in wanted:
+        if leader.recalls.others(ino, session):
+            turns.note_conflict(ino)
+        turns.lock_retried(session, ino)  # or the head of the queue would wait for it
+    for ino in inos:
+        turns.note_writer(session, ino, wants_turn=ino in wanted)
+
+
+async def _wait_for_turns(leader: ShardLeader, session: int, wanted: Sequence[int]) -> bool:
+    """Recall the writers of inodes and let waiting reads pass; return whether there were any."""
+    shared = [ino for ino in wanted if leader.turns.is_shared(ino)]
+    if not shared:
+        return False
+    recalled = await leader.recalls.recall(shared, but=session, keep=Lease.READ)
+    for ino in shared:
+        await leader.turns.let_others_pass(ino)
+    return recalled
+
+
+def _note_for_turns(leader: ShardLeader, session: int, op: Any, answer: OpResult) -> None:
+    """Record the entries that an operation has changed, or the outcome of a lock request."""
+    if not isinstance(op, meta.Lock):
+        if answer.error is None:
+            leader.entry_history.applied(op, answer)
+        return
+    is_kept = answer.error is not None and "keeper" in from_wire(answer.error).detail
+    if is_kept and op.owner != BLANKET and not op.held:
+        leader.turns.lock_refused(session, op.ino)
+    else:
+        leader.turns.lock_retried(session, op.ino)
 
 
 async def _refuse(leader: ShardLeader, session: int, seq: int, error: FsError) -> OpResult:

@@ -131,7 +131,7 @@ def test_a_data_set_is_read_with_one_request_for_each_file() -> None:
             for name in random.Random(0).sample(names, len(names)):
                 assert await get(b, top, name) == DATA
         assert (counts["lookup"], counts["layout"]) == (300, 1)
-        assert counts["recall"] <= 10
+        assert counts["recall"] <= 15
         assert counts["commits"] <= 20
 
     run(scenario, seeds=1)

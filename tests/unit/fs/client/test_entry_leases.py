@@ -14,6 +14,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.client.leases import entry_leases
+from cfs.fs.client.leases.backoff import start_backoff
 from tests.unit.fs.client.world import World, run
 
 DIRECTORIES = 120
@@ -207,7 +208,7 @@ def test_lease_batches_grow_on_files_of_another_client() -> None:
         await trio.sleep(1)
         fh = await a.open((await a.walk("/d/150")).ino, os.O_RDONLY)
         listed = await b.list_directory("/d")
-        a.client.delegations.recalled(d)  # keeps a from reacquiring the delegation at once
+        start_backoff(a.client.inodes[d], a.client.limits)  # or a takes the delegation at once
         before = world.calls("meta.mutate", "b")
         for entry in listed:
             await b.unlink(d, entry.name)

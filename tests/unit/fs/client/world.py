@@ -60,6 +60,7 @@ class SharedGroup:
         self.machine = Shard(0, group - 1)
         self.leader: int | None = 1
         self.term = self.level = 1
+        self.commit_s = 0.001
 
 
 class Group:
@@ -93,7 +94,7 @@ class Group:
     async def propose(self, command: bytes) -> tuple[int, Any]:
         if not self.is_leader:
             raise NotLeader("moved", leader=self.leader)
-        await trio.sleep(0.001)
+        await trio.sleep(self.shared.commit_s)
         if not self.is_leader:
             raise Unavailable("moved while proposing")
         state = self.shared.state

@@ -8,7 +8,8 @@ but does not drop it; a full INVAL_ENTRY would mark working directories as "(del
 INVAL_ENTRY takes the directory lock. A request that changes the directory holds that lock until it
 is answered, which may depend on the other client's operation, so two clients could deadlock.
 Timeouts are therefore short, and a lease is released at the latest when they run out. After such a
-recall, the directory's entries are not cached for a while, with exponential backoff.
+recall, the directory's entries are not cached for a while, with exponential backoff. Nor are
+they during a turn in a shared directory, which ends while a request holds that lock.
 
 The reply to a revalidating LOOKUP is the only one that the kernel applies without that lock, so it
 may be applied after the entry was expired. Entries returned that way within `RACE_S` are expired
@@ -69,7 +70,8 @@ class Change:
 class Entries:
     """Tracks the directory entries that the kernel may use without a LOOKUP."""
 
-    def __init__(self, expire: Expire) -> None:
+    def __init__(self, expire: Expire, has_turn: Callable[[int], bool] = lambda _: False) -> None:
+        self._has_turn = has_turn
         self.enabled = False
         """The kernel can expire directory entries without dropping them (EXPIRE_ONLY)."""
         self._expire = expire
@@ -94,6 +96,8 @@ class Entries:
         if self._changing and (parent, name) in self._changing:
             return 0.0
         if left_s <= 0 or not self.enabled or now < self._pauses.get(parent, (0.0, 0.0))[0]:
+            return 0.0
+        if self._has_turn(parent):
             return 0.0
         if self._count >= NAMES_MAX:
             self._sweep(now)

@@ -145,7 +145,7 @@ def build(
     inodes.on_cache = files.client.recovery_log.cached
     notifier = Notifier(device)
     expire = notifier.expire if adapter is None else functools.partial(_expire, notifier, adapter)
-    entries = Entries(with_root_node(options.root, expire))
+    entries = Entries(with_root_node(options.root, expire), files.client.delegations.has_turn)
     invalidator = Invalidator(
         inodes,
         with_root_node(options.root, notifier.drop),
