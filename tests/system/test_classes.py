@@ -23,7 +23,7 @@ from tests.system.test_secondary import Site
 from tests.system.under_load import kill, start, under_load
 
 MIB = 1 << 20
-WAIT_S = 240
+WAIT_S = 150
 SSD_MIB = 128
 ROLE = Path(__file__).parents[2] / "deploy/ansible/roles/cfs"
 
@@ -123,14 +123,16 @@ def mixed(tmp_path_factory):
 @pytest.fixture
 def classed(mixed):
     """The same cluster with the classes of the manual on /archive and /scratch."""
-    known = {each["name"] for each in answer(mixed, "class", "list")["classes"]}
+    listed = answer(mixed, "class", "list")
+    known = {each["name"] for each in listed["classes"]}
     for name, disks, profile, path in (
         ("archive", "hdd", "2+2", mixed.mount / "archive"),
         ("fast", "ssd", "2+1", mixed.mount / "scratch"),
     ):
         if name not in known:
             create(mixed, name, disks, profile)
-            path.mkdir()
+        if f"/{path.name}" not in listed["directories"]:
+            path.mkdir(exist_ok=True)
             command(mixed, "class", "assign", path, name)
     return mixed
 
@@ -147,7 +149,8 @@ def test_the_runbook_under_load_with_nodes_killed_halfway(mixed):
         probes = {path: write(path / f"probe-{path.name}") for path in (archive, scratch)}
         for expected in ("disks", "label", "create archive", "create fast"):
             step(expected)
-        job = answer(mixed, "class", "assign", archive, "archive", "--detach", "--rate", "1M")["id"]
+        slowly = ("--detach", "--max-rate", "1M")
+        job = answer(mixed, "class", "assign", archive, "archive", *slowly)["id"]
 
         def halfway():
             (row,) = (row for row in redundancy.jobs(mixed) if row["id"] == job)
@@ -266,6 +269,31 @@ def test_a_lost_node_is_rebuilt_on_the_disks_of_each_class(classed):
     classed.settle(seconds=WAIT_S)
     command(classed, "admin", "scrub", timeout=WAIT_S)
     command(classed, "admin", "fsck", timeout=WAIT_S)
+
+
+@pytest.mark.acceptance
+def test_fragments_follow_the_labels_and_a_drain_keeps_to_them(classed):
+    def on_first_node():
+        disks = answer(classed, "class", "disks")["disks"]
+        return {Path(d["disk"]) == ssd: d["stored"] for d in disks if d["node"] == "storage1"}
+
+    def label(first, second):
+        command(classed, "class", "label", "storage1", first)
+        command(classed, "class", "label", "storage1", second, "--disk", ssd)
+
+    ssd, path = classed.ssds["storage1"], classed.mount / "scratch/relabelled"
+    data = write(path, 24 * MIB)
+    refused = command(classed, "node", "drain", "storage1", "--disk", ssd, check=False)
+    assert "is the last ssd disk of storage1" in refused.stderr
+    command(classed, "admin", "set", "uneven_share", 0)  # the labels would start a rebalance
+    until(lambda: on_first_node()[True] > 4 * MIB, seconds=WAIT_S, what=on_first_node)
+    label("ssd", "spare")
+    until(lambda: on_first_node()[True] < MIB, seconds=WAIT_S, what=on_first_node)
+    label("hdd", "ssd")
+    until(lambda: on_first_node()[True] > 4 * MIB, seconds=WAIT_S, what=on_first_node)
+    with classed.mounted(classed.state.parent / "sorted") as fresh:
+        assert (fresh / "scratch/relabelled").read_bytes() == data
+    command(classed, "admin", "scrub", timeout=WAIT_S)
 
 
 @pytest.mark.acceptance

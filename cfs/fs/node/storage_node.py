@@ -28,6 +28,7 @@ from cfs.fs.store.replacing import Replacements
 from cfs.fs.store.reporter import Reporter
 from cfs.fs.store.scrubber import Scrubber
 from cfs.fs.store.service import StorageService
+from cfs.fs.store.sorter import DiskSorter
 from cfs.fs.store.tier.link import Link
 from cfs.fs.store.tier.service import TierService
 from cfs.fs.store.transfer import Transfers
@@ -144,6 +145,14 @@ class StorageNode:
         nursery.start_soon(process.renew)
         nursery.start_soon(self.scrubber.run)
         nursery.start_soon(track_encoding, self.service.committers, self._encoding, process.threads)
+        sorter = DiskSorter(
+            node_id=process.member.node_id,
+            storage=self.service,
+            drainer=self._drainer,
+            cluster_map=lambda: process.view.map,
+            threads=process.threads,
+        )
+        nursery.start_soon(sorter.run)
         if self.fragment_server is not None:
             nursery.start_soon(self.fragment_server.run)
         _LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)

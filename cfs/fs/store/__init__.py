@@ -3,6 +3,7 @@
     service    serves `store.*` over all disks of the node and picks a disk for each put
     fragment_server  lets the native engine serve reads
     transfer   lists, fetches, fences and drops fragments for placement group moves
+    sorter     moves fragments to the disks of their storage class
     drainer    empties one disk onto the others, and removes it
     orphans    finds the fragments that no file references
     tier       moves segments to and from an S3 bucket, and reads them there

@@ -49,6 +49,8 @@ class Committer:
         self._scope = trio.CancelScope()
         self.draining = False
         """Whether the disk is being emptied, and takes no new fragments."""
+        self.leaving = False
+        """Whether some of its fragments are moving to the disks of their storage class."""
         self.writes = Histogram()
         """The latency histogram of group commits."""
 

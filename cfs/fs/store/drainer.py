@@ -82,6 +82,22 @@ class Drainer:
             rows.append(row)
             if (budget := budget - row[2].length) <= 0:
                 break
+        moved, errors = await self.move(source, rows)
+        after, after_index = rows[-1][:2] if rows else (b"", 0)
+        return DrainedDisk(
+            moved=moved,
+            left=disk.counts().total.stored,
+            after=after,
+            after_index=after_index,
+            error=errors[0] if errors else "",
+        )
+
+    async def move(self, source: Committer, rows: list[_Row]) -> tuple[int, list[str]]:
+        """Move fragments off a marked disk; return the bytes moved and the errors of the rest.
+
+        Raises NoSpace.
+        """
+        disk = source.disk
         copied: list[_Row] = []
         errors: list[str] = []
 
@@ -101,14 +117,7 @@ class Drainer:
         except NoSpace as error:
             raise NoSpace(f"the other disks have no room for the data of {disk.name}") from error
         await source.submit(Delete(segments=(), moved=tuple(copied)))
-        after, after_index = rows[-1][:2] if rows else (b"", 0)
-        return DrainedDisk(
-            moved=sum(entry.length for _, _, entry in copied),
-            left=disk.counts().total.stored,
-            after=after,
-            after_index=after_index,
-            error=errors[0] if errors else "",
-        )
+        return sum(entry.length for _, _, entry in copied), errors
 
     async def _copy(self, source: Committer, segment: bytes, index: int, entry: Entry) -> None:
         """Make sure that another disk has a verified copy of a fragment. Raises CfsError."""
@@ -132,7 +141,7 @@ class Drainer:
             replace=True,
             stub=bool(entry.stub),
         )
-        await self._storage.destination(put, entry.span).submit(put)
+        await self._storage.destination(source, put, entry.span).submit(put)
         if not await self._has_copy(source, segment, index, entry):
             raise Unavailable("its copy cannot be read back: check the other disks")
 

@@ -217,9 +217,15 @@ class StorageService:
         self._draining_until = trio.current_time() + DRAINING_S if source else math.inf
         self._committers = sorted(self._committers, key=_order)
 
-    def destination(self, put: Put, span: int) -> Committer:
-        """Choose the disk for a fragment that leaves the draining disk. Raises NoSpace."""
-        others = [c for c in self.committers() if not c.draining]
+    def mark_leaving(self, source: Committer | None) -> None:
+        """List a disk before the others while some of its fragments move to them, or list none."""
+        for committer in self._committers:
+            committer.leaving = committer is source
+        self._committers = sorted(self._committers, key=_order)
+
+    def destination(self, source: Committer, put: Put, span: int) -> Committer:
+        """Choose the disk for a fragment that leaves `source`. Raises NoSpace."""
+        others = [c for c in self.committers() if c is not source]
         return self._choose(others, put.segment, put.index, span, repair=False)
 
     async def remove_disk(self, disk_id: bytes) -> None:
@@ -478,8 +484,8 @@ def is_client(context: Context | None) -> bool:
     return context is not None and context.peer.role in _CLIENTS
 
 
-def _order(committer: Committer) -> tuple[bool, bytes]:
-    return not committer.draining, committer.disk.disk_id
+def _order(committer: Committer) -> tuple[bool, bool, bytes]:
+    return not committer.draining, not committer.leaving, committer.disk.disk_id
 
 
 async def _refuse_replacement(_disk: Disk, segment: bytes, index: int, _by: str) -> None:

@@ -176,7 +176,7 @@ def _full_plan(pools: Sequence[_Pool]) -> Plan:
                 pool.lists[group] = tuple(new if m == old else m for m in pool.lists[group])
         then = _loads(pool.lists)
         deviations = [abs(load - now.get(node, 0)) / load for node, load in then.items()]
-        uneven = max([uneven, *deviations, *(1.0 for node in now if node not in then)])
+        uneven = max([uneven, *deviations, *(1.0 for node in pool.unfit & now.keys())])
     lists = [members for pool in pools for members in pool.lists]
     after = _loads(lists)
     loads = {
