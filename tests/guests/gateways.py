@@ -23,7 +23,7 @@ from tests.system.samba import PASSWORD, USERS, remove_runtime
 CFS = (sys.executable, "-m", "cfs.cli.main")
 SERVICE = address_of(100)
 PORTS = {"nfs": 2049, "smb": 445, "s3": 9000}
-CIFS_OPTIONS = "vers=3.1.1,seal,hard,mfsymlinks,iocharset=utf8"
+CIFS_OPTIONS = "vers=3.1.1,seal,hard,nosharesock,mfsymlinks,iocharset=utf8"
 """The CIFS mount options that docs/smb.md recommends."""
 _SERVE = {"nfs": "--nfs", "smb": "--smb", "s3": "--s3=:9000"}
 
@@ -126,9 +126,9 @@ class Rig:
             for user in USERS:
                 self.mount_smb("data", f"/mnt/smb-{user}", user)
 
-    def mount_smb(self, share, point, user, *more, check=True):
+    def mount_smb(self, share, point, user, *more, check=True, server=SERVICE):
         options = [f"user={user},password={PASSWORD},uid={USERS[user]}", CIFS_OPTIONS, *more]
-        command = f"mount --mkdir -t cifs -o {','.join(options)} //{SERVICE}/{share} {point}"
+        command = f"mount --mkdir -t cifs -o {','.join(options)} //{server}/{share} {point}"
         return self.guest.run(command, check=check)
 
     def s3(self, operation, **parameters):

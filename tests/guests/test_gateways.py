@@ -7,6 +7,7 @@ CFS_CTHON04=/path/of/cthon04  also run this Connectathon suite, already built
 import contextlib
 import fcntl
 import hashlib
+import itertools
 import os
 import random
 import shutil
@@ -68,7 +69,7 @@ with open("stream", "wb", buffering=0) as stream:
             os.rename("draft/file", str(count))
             os.rmdir("draft")
         elif count % 5 and os.path.exists(pause):  # CIFS reopens for a write, not for an fsync
-            os.mkdir("paused")
+            os.mkdir(f"{stop}-paused")  # not on the share, where the call could be in flight
             while os.path.exists(pause):
                 time.sleep(0.2)
         if count % 5 == 0:
@@ -147,6 +148,59 @@ def test_two_users_have_the_permissions_of_a_mount(rig, protocol):
     assert "Permission denied" in folder.run("cat file", "bob", check=False).stderr
     run("setfacl", "-m", f"u:{USERS['bob']}:r", file)
     assert folder.run("cat file", "bob").stdout == "secret\n"
+
+
+def test_getfacl_and_setfacl_work_over_nfs(rig):
+    folder, bob = Folder(rig, "nfs"), USERS["bob"]
+    folder.run(f"mkdir d; touch plain f; setfacl -m u:{bob}:rw f; setfacl -dm g:77:rx d; mkdir d/e")
+    run("setfacl", "-m", "g:78:w", folder.local / "d/e")
+    listing = "getfacl -n plain f d d/e"
+    until(  # the client caches the ACL that the mount has changed
+        lambda: folder.run(listing).stdout == run(*listing.split(), cwd=folder.local).stdout,
+        seconds=90,
+        what="both show the same ACLs",
+    )
+    assert f"user:{bob}:rw-" in folder.run("echo x >>f; getfacl -n f", "bob").stdout
+    assert "not permitted" in folder.run("setfacl -m u:9:r f", "bob", check=False).stderr
+    folder.run("setfacl -b f; setfacl -k d")
+    assert os.listxattr(folder.local / "f") == os.listxattr(folder.local / "d") == []
+
+
+def test_a_team_folder_works_over_both_protocols_with_the_default_umask(rig):
+    folder = Folder(rig, "nfs")
+    entries = ",".join(f"{kind}u:{uid}:rwx" for uid in USERS.values() for kind in ("", "d:"))
+    run("setfacl", "-m", f"{entries},o::-,d:o::-", folder.local)
+    for maker, editor in itertools.product(("nfs", "smb"), repeat=2):
+        for user, protocol, script in (
+            ("ann", maker, "mkdir {0}; echo ann >{0}/plan"),
+            ("bob", editor, "echo bob >>{0}/plan; echo bob >{0}/new"),
+        ):
+            commands = f"umask 022; cd {folder.remote(user, protocol)}; {script}"
+            rig.guest.run(commands.format(maker + editor), uid=USERS[user])
+        assert (folder.local / (maker + editor) / "plan").read_text() == "ann\nbob\n"
+
+
+@both
+def test_mounts_through_two_gateways_exclude_each_other(rig, protocol):
+    folder = Folder(rig, protocol)
+    folder.create_lock_file()
+    points = [f"/mnt/{protocol}-{gateway.host.address}" for gateway in rig.gateways]
+    for gateway, point in zip(rig.gateways, points, strict=True):
+        if protocol == "nfs":
+            rig.guest.run(f"mount --mkdir -t nfs {gateway.host.address}:/data {point}")
+        else:
+            rig.mount_smb("data", point, "ann", server=gateway.host.address)
+    first, second = (f"{point}/{folder.local.name}/lock" for point in points)
+    script = f"flock {first} flock -n {second} echo both || flock {second} echo one"
+    assert folder.run(script).stdout == "one\n"
+    rig.guest.run(f"umount {' '.join(points)}")
+
+
+def test_names_that_windows_forbids_are_the_same_over_smb(rig):
+    folder = Folder(rig, "smb")
+    (folder.local / 'a:b?<"*>|.').write_text("odd")
+    assert folder.run("cat a*; touch 10:30; ls").stdout == 'odd10:30\na:b?<"*>|.\n'
+    assert (folder.local / "10:30").exists()
 
 
 @both
@@ -280,7 +334,7 @@ def test_clients_under_load_survive_the_loss_of_their_gateway(rig, failure):
         cleanup.callback(pause.unlink, missing_ok=True)
         wait_for_progress()
         pause.touch()
-        until((smb.local / "paused").exists, seconds=60, what="the SMB client pauses")
+        rig.guest.run(f"until test -d {stop}-paused; do sleep 0.2; done", timeout=60)
         began = time.monotonic()
         getattr(victim, failure)()
         cleanup.callback(victim.start)
@@ -313,7 +367,7 @@ def _wait_until_grown(file, task):
     until(lambda: size() > target, seconds=120, what=f"{file} grows")
 
 
-def test_an_smb_only_share_follows_the_service_address(rig):
+def test_an_smb_only_share_is_served_at_every_address(rig):
     folder = Folder(rig, "smb")
     rig.admin("smb", "share", "add", "office", folder.local, "--smb-only")
 
@@ -324,12 +378,12 @@ def test_an_smb_only_share_follows_the_service_address(rig):
     rig.mount_smb("office", "/mnt/office", "ann")
     rig.guest.run("echo before >/mnt/office/file; sync /mnt/office/file")
     victim = rig.serving()
-    assert [gateway for gateway in rig.gateways if offered(gateway.host.address)] == [victim]
+    assert all(offered(gateway.host.address) for gateway in rig.gateways)
     victim.kill()
     rig.serving()
     victim.start()
     until(lambda: offered(SERVICE), seconds=60, what="the share is served again")
-    assert not offered(victim.host.address)
+    assert offered(victim.host.address)
     rig.guest.run("echo after >>/mnt/office/file; umount /mnt/office")
     assert (folder.local / "file").read_text() == "before\nafter\n"
 

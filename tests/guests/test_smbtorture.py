@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -35,6 +36,8 @@ SUITES = {
         "timestamps",
         "mkdir",
         "ioctl",
+        "notify",
+        "vfs.fruit",
         "dir",
     ),
     "smb-only": ("lease", "durable-open", "durable-v2-open"),
@@ -46,6 +49,8 @@ DOCUMENTED = {
     "durable-open": {"alloc-size"},
 }
 """The smbtorture tests whose results differ from ext4, as docs/smb.md explains."""
+LIMIT_S = int(os.environ.get("CFS_TORTURE_S", "1800"))
+"""The time limit of one suite on one file system."""
 _RESULT = re.compile(r"^(success|failure|error|skip): (.+?)(?: \[)?$", re.MULTILINE)
 
 
@@ -61,11 +66,13 @@ def test_results_equal_those_on_a_local_file_system(rig, kind, suite):
     os.chown(directory, USERS["ann"], USERS["ann"])
     share = Share(name=directory.name, path="/", smb_only=kind == "smb-only")
     rig.admin("smb", "share", "add", share.name, directory, *["--smb-only"] * share.smb_only)
-    local = rig.hub.call(trio.run, _torture_locally, rig, share, suite)
-    output = _torture(rig, SERVICE, share, suite)
+    with ThreadPoolExecutor() as pool:
+        remote = pool.submit(_torture, rig, SERVICE, share, directory, suite)
+        local, output = rig.hub.call(trio.run, _torture_locally, rig, share, suite), remote.result()
     expected, actual = ({n: result for result, n in _RESULT.findall(o)} for o in (local, output))
     passed = [name for name, result in expected.items() if result == "success"]
-    print(f"smb2.{suite}: {len(passed)} of {len(expected)} pass on the local file system")
+    on_cfs = list(actual.values()).count("success")
+    print(f"{suite}: of {len(expected)} tests, {len(passed)} pass locally and {on_cfs} on CFS")
     assert passed, local
     different = {name for name in expected | actual if expected.get(name) != actual.get(name)}
     assert different == DOCUMENTED.get(suite, set()), f"{different}; see {rig.base}/{suite}-*"
@@ -81,29 +88,30 @@ async def _torture_locally(rig, share, suite):
     with tempfile.TemporaryFile() as no_device:
         await samba.start(Table(shares=(share,), users=(user,)), no_device.fileno())
     try:
-        return _torture(rig, rig.hub.address, share, suite)
+        return _torture(rig, rig.hub.address, share, configuration.mountpoint, suite)
     finally:
         await samba.stop()
 
 
-def _torture(rig, address, share, suite):
+def _torture(rig, address, share, directory, suite):
     until(
         lambda: not rig.hub.call(smbclient, address, 445, share.name, "ls", check=False).returncode,
         seconds=60,
         what="the share is served",
     )
     output = rig.hub.run(
-        "smbtorture",
+        *("timeout", LIMIT_S, "stdbuf", "-oL", "smbtorture"),
         "--configfile=/dev/null",
         "--use-kerberos=off",
         f"--user=ann%{PASSWORD}",
         "--seed=1",
         "--target=samba3",
+        f"--option=torture:localdir={directory}",
         f"//{address}/{share.name}",
-        f"smb2.{suite}",
+        suite if "." in suite else f"smb2.{suite}",
         cwd=rig.base,
         check=False,
-        timeout=1800,
+        timeout=LIMIT_S + 60,
         errors="replace",
     ).stdout
     (rig.base / f"{suite}-{address}.log").write_text(output)

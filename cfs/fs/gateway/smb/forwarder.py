@@ -2,11 +2,13 @@
 
 It listens where Samba does not: on a standby gateway, and at the service addresses of a gateway
 whose Samba is bound to one address. SMB is signed and encrypted from the client to Samba.
+
+It listens only while that Samba answers. Linux waits out refused connections, but fails its
+programs' calls with EHOSTDOWN while an accepted connection has no answer.
 """
 
 from __future__ import annotations
 
-import math
 import os
 import socket
 from collections.abc import Collection
@@ -24,12 +26,12 @@ from cfs.net.tasks import open_tasks
 CONNECTIONS_MAX = 4096
 """Further connections are closed at once. Each takes two descriptors."""
 BUFFER_BYTES = 256 << 10
-WAIT_S = 20.0
-"""How long a new connection waits for a server, which covers a failover."""
 ATTEMPT_S = 2.0
+PROBE_S = 1.0
+"""The interval between test connections to a server that answers."""
 RETRY_S = 0.25
-ERROR_S = 60.0
-"""How long an unreachable server is reported after the last attempt."""
+PATIENCE_S = 20.0
+"""How long a server is unreachable before that is an error; longer than a failover."""
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 4}
 """As in Samba's configuration, so that the locks of a vanished client are released as soon."""
 
@@ -37,7 +39,6 @@ _KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPC
 @dataclass(eq=False)
 class _Link:
     local: str
-    server: Server | None = None
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
 
@@ -48,20 +49,28 @@ class Forwarder:
         self._nursery = nursery
         self._port = port
         self._server: Server | None = None
+        self._hosts: set[str] = set()
         self._listeners: dict[str, trio.socket.SocketType] = {}
         self._links: set[_Link] = set()
-        self._error, self._failed_at = "", -math.inf
+        self._reachable = False
+        self._failure, self._failing_since = "", 0.0
+        nursery.start_soon(self._watch)
 
     @property
     def error(self) -> str:
-        """Why connections could not be forwarded recently, or ""."""
-        return self._error if trio.current_time() < self._failed_at + ERROR_S else ""
+        """Why the server has been unreachable for a while, or ""."""
+        lasting = self._hosts and trio.current_time() > self._failing_since + PATIENCE_S
+        return self._failure if lasting else ""
 
     def listen_at(self, hosts: Collection[str]) -> None:
-        """Accept connections at exactly these addresses; "" is all. Raises SambaError."""
-        for host in self._listeners.keys() - set(hosts):
-            self._listeners.pop(host).close()
-        for host in set(hosts) - self._listeners.keys():
+        """Accept connections at exactly these addresses; "" is all. Raises SambaError.
+
+        Call it repeatedly: it listens only if the server answers.
+        """
+        self._hosts = set(hosts)
+        wanted = self._hosts if self._reachable else set()
+        self._close(self._listeners.keys() - wanted)
+        for host in wanted - self._listeners.keys():
             listener = self._listeners[host] = trio.socket.from_stdlib_socket(
                 bind(host, self._port)
             )
@@ -70,16 +79,30 @@ class Forwarder:
     def send_to(self, server: Server | None) -> None:
         """Choose the server, and close the connections to another: it may have lost power."""
         if server != self._server:
-            self._server, self._error = server, ""
+            self._server, self._reachable, self._failure = server, False, ""
+            self._close(set(self._listeners))
             for link in self._links:
-                if link.server is not None:
-                    link.scope.cancel()
+                link.scope.cancel()
+
+    async def probe(self) -> None:
+        """Test the server now, and stop listening if it does not answer."""
+        if self._hosts and (stream := await self._connect()) is not None:
+            stream.socket.close()
 
     def abandon(self, address: str) -> None:
         """Close the connections to a service address that has moved away."""
         for link in self._links:
             if link.local == address:
                 link.scope.cancel()
+
+    def _close(self, hosts: set[str]) -> None:
+        for host in hosts:
+            self._listeners.pop(host).close()
+
+    async def _watch(self) -> None:
+        while True:
+            await self.probe()
+            await trio.sleep(PROBE_S if self._reachable else RETRY_S)
 
     async def _accept(self, listener: trio.socket.SocketType) -> None:
         with listener, suppress(trio.ClosedResourceError):
@@ -98,40 +121,45 @@ class Forwarder:
     async def _forward(self, client: trio.socket.SocketType, link: _Link) -> None:
         try:
             with client, link.scope, suppress(OSError):
-                if (server := await self._connect(link)) is not None:
+                if (server := await self._connect()) is not None:
                     with server.socket:
                         await _join(trio.SocketStream(client), server)
+                    await self.probe()  # if Samba has died, the client must not get in again
         finally:
             self._links.remove(link)
 
-    async def _connect(self, link: _Link) -> trio.SocketStream | None:
-        first, failure = self._server, "no answer"
-        with trio.move_on_after(WAIT_S):
-            while True:
-                if (server := self._server) is not None:
-                    try:
-                        with trio.move_on_after(ATTEMPT_S):
-                            stream = await trio.open_tcp_stream(server.host, server.port)
-                            if self._is_own(stream):
-                                failure = "that address is also this gateway's"
-                            elif server == self._server:
-                                link.server, self._error = server, ""
-                                return stream
-                            stream.socket.close()
-                            if server == self._server:
-                                break
-                    except OSError as error:
-                        cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
-                        failure = os.strerror(cause.errno) if cause.errno else str(error)
-                await trio.sleep(RETRY_S)
-        if first is not None and first == self._server:
-            self._failed_at = trio.current_time()
-            self._error = (
-                f"cannot forward SMB to gateway {first.gateway} at "
-                f"{listen_address(first.host, first.port)}: {failure}"
-            )
-            LOG.warning("smb_not_forwarded", error=self._error)
+    async def _connect(self) -> trio.SocketStream | None:
+        """Connect to the current server, and record whether that succeeded."""
+        if (server := self._server) is None:
+            return None
+        stream, failure = None, "no answer"
+        try:
+            with trio.move_on_after(ATTEMPT_S):
+                stream = await trio.open_tcp_stream(server.host, server.port)
+            if stream is not None:
+                failure = "that address is also this gateway's" if self._is_own(stream) else ""
+        except OSError as error:
+            causes = getattr(error.__cause__, "exceptions", [error])  # one for each address
+            failure = os.strerror(causes[0].errno) if causes[0].errno else str(error)
+        if server == self._server:
+            self._record(server, failure)
+            if not failure:
+                return stream
+        if stream is not None:
+            stream.socket.close()
         return None
+
+    def _record(self, server: Server, failure: str) -> None:
+        self._reachable = not failure
+        if not failure:
+            self._failure = ""
+            return
+        self._close(set(self._listeners))
+        address = listen_address(server.host, server.port)
+        if not self._failure:
+            self._failing_since = trio.current_time()
+            LOG.warning("smb_not_forwarded", gateway=server.gateway, error=failure)
+        self._failure = f"cannot forward SMB to gateway {server.gateway} at {address}: {failure}"
 
     def _is_own(self, stream: trio.SocketStream) -> bool:
         host, port = stream.socket.getpeername()[:2]

@@ -141,6 +141,8 @@ class SmbService:
         Unless a wildcard socket already accepts connections there, the forwarder soon does.
         """
         self._addresses.add(address)
+        with trio.move_on_after(SUPERVISE_S):  # its clients come next, and Samba may have left too
+            await self._forwarder.probe()
 
     async def address_lost(self, address: str) -> None:
         """Close the connections to a service address, so that their locks are released."""
@@ -211,6 +213,10 @@ class SmbService:
                 tasks.start_soon(supervise)
                 tasks.start_soon(watch_domain)
                 await stopped.wait()
+                # A client that reconnected to a vanishing address would wait for its timeout.
+                with trio.move_on_after(WITHDRAW_S):
+                    while self._addresses:  # noqa: ASYNC110 - once, and bounded
+                        await trio.sleep(SUPERVISE_S / 5)
                 tasks.cancel_scope.cancel()
         finally:
             await self._stop_samba()
