@@ -81,9 +81,8 @@ kernel share modes = no
 # Other clients rename files without Samba's knowledge.
 stat cache = no
 getwd cache = no
-# A client that reconnects to another gateway does not resend acknowledged writes.
-strict sync = yes
-sync always = yes
+# The mount makes every write durable. Samba 4.17 would crash when it syncs Finder information.
+strict sync = no
 
 # Windows programs ask for "full control" of their files, which Samba maps to rwx.
 # Below a default ACL, the mount lifts these masks.

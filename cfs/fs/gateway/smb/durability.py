@@ -3,9 +3,6 @@
 Samba acknowledges a request when its system calls return, and a client that reconnects to another
 gateway repeats nothing. The mount's client takes no directory delegations, so changes to names are
 already durable on return. The wrappers here add data and attributes.
-
-One exception saves commits: the kernel splits a large write into requests of `WRITE_BYTES_MAX`, and
-those wait for the rest of the write, for Samba's fsync after it (`sync always`), or for the close.
 """
 
 from __future__ import annotations
@@ -19,7 +16,7 @@ from cfs.core.errors import FsError
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.adapter import Table, result_of
-from cfs.fs.gateway.fuse.kernel.message import WRITE_BYTES_MAX, Request
+from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
 
@@ -37,15 +34,8 @@ def durable(table: Table, files: Files) -> Table:
 
     def write(request: Request) -> HandlerResult:
         fh, offset, size, flags, owner, how, padding = request.fields
-        if size < WRITE_BYTES_MAX:
-            request.fields = fh, offset, size, flags, owner, how | os.O_DSYNC, padding
+        request.fields = fh, offset, size, flags, owner, how | os.O_DSYNC, padding
         return table[Opcode.WRITE](request)
-
-    def flush(request: Request) -> HandlerResult:
-        handle = files.handle(request.fields[0])
-        if handle.writes and handle.file.dirty:
-            return _close(files, request, table[Opcode.FLUSH])
-        return table[Opcode.FLUSH](request)
 
     def open_file(request: Request) -> HandlerResult:
         if request.fields[0] & os.O_TRUNC:
@@ -56,7 +46,6 @@ def durable(table: Table, files: Files) -> Table:
         **table,
         **{code: partial(_synced, files, table[code], at) for code, at in _HANDLE_FIELD.items()},
         Opcode.WRITE: write,
-        Opcode.FLUSH: flush,
         Opcode.OPEN: open_file,
         # The lease that the reply's timeout relies on can end during the wait.
         Opcode.SETATTR: partial(_queued, files, table[Opcode.SETATTR], message.uncached),
@@ -68,14 +57,6 @@ def durable(table: Table, files: Files) -> Table:
 async def _synced(files: Files, handler: Handler, field: int, request: Request) -> bytes:
     reply = await result_of(handler(request))
     await files.fsync(request.fields[field])
-    return reply
-
-
-async def _close(files: Files, request: Request, flush: Handler) -> bytes:
-    try:
-        await files.store_pages(request.fields[0])
-    finally:  # the locks are released even if the data cannot be stored
-        reply = await result_of(flush(request))
     return reply
 
 
