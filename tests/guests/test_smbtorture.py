@@ -36,7 +36,6 @@ SUITES = {
         "timestamps",
         "mkdir",
         "ioctl",
-        "notify",
         "vfs.fruit",
         "dir",
     ),

@@ -30,7 +30,7 @@ ATTEMPT_S = 2.0
 PROBE_S = 1.0
 """The interval between test connections to a server that answers."""
 RETRY_S = 0.25
-PATIENCE_S = 20.0
+UNREACHABLE_S = 20.0
 """How long a server is unreachable before that is an error; longer than a failover."""
 _KEEPALIVE = {socket.TCP_KEEPIDLE: 10, socket.TCP_KEEPINTVL: 5, socket.TCP_KEEPCNT: 4}
 """As in Samba's configuration, so that the locks of a vanished client are released as soon."""
@@ -59,7 +59,7 @@ class Forwarder:
     @property
     def error(self) -> str:
         """Why the server has been unreachable for a while, or ""."""
-        lasting = self._hosts and trio.current_time() > self._failing_since + PATIENCE_S
+        lasting = self._hosts and trio.current_time() > self._failing_since + UNREACHABLE_S
         return self._failure if lasting else ""
 
     def listen_at(self, hosts: Collection[str]) -> None:
