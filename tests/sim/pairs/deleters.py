@@ -120,6 +120,12 @@ async def _overwrite_most(rig: Rig, path: str) -> bool:
     return await steps.write_blocks(rig, path, range(len(rig.promises.live[path]) * 3 // 4))
 
 
+async def _overwrite_all(rig: Rig) -> bool:
+    for path in list(rig.promises.live):
+        await steps.overwrite(rig, path)
+    return True
+
+
 async def _write_again(rig: Rig, path: str) -> bool:
     """Write a file's bytes again under a new name, as a user who repairs it from a copy does."""
     await steps.write_file(rig, f"{path}.{rig.new_name('again')}", rig.promises.live[path])
@@ -313,7 +319,7 @@ DELETERS = {
         waits_for_release=False,
     ),
     "aborted snapshot restore": Deleter(
-        (_FILE, _FILE, _FILE, steps.take_snapshot, _first(steps.overwrite), _FILE),
+        (*[_FILE] * 5, steps.take_snapshot, _overwrite_all, _FILE),
         (steps.abort_restore,),
         _inode_numbers,
         waits_for_release=False,
