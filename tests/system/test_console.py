@@ -283,6 +283,7 @@ def test_every_view_shows_hostile_names_as_text_and_fits_a_phone(cluster, api):
             assert page.get_by_text("Not available").count() == 0, view
             assert page.evaluate("() => document.documentElement.scrollWidth") <= 375, view
         show(page, "usage")
+        page.get_by_role("cell", name="root", exact=True).wait_for()
         page.locator("a.tile", has_text=PRIVATE).click()
         for shown in HOSTILE.values():
             page.locator("a.file", has_text=shown).click()
@@ -295,6 +296,7 @@ def test_every_view_shows_hostile_names_as_text_and_fits_a_phone(cluster, api):
             file.write_text("second")
             page.locator("a.file", has_text=shown).click()
             page.locator("span.file", has_text=shown).wait_for()
+            page.locator("td[data-label=Owner]", has_text="root").wait_for()
             confirm(page, page.locator("td button"))
             until(lambda file=file: file.read_text() == "first", seconds=90, what=shown)
             page.go_back()
