@@ -418,3 +418,37 @@ def test_nothing_durable_is_lost_or_repeated_under_random_kills(mount):
         found = set(database.execute("SELECT * FROM rows"))
     for committed in rows:
         assert found >= set(committed.result()) != set()
+
+
+def draw_numbers(path, drawn, done):
+    """Increment a counter under a lock, and record the values that certainly were stored."""
+    while not done:
+        with contextlib.suppress(OSError), path.open("r+b", buffering=0) as file:
+            fcntl.lockf(file, fcntl.LOCK_EX)
+            value = int.from_bytes(os.pread(file.fileno(), 8, 0)) + 1
+            os.pwrite(file.fileno(), value.to_bytes(8), 0)
+            os.fsync(file)
+            drawn.append(value)
+
+
+@pytest.mark.acceptance
+def test_mounts_that_take_turns_with_a_lock_survive_kills(mount):
+    killed, spared, done = [], [], []
+
+    def await_progress():
+        goal = len(killed) + 30, len(spared) + 30
+        until(lambda: len(killed) > goal[0] and len(spared) > goal[1], seconds=60, what="both draw")
+
+    (mount.there / "counter").write_bytes(bytes(8))
+    with ThreadPoolExecutor() as pool:
+        pool.submit(draw_numbers, mount.point / "counter", killed, done)
+        pool.submit(draw_numbers, mount.there / "counter", spared, done)
+        try:
+            for _ in range(2):
+                await_progress()
+                mount.crash()
+            await_progress()
+        finally:
+            done.append(True)
+    assert len({*killed, *spared}) == len(killed) + len(spared)
+    assert int.from_bytes((mount.there / "counter").read_bytes()) >= max(*killed, *spared)
