@@ -254,6 +254,13 @@ def test_resource_forks_may_be_large_and_those_of_level_6_are_kept(office, tmp_p
     assert (tmp_path / "out").read_bytes() == data
 
 
+def test_finder_information_is_stored(office, tmp_path):
+    data = b"AFP\0\0\0\1\0\0\0\0\0\x80\0\0\0" + b"TEXTttxt".ljust(44, b"\0")
+    (tmp_path / "in").write_bytes(data)
+    office.client(f"lcd {tmp_path}; put in note; put in note:AFP_AfpInfo; get note:AFP_AfpInfo out")
+    assert (tmp_path / "out").read_bytes()[16:] == data[16:]
+
+
 @pytest.mark.acceptance
 def test_a_time_machine_share_has_the_size_of_its_limit_and_follows_its_path(office, tmp_path):
     def create():
