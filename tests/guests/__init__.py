@@ -12,5 +12,6 @@ The NFS and SMB tests need a guest with its own kernel instead:
 network   machines as network namespaces on a private bridge
 kernel    User-Mode Linux on this machine's root directory
 gateways  a cluster, two gateways and that guest, with everything mounted
+domain    an Active Directory controller on the same bridge
 emulated  a Debian kernel under QEMU, for the RDMA test; `smc_setup` runs in it
 """

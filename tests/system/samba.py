@@ -15,7 +15,7 @@ from cfs.fs.gateway.smb.configuration import runtime_directory
 from cfs.fs.gateway.smb.links import MOUNT
 from tests.system.cluster import run
 
-MODIFY = "0x001301bf"
+MODIFY = "RWXD"
 """The rights that Windows calls Modify. smbcacls's CHANGE also deletes protected children."""
 USERS = {"ann": 4001, "bob": 4002}
 """SMB users with uids that have no account on this machine."""

@@ -43,7 +43,6 @@ UNKNOWN_MAX = 16
 _PACKAGES = {"winbind": "sbin/winbindd", "libnss-winbind": "lib/*/libnss_winbind.so.2"}
 _USER, _GROUPS = "1", {"2", "4"}
 """The types that `wbinfo` prints for a user, and for global and domain-local groups."""
-_REJECTED = re.compile(r"Join to domain is not valid: (?!No logon servers)")
 
 
 class Winbind:
@@ -163,10 +162,10 @@ class Winbind:
         if "WINBIND_NOT_AVAILABLE" in output:
             return "winbindd does not run; see the gateway's log"
         # winbindd takes a controller that refuses the machine account for one that is down.
-        if await self._search() and _REJECTED.search((await self._net("testjoin"))[1]):
+        if await self._search():
             return (
                 f"{domain.realm} rejects the machine account {domain.computer}; "
-                "check the gateway's clock, or run cfs smb domain join again"
+                "if that lasts, check the gateway's clock, or run cfs smb domain join again"
             )
         return _unreachable(domain)
 
@@ -193,11 +192,8 @@ class Winbind:
         return answer
 
     async def _search(self) -> bool:
-        return not (await self._net("lookup"))[0]
-
-    async def _net(self, command: str) -> tuple[bool, str]:
         option = f"--configfile={self._configuration.file}"
-        return await self._run(SEARCH_S, "net", option, "ads", command)
+        return not (await self._run(SEARCH_S, "net", option, "ads", "lookup"))[0]
 
     async def _wbinfo(self, timeout_s: float, *arguments: str) -> tuple[bool, str]:
         return await self._run(timeout_s, "wbinfo", *arguments)
