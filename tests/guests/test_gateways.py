@@ -69,7 +69,7 @@ with open("stream", "wb", buffering=0) as stream:
             os.rename("draft/file", str(count))
             os.rmdir("draft")
         elif count % 5 and os.path.exists(pause):  # CIFS reopens for a write, not for an fsync
-            os.mkdir("paused")
+            os.mkdir(f"{stop}-paused")  # not on the share, where the call could be in flight
             while os.path.exists(pause):
                 time.sleep(0.2)
         if count % 5 == 0:
@@ -334,7 +334,7 @@ def test_clients_under_load_survive_the_loss_of_their_gateway(rig, failure):
         cleanup.callback(pause.unlink, missing_ok=True)
         wait_for_progress()
         pause.touch()
-        until((smb.local / "paused").exists, seconds=60, what="the SMB client pauses")
+        rig.guest.run(f"until test -d {stop}-paused; do sleep 0.2; done", timeout=60)
         began = time.monotonic()
         getattr(victim, failure)()
         cleanup.callback(victim.start)

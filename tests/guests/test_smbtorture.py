@@ -36,6 +36,7 @@ SUITES = {
         "timestamps",
         "mkdir",
         "ioctl",
+        "notify",
         "vfs.fruit",
         "dir",
     ),
