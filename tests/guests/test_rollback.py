@@ -1,7 +1,7 @@
 """The playbooks on five machines: five metadata replicas, rollbacks of hung mounts, an upgrade.
 
 Machine a is the canary, and has three mounts: the service, a line of fstab, and one made by hand.
-Machine b writes throughout. The tests run in order.
+Machine b writes throughout, and any error ends its unit. The tests run in order.
 """
 
 import json
@@ -149,11 +149,17 @@ def test_mounts_return_without_any_help_from_the_bad_release(sites):
     assert_mounts_run(a, OLD)
 
 
-def test_a_good_release_arrives_everywhere(sites):
-    a = sites.a
+def test_a_good_release_arrives_everywhere_and_no_byte_is_lost(sites):
+    a, b = sites.a, sites.b
     wait_for_health(a)
     upgrade(sites, GOOD, "1s", succeeds=True)
     for guest in sites.machines:
         until(lambda g=guest: canary.running(g, "cfs-upgrade") == GOOD, seconds=60, what="agent")
         assert canary.running(guest, "cfs-meta") == GOOD
     assert_mounts_run(a, GOOD)  # none has ended with the old agent
+    assert sites.playbook.changed_hosts(upgrade(sites, GOOD, "1s", succeeds=True)) == set()
+
+    b.run("touch /run/stop-load")
+    until(lambda: b.show(f"load-{USER}", "MainPID") == "0", seconds=60, what="the load")
+    checked = a.output("sha256sum --check --strict /cfs/load/*/log")
+    assert checked.count(": OK") == canary.rounds(b, USER) > 10
