@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import trio
 
@@ -34,6 +34,8 @@ PAYING_CHANGES = 6
 """The changes from which a turn has paid even if it was cut short."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.05, 2.0
 """The pause after a turn that has not paid. It doubles until one does."""
+CROWDED_S = 0.25
+"""The wait for a directory that shows a queue of turns, behind which a pause would starve."""
 RECENT_S = 5.0
 """How long the client expects another recall; longer than a round or a pause."""
 LOCKING_S = 10.0
@@ -49,6 +51,7 @@ class Shared:
         "acquiring",
         "began",
         "changes",
+        "is_crowded",
         "locking_until",
         "paid",
         "pause_s",
@@ -72,6 +75,8 @@ class Shared:
         """The length of the turn whose end another client is waiting for; otherwise 0."""
         self.woken = trio.Event()
         self.paid = False
+        self.is_crowded = False
+        """Whether the last change of a directory, or request for it, waited for several turns."""
         self.pause_s = 0.0
         self.size = -1
         """The number of entries at the last recall, if the inode is known to be a directory."""
@@ -87,11 +92,17 @@ class Shared:
         return trio.current_time() < self.wanted_at + RECENT_S
 
     def pause(self) -> None:
-        """Take no turn for a while."""
+        """Take no turn for a while, unless each single change would wait for a round of turns."""
+        if self.is_crowded:
+            return
         self.paid = False
         if not self.is_paused:
             self.pause_s = min(PAUSE_S_MAX, max(PAUSE_S_MIN, 2 * self.pause_s))
             self.paused_until = trio.current_time() + self.pause_s
+
+    def resume(self) -> None:
+        """End a pause, and ask for the lease at the next change."""
+        self.paid, self.pause_s, self.paused_until = True, 0.0, -math.inf
 
     def wake(self) -> None:
         """Make a waiting recall check whether the turn is over."""
@@ -161,6 +172,14 @@ class Turns:
         self.changed(ino)
         if dirty_bytes >= DIRTY_BYTES_MAX and (shared := self.shared.get(ino)) is not None:
             shared.wake()
+
+    def waited(self, inos: Iterable[int], seconds: float) -> None:
+        """Note how long the shard took for an operation on these inodes."""
+        for ino in inos:
+            if (shared := self.shared.get(ino)) is not None and shared.size >= 0:
+                shared.is_crowded = seconds > CROWDED_S
+                if shared.is_crowded:
+                    shared.resume()
 
     def opened_directory(self, ino: int) -> None:
         """Start a listing, which ends the turn of the previous one."""
@@ -277,6 +296,6 @@ async def _finish_writing(shared: Shared, inode: Inode) -> None:
     wasted_s = trio.current_time() - max(shared.used_at, recalled_at)
     was_long = SHORT_TURN_S < shared.turn_s <= 2 * busy_s
     if is_full() or was_long or (shared.changes >= PAYING_CHANGES and wasted_s < busy_s):
-        shared.paid, shared.pause_s, shared.paused_until = True, 0.0, -math.inf
+        shared.resume()
     else:
         shared.pause()

@@ -205,8 +205,10 @@ class Session:
             state = self._shards.get(shard)
             if state is None or trio.current_time() >= state.trust_until:
                 state = await self.ensure(shard, deadline)
-            in_flight = self._queue.in_flight
-            return await in_flight.send(state.names, op, touched, self._holder, deadline)
+            in_flight, sent = self._queue.in_flight, trio.current_time()
+            reply = await in_flight.send(state.names, op, touched, self._holder, deadline)
+            self.turns.waited(touched.blocked, trio.current_time() - sent)
+            return reply
 
     def trusted_lane(self, shard: int) -> Lane | None:
         """Return the shard's send queue for file data operations if its leases are valid."""

@@ -1,9 +1,9 @@
 """Shares out contended inodes in bounded turns, on a metadata shard leader.
 
 Requests for WRITE queue at the inode's latch, in order of arrival. The first one recalls the
-holder, and the recall says how long the holder's turn may last. Only the inode's other writers wait
-for a turn; any other session cuts it short. The reads and lock requests that waited for a recall
-are served before the next writer.
+holder, and the recall says how long the holder's turn may last. The inode's other writers wait for
+a turn; any other session cuts it short, unless there are many writers. The reads and lock requests
+that waited for a recall are served before the next writer.
 
 Turns only delay recalls and grants, by limited times. Safety does not depend on them, and a new
 leader starts without any.
@@ -25,7 +25,7 @@ TURN_COMMITS = 40
 
 Passing a lease on takes as long as five to ten commits.
 """
-ROUND_S = 0.6
+ROUND_S = 0.4
 """The limit on the sum of the turns that a writer waits for."""
 LISTING_TURNS, LISTING_S_MAX = 4, 0.8
 """The length of the turn of the sessions that are listing a directory, and its limit."""
@@ -33,6 +33,8 @@ PASSING_S = 0.25
 """How long a grant waits for the reads, and then the locks, that the previous lease has delayed."""
 PASSED_S_MAX = 3.0
 """The sum of others' turns after which a writer that asks for none stops waiting for them."""
+CROWD = 3
+"""From this many writers, readers wait for a turn too: a writer that is cut short loses a round."""
 WRITER_S = 5.0
 """How long a session counts as a writer of an inode; longer than one round."""
 SHARED_S = 10.0
@@ -105,8 +107,10 @@ class Turns:
         """Return whether a session's request lets the holders of an inode finish their turns."""
         if (shared := self._get(ino)) is None:
             return False
-        writer = shared.recent_writers().get(session)
-        return writer is not None and writer.passed_s < PASSED_S_MAX
+        writers = shared.recent_writers()
+        if (writer := writers.get(session)) is None:
+            return bool(session) and len(writers) >= CROWD
+        return writer.passed_s < PASSED_S_MAX
 
     # --- the length of turns
 

@@ -240,6 +240,21 @@ def test_a_listing_and_a_creator_both_make_progress(pause_s: float) -> None:
     run(scenario, seeds=1)
 
 
+def test_a_lister_starves_none_of_seven_creators() -> None:
+    async def list_names(files: Files, _name: bytes) -> None:
+        await names_in(files)
+
+    async def scenario(world: World) -> None:
+        lister, *creators = await clients_of(world, 8)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(compete, world, [lister], list_names, 3, 0.07)
+            outcome = await compete(world, creators, create, 3)
+        assert outcome.least_share > 0.7, outcome.counts
+        assert outcome.slowest_s < 1
+
+    run(scenario, seeds=1)
+
+
 def test_a_watched_writer_keeps_its_attributes() -> None:
     async def scenario(world: World) -> None:
         writer, watcher, other = await clients_of(world, 3)
