@@ -1,10 +1,12 @@
 """A cluster in an Active Directory domain, with Samba's clients and the Linux kernel's.
 
-The tests share one domain and run in order.
+The tests share one domain and run in order: the last one leaves it.
 """
 
 import contextlib
+import functools
 import json
+import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -14,10 +16,10 @@ from cfs.core.api.smb_domain import DEFAULT_IDS
 from cfs.fs.gateway.smb.configuration import runtime_directory
 from tests.guests import domain, kernel
 from tests.guests.domain import DOMAIN_PASSWORD, REALM, Controller, resolving
-from tests.guests.gateways import CFS, CIFS_OPTIONS, SERVICE, Rig
+from tests.guests.gateways import CFS, CIFS_OPTIONS, SERVICE, Gateway, Rig
 from tests.guests.network import address_of
-from tests.system.cluster import run, until
-from tests.system.samba import MODIFY, PASSWORD, needs
+from tests.system.cluster import Cluster, run, until
+from tests.system.samba import MODIFY, PASSWORD, needs, remove_runtime
 
 pytestmark = [pytest.mark.acceptance, needs(*domain.PROGRAMS, *kernel.PROGRAMS)]
 HOST, SECOND = "files.ad.test", address_of(101)
@@ -239,3 +241,48 @@ def test_a_controller_that_is_down_is_a_problem_and_local_users_keep_working(off
     office.controller.host.ip("link set eth0 up")
     until(lambda: office.may("carol", "ls shared/*"), seconds=120, what="domain users sign in")
     until(lambda: "domain" not in office.problems(), seconds=60, what=office.problems)
+
+
+def test_a_restored_cluster_has_the_same_users_and_permissions(office):
+    backup, key = office.base / "backup", office.base / "master.key"
+    shutil.copy(office.cluster.state / "meta1/master.key", key)
+    office.admin("backup", "create", backup, timeout=300)
+    base = office.base / "restored"
+    copy = Cluster(base / "state", base / "mnt", functools.partial(office.hub.run, *CFS))
+    office.stack.callback(copy.down)
+    copy.up("--meta=1", "--storage=1", "--profile=1+0", "--shards=2")
+    copy.cfs("umount", copy.mount)
+    admin = "--dir", copy.state / "admin"
+    copy.cfs("backup", "restore", backup, "--master-key", key, *admin, timeout=300)
+    directory = copy.join("gateway", role="gateway")
+    office.stack.callback(remove_runtime, directory)
+    gateway = Gateway(office.hub, directory, ("smb",), office.controller.resolving)
+    address = office.hub.address
+    listing = functools.partial(office.client, "dave", "ls", address=address, kerberos=True)
+    until(lambda: "blocks available" in listing(), seconds=30, what=listing)
+    assert not office.client("carol", "mkdir plans/restored", address=address, kerberos=True)
+    assert not office.may("erin", "ls plans/*", address=address)
+    assert not office.may("dave", "del plans/a", address=address)
+    assert office.may("carol", "del plans/a", address=address)
+    with copy.mounted(base / "check") as mount:
+        assert owner(mount / "data/plans/restored") == (office.ids["carol"], DOMAIN_USERS)
+    gateway.stop()
+    copy.down()
+
+
+def test_a_new_join_repairs_the_machine_account_and_a_leave_deletes_it(office):
+    office.controller.tool("user", "setpassword", "FILES$", f"--newpassword={DOMAIN_PASSWORD}")
+    office.controller.stop()
+    office.controller.start()
+    until(lambda: "rejects the machine" in office.problems(), seconds=120, what=office.problems)
+    joined = office.domain("join", "ad.test")
+    assert (joined.returncode, joined.stderr) == (0, "")
+    assert "blocks available" in office.client("carol", "ls")
+    assert "blocks available" in office.client("carol", "ls plans/*", kerberos=True)
+    assert office.domain("leave", password="wrong").returncode
+    assert office.may("carol", "ls")
+    assert office.domain("leave").stdout == f"left {REALM}\n"
+    assert "FILES" not in office.controller.tool("computer", "list")
+    until(lambda: office.may("ann", "ls"), seconds=60, what="local users sign in")
+    assert "LOGON_FAILURE" in office.client("carol", "ls")
+    assert "domain" not in office.problems()
