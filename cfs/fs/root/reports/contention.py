@@ -89,6 +89,23 @@ class ContentionReports:
         return {i.ino: known[i.ino][0] if i.ino in known else f"inode {i.ino}" for i in inodes}
 
 
+def with_openers(
+    before: Sequence[admin.Holder], after: Sequence[admin.Holder]
+) -> tuple[admin.Holder, ...]:
+    """Add `open` to the holders from before a recall; a writer reports it only when recalled."""
+    openers = {holder.session for holder in after if _has_open(holder)}
+    return tuple(
+        msgspec.structs.replace(holder, holds=f"open, {holder.holds}")
+        if holder.session in openers and not _has_open(holder)
+        else holder
+        for holder in before
+    )
+
+
+def _has_open(holder: admin.Holder) -> bool:
+    return "open" in holder.holds.split(", ")
+
+
 def _row(ino: int, path: str, held: insight.GetHoldersReply) -> admin.SharedFile:
     fields = msgspec.structs.asdict
     return admin.SharedFile(

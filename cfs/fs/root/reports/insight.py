@@ -12,7 +12,7 @@ from cfs.core.meta.entries import SNAPSHOTS
 from cfs.core.root import events, findings
 from cfs.core.root.findings import FindingRecord, FindingState
 from cfs.core.root.snapshots import read_snapshots
-from cfs.fs.root.reports.contention import ContentionReports
+from cfs.fs.root.reports.contention import ContentionReports, with_openers
 from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.reports.usage import ClusterUsage
 from cfs.fs.root.runtime.dispatcher import Table
@@ -114,9 +114,11 @@ class Insight:
         ino = await self._paths.resolve(path)
         if shared is None or shared.ino != ino:
             shared = await self._contention.of_inode(ino, path)
+        report = await self._explainer.explain(ino)
+        after = await self._contention.of_inode(ino, path)
         return msgspec.structs.replace(
-            await self._explainer.explain(ino),
-            holders=shared.holders,
+            report,
+            holders=with_openers(shared.holders, after.holders),
             waits=shared.waits,
             waiters=shared.waiters,
             handovers=shared.handovers,
