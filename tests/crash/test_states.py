@@ -48,6 +48,7 @@ def test_a_sample_of_the_sequences_of_two_operations():
     print(crash("--length", "2", "--cases", "0.02", "--share", "0.5", "--one-kind", "--seed", "11"))
 
 
+@pytest.mark.acceptance
 @pytest.mark.parametrize(
     ("bug", "case"),
     [

@@ -407,6 +407,7 @@ def test_a_disk_of_another_cluster_is_refused(cluster, tmp_path):
     cluster.up()
 
 
+@pytest.mark.acceptance
 def test_the_ca_is_rotated_while_files_are_in_use(cluster, tmp_path):
     old = cluster.state / "client" / "identity"
     shutil.copytree(old, tmp_path / "old")

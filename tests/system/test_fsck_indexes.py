@@ -5,6 +5,7 @@ import stat
 import time
 
 import boto3
+import pytest
 
 from cfs.core.ids import group_of
 from cfs.core.meta import keys
@@ -31,6 +32,7 @@ def listed(cluster):
     return [item["Key"] for item in s3.list_objects_v2(Bucket="bucket", MaxKeys=2)["Contents"]]
 
 
+@pytest.mark.acceptance
 def test_damaged_indexes_are_reported_and_repaired(cluster):
     command(cluster, "trash", "keep", "1h")
     bucket = cluster.mount / "bucket"

@@ -229,6 +229,7 @@ def test_a_metadata_node_with_a_full_disk_steps_down_and_recovers_when_space_is_
         assert path.read_bytes() == b"%d" % number
 
 
+@pytest.mark.acceptance
 def test_with_all_metadata_disks_full_writes_are_refused_and_deletions_work(tmp_path):
     instance = Cluster(tmp_path / "state", tmp_path / "mnt")
     options = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--groups", 16)

@@ -199,6 +199,7 @@ def running(names, installed, base):
         yield machines
 
 
+@pytest.mark.acceptance
 def test_the_guide_creates_a_cluster_in_ten_commands(installed, tmp_path):
     assert sum(len(machines) for machines, _ in lines_of(GUIDE)) <= 10
     follow_the_guide(installed, tmp_path)

@@ -5,6 +5,7 @@ import os
 import sys
 import time
 
+import pytest
 import trio
 
 from cfs.core.api.root import GetStatus, NewSession
@@ -38,6 +39,7 @@ def check_refused(start) -> None:
     assert "128 connections to this node, the limit for one member: stop some" in message
 
 
+@pytest.mark.acceptance
 def test_one_process_too_many_is_refused(cluster):
     directory, mount = cluster.join("crowded"), cluster.state.parent / "crowded-mount"
     mount.mkdir()
@@ -63,6 +65,7 @@ def test_one_process_too_many_is_refused(cluster):
     cfs("status", "--dir", directory)
 
 
+@pytest.mark.acceptance
 def test_the_last_admitted_mount_can_write_and_waits_at_the_limit(cluster):
     directory = cluster.join("busy")
     storage = [f"storage{n}" for n in (1, 2, 3)]

@@ -151,6 +151,7 @@ def test_only_its_owner_can_use_a_session(cluster):
     run_as(scenario, cluster.join("owner"), cluster.join("reads", role="reader"))
 
 
+@pytest.mark.acceptance
 def test_a_client_that_ignores_recalls_blocks_others_only_briefly(cluster):
     """Test that a client which ignores a lease recall blocks other clients only briefly.
 
