@@ -68,11 +68,11 @@ class CompoundWorker(Worker):
             return await super()._read_name(name)
         return b""
 
-    async def tree(self) -> None:
+    async def tree(self, only: int = 0) -> None:
         if self.rng.random() < 0.85:
-            await super().tree()
+            await super().tree(only)
             return
-        parent = self.rng.choice(self.world.bases)
+        parent = only or self.rng.choice(self.world.bases)
         with contextlib.suppress(CfsError):
             for entry in [e async for page in self.files.pages(parent, plain=True) for e in page]:
                 await self._lookup(parent, entry.name)
