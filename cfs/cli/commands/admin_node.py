@@ -17,7 +17,6 @@ from cfs.cli.commands.jobs import (
     Detach,
     Directory,
     MaxRate,
-    follow,
     show_started,
     start_and_follow,
 )
@@ -147,11 +146,8 @@ def drain(
     if disk is not None:
         rate = parse_rate(max_rate) if max_rate else None
         job = call_admin(directory, admin.DiskDrain(node=name, disk=disk, rate=rate))
-        if detach:
-            show_started(directory, job.id, as_json=as_json, detach=True)
-        else:
-            done = one_line(f"disk {disk} of {name} is empty and out of use: unmount it")
-            follow(directory, job.id, as_json=as_json, summary=lambda _job: done)
+        done = one_line(f"disk {disk} of {name} is empty and out of use: unmount it")
+        show_started(directory, job.id, as_json=as_json, detach=detach, summary=lambda _job: done)
         return
     if undo:
         call_admin(directory, admin.DrainUndo(node=name))

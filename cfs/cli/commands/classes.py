@@ -218,10 +218,7 @@ def _follow(directory: Path, number: int, fact: str, *, detach: bool, as_json: b
         left = f"; some data could not be read: {job.last_error}" if job.last_error else ""
         return f"{fact}; moved {size(job.result['bytes'])}{one_line(left)}"
 
-    if detach:
-        jobs.show_started(directory, number, as_json=as_json, detach=True)
-    else:
-        jobs.follow(directory, number, as_json=as_json, summary=summary)
+    jobs.show_started(directory, number, as_json=as_json, detach=detach, summary=summary)
 
 
 def _define(

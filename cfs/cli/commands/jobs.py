@@ -202,12 +202,14 @@ def start_and_follow(
     show_started(directory, number, as_json=as_json, detach=detach)
 
 
-def show_started(directory: Path, number: int, *, as_json: bool, detach: bool) -> None:
+def show_started(
+    directory: Path, number: int, *, as_json: bool, detach: bool, summary: Summary | None = None
+) -> None:
     """Follow a newly started job, or with `detach` only print its id."""
     if detach:
         _report_started(directory, number, as_json=as_json)
         return
-    follow(directory, number, as_json=as_json)
+    follow(directory, number, as_json=as_json, summary=summary)
 
 
 def resume_or_start(

@@ -187,10 +187,9 @@ def failback(
         independent=_as_listed(independent or []),
     )
     number = call_admin(directory, request).id
-    if detach:
-        show_started(directory, number, as_json=as_json, detach=True)
-    else:
-        follow(directory, number, as_json=as_json, summary=_plan if dry_run else _outcome)
+    show_started(
+        directory, number, as_json=as_json, detach=detach, summary=_plan if dry_run else _outcome
+    )
 
 
 def _plan(job: admin.Job) -> str:

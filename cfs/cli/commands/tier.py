@@ -208,10 +208,7 @@ def _follow(directory: Path, number: int, verb: str, *, detach: bool, as_json: b
         kept = f"; {pinned} pinned segments stay on the disks" if pinned else ""
         return f"{verb} {size(job.result['bytes'])}{kept}"
 
-    if detach:
-        jobs.show_started(directory, number, as_json=as_json, detach=True)
-    else:
-        jobs.follow(directory, number, as_json=as_json, summary=summary)
+    jobs.show_started(directory, number, as_json=as_json, detach=detach, summary=summary)
 
 
 def _report_change(event: str, directory: Path, *, as_json: bool) -> None:

@@ -102,10 +102,7 @@ def start(
         if job is not None:  # it was rolled back, or planning would have been refused
             call_admin(directory, admin.JobControl(id=job.id, action="cancel"))
         number = call_admin(directory, admin.JobStart(kind=KIND, spec=spec)).id
-    if detach:
-        jobs.show_started(directory, number, as_json=as_json, detach=True)
-    else:
-        jobs.follow(directory, number, as_json=as_json, summary=_summary)
+    jobs.show_started(directory, number, as_json=as_json, detach=detach, summary=_summary)
 
 
 @app.command()
