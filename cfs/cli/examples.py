@@ -339,6 +339,8 @@ cfs node revoke --name b-client
 cfs node token --role meta,storage,client
 # Create a token for a read-only client, valid for a day
 cfs node token --role reader --valid-hours 24
+# Create a token for a client that can reach only one volume
+cfs node token --volume physics
 # List the unused tokens
 cfs node tokens
 # Revoke all of them
@@ -357,6 +359,12 @@ cfs quota remove --user ann
 cfs quota set /cfs/home/ann --bytes 10G --soft-bytes 8G --grace 7d
 # Limit the number of a user's files
 cfs quota set --user ann --inodes 1M
+# Create a volume for a tenant
+cfs volume create physics --quota 2T --inodes 10M
+# Show the volumes with their usage and limits
+cfs volume list
+# Keep a busy tenant from slowing the others
+cfs volume set physics --operations 2000 --bandwidth 100M
 # Put a directory into a storage class, and move its data there
 cfs class assign /cfs/scratch fast
 # Define a class for hard disks

@@ -37,6 +37,7 @@ GROUPS = (
     "smb",
     "tier",
     "class",
+    "volume",
     "cluster",
     "node",
     "serve",

@@ -10,7 +10,7 @@ SECTIONS = {
     "cfs": {
         "Common commands": ("status", "console", "mount", "umount", "up", "down"),
         "Files": ("snapshot", "undelete", "trash", "clone", "quota", "sync", "explain"),
-        "Cluster administration": ("cluster", "node", "admin", "key", "class", "tier"),
+        "Cluster administration": ("cluster", "node", "admin", "key", "volume", "class", "tier"),
         "Gateways": ("s3", "nfs", "smb", "gateway"),
         "Replication and disaster recovery": ("backup", "site", "failover", "failback"),
         "System": (

@@ -14,8 +14,13 @@ group *s + 1*.
 A segment's sequence:
 
     bits 63..56  storage class  (0 is the default class)
-    bits 55..40  zero; reserved for the volume
-    bits 39..0   counter        (per session and class)
+    bits 55..40  volume         (0 is the default volume)
+    bits 39..0   counter        (per session, class and volume)
+
+A key version, which every encrypted chunk carries, 32 bits:
+
+    bits 31..16  volume
+    bits 15..0   counter        (per volume, from 1)
 """
 
 from __future__ import annotations
@@ -41,6 +46,11 @@ SERIAL_MAX = (1 << SERIAL_BITS) - 1
 SEGMENT_ID_BYTES = 16
 CLASS_SHIFT = 56
 CLASS_NUMBER_MAX = 255
+VOLUME_SHIFT = 40
+KEY_COUNTER_BITS = 16
+DEFAULT_VOLUME = 0
+ALL_VOLUMES = 0xFFFF
+"""Not a volume: it stands for all in a scope, and marks the directory that holds their roots."""
 FRAME_INDEX_BYTES_MAX = 28
 """The frame index of the largest chunk: a nonce and eight lengths (`cfs.core.data.frames`)."""
 CHUNK_ID_BYTES = 32
@@ -111,3 +121,18 @@ def sequence_of_segment(segment: SegmentId) -> int:
 def class_of_segment(segment: bytes) -> int:
     """Return the number of the storage class in which a data segment was written."""
     return segment[8]
+
+
+def volume_of_segment(segment: bytes) -> int:
+    """Return the number of the volume whose chunks a data segment holds."""
+    return int.from_bytes(segment[9:11], "big")
+
+
+def volume_of_key(key_version: int) -> int:
+    """Return the number of the volume that an encryption key belongs to."""
+    return key_version >> KEY_COUNTER_BITS
+
+
+def first_key_version(volume: int) -> int:
+    """Return the version of a volume's first encryption key."""
+    return volume << KEY_COUNTER_BITS | 1

@@ -41,10 +41,12 @@ TABLE = {
     4: "file attributes (chattr), and the other features that docs/upgrade.md lists for this level",
     5: "growth: more placement groups, shards and metadata processes; trash and listing indexes",
     6: "recovery holds, locks that outlive a stall, and the other features in docs/upgrade.md",
-    7: "storage classes, maintenance, and the other features in docs/upgrade.md",
+    7: "volumes, storage classes, maintenance, and the other features in docs/upgrade.md",
 }
 OFFICE = 7
 """From this level, one gateway runs Samba, with `fruit`, and NFS lock owners have an address."""
+VOLUMES = 7
+"""The feature level for volumes, and for certificates that name their scope."""
 CLASSES = 7
 """The feature level for disk classes and storage classes."""
 STALLS = 6

@@ -6,6 +6,9 @@ other roles may only call. TLS enforces this through the extended key usage. Key
 mutual TLS 1.3 handshake takes 0.62 ms of CPU on each side, the same as with Ed25519 (one run, one
 core). Serial numbers are 62 random bits, so that they fit every message.
 
+The URI of a client or gateway may end in its scope: `?tenant=<volume number>` or `?volumes=all`.
+Without either, it reaches the default volume.
+
 During rotation the bundle holds the old and the new CA, and the new CA issues certificates. The old
 CA is removed once every leaf has been renewed. A leaf is renewed at half its lifetime.
 
@@ -30,7 +33,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER, Scope
 from cfs.core.errors import Malformed, Refused
+from cfs.core.ids import ALL_VOLUMES
 
 LEAF_VALID_S = 30 * 86_400
 WEB_VALID_S = 2 * 86_400
@@ -47,6 +52,8 @@ WEB_NAMES_MAX = 64
 _HOST_NAME = re.compile(r"(\*\.)?[A-Za-z0-9_]([A-Za-z0-9_.-]{0,250}[A-Za-z0-9])?")
 _SERVING = frozenset({"meta", "storage"})
 _SERIAL_BITS = 62
+_ALL_VOLUMES = "volumes=all"
+_TENANT = re.compile(r"tenant=([0-9]{1,5})")
 
 
 class Subject(NamedTuple):
@@ -58,6 +65,8 @@ class Subject(NamedTuple):
     serial: int
     not_before_s: int
     not_after_s: int
+    scope: Scope = DEFAULT_SCOPE
+    """The scope as written; see `cfs.core.api.cluster.effective_scope`."""
 
     @property
     def renew_at_s(self) -> int:
@@ -69,9 +78,24 @@ class Subject(NamedTuple):
         return now_s > self.not_after_s
 
 
-def member_uri(cluster_id: bytes, role: str, name: str) -> str:
+def member_uri(cluster_id: bytes, role: str, name: str, scope: Scope = DEFAULT_SCOPE) -> str:
     """Return the URI that identifies a cluster member in its certificate."""
-    return f"cfs://{cluster_id.hex()}/{role}/{quote(name, safe='')}"
+    uri = f"cfs://{cluster_id.hex()}/{role}/{quote(name, safe='')}"
+    if scope.tenant:
+        return f"{uri}?tenant={scope.volume}"
+    return f"{uri}?{_ALL_VOLUMES}" if scope == WHOLE_CLUSTER else uri
+
+
+def _scope_of(query: str) -> Scope:
+    """Parse the query of a member's URI. Raises ValueError."""
+    if not query:
+        return DEFAULT_SCOPE
+    if query == _ALL_VOLUMES:
+        return WHOLE_CLUSTER
+    tenant = _TENANT.fullmatch(query)
+    if tenant is None or int(tenant[1]) >= ALL_VOLUMES:
+        raise ValueError(f"its scope {query!r} is unknown")
+    return Scope(int(tenant[1]), tenant=True)
 
 
 def subject_of(certificate: bytes) -> Subject:
@@ -89,6 +113,7 @@ def subject_of(certificate: bytes) -> Subject:
         parts = urlsplit(uri)
         role, name = parts.path[1:].split("/")
         cluster_id = bytes.fromhex(parts.netloc)
+        scope = _scope_of(parts.query)
     except (ValueError, x509.ExtensionNotFound) as error:
         raise Refused(f"the certificate does not identify a cluster member: {error}") from None
     if parts.scheme != "cfs" or not role or not name:
@@ -100,6 +125,7 @@ def subject_of(certificate: bytes) -> Subject:
         parsed.serial_number,
         int(parsed.not_valid_before_utc.timestamp()),
         int(parsed.not_valid_after_utc.timestamp()),
+        scope,
     )
 
 
@@ -168,7 +194,14 @@ class Authority:
         return Authority(key=self.key, certificate=self.certificate)
 
     def issue(
-        self, request: bytes, *, role: str, name: str, now_s: int, valid_s: int = LEAF_VALID_S
+        self,
+        request: bytes,
+        *,
+        role: str,
+        name: str,
+        now_s: int,
+        valid_s: int = LEAF_VALID_S,
+        scope: Scope = DEFAULT_SCOPE,
     ) -> bytes:
         """Sign a request (DER) for a role and name, and return the certificate (PEM).
 
@@ -179,7 +212,7 @@ class Authority:
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
         if role in _SERVING:
             usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
-        uri = member_uri(self.cluster_id, role, name)
+        uri = member_uri(self.cluster_id, role, name, scope)
         return self._sign(request, _uri(uri), usages, now_s, valid_s)
 
     def issue_web(

@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 import trio
 
+from cfs.core.api.volumes import DEFAULT_SCOPE, Scope
 from cfs.core.errors import Refused, Unavailable
 from cfs.net.ports import Connection, Listener
 
@@ -51,6 +52,7 @@ class MemoryConnection:
         self.peer_role = role
         self.peer_name = name
         self.peer_serial = serial
+        self.peer_scope = DEFAULT_SCOPE
         self._inbound = inbound
         self._outbound = outbound
         self._closed = False
@@ -166,8 +168,17 @@ class MemoryNetwork:
 class MemoryTransport:
     """An in-memory transport that authenticates with a given role, name and serial."""
 
-    def __init__(self, network: MemoryNetwork, *, role: str, name: str, serial: int = 0) -> None:
+    def __init__(
+        self,
+        network: MemoryNetwork,
+        *,
+        role: str,
+        name: str,
+        serial: int = 0,
+        scope: Scope = DEFAULT_SCOPE,
+    ) -> None:
         self._network = network
+        self.scope = scope
         self.role = role
         self.name = name
         self.serial = serial
@@ -182,9 +193,9 @@ class MemoryTransport:
         if server.role not in ("meta", "storage"):
             raise Refused(f"{host}:{port} has role {server.role}, which is not a server role")
         ours, theirs = Pipe(), Pipe()
-        await listener.arrive.send(
-            MemoryConnection(self.role, self.name, self.serial, inbound=ours, outbound=theirs)
-        )
+        accepted = MemoryConnection(self.role, self.name, self.serial, ours, theirs)
+        accepted.peer_scope = self.scope
+        await listener.arrive.send(accepted)
         return MemoryConnection(
             server.role, server.name, server.serial, inbound=theirs, outbound=ours
         )

@@ -19,8 +19,9 @@ import msgspec
 import trio
 
 from cfs.core import levels
-from cfs.core.api.cluster import Role
+from cfs.core.api.cluster import Role, effective_scope
 from cfs.core.api.methods import BY_NAME, BY_NUMBER, Method, ReplyT, RequestT
+from cfs.core.api.volumes import DEFAULT_SCOPE, Scope
 from cfs.core.errors import (
     CfsError,
     DeadlineExceeded,
@@ -79,6 +80,9 @@ class Peer:
         self.role = connection.peer_role
         self.name = connection.peer_name
         self.serial = connection.peer_serial
+        self.named_scope: Scope = getattr(connection, "peer_scope", DEFAULT_SCOPE)
+        self.scope = effective_scope(self.role, self.named_scope)
+        """The volumes that the peer may reach."""
         self.subject: Subject | None = getattr(connection, "peer_subject", None)
         self.expired: bool = getattr(connection, "peer_expired", False)
         self.now_ms: int = getattr(connection, "now_ms", 0)

@@ -110,6 +110,7 @@ class TlsConnection:
         self.peer_role = subject.role
         self.peer_name = subject.name
         self.peer_serial = subject.serial
+        self.peer_scope = subject.scope
         self.peer_subject = subject
         self.peer_distrusted = False
         """Whether the CA of the peer's certificate was retired after the handshake."""

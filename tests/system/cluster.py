@@ -203,12 +203,13 @@ class Cluster:
 
         until(settled, seconds=seconds, what=lambda: seen["why"])
 
-    def join(self, name, *, directory=None, role="client"):
+    def join(self, name, *, directory=None, role="client", options=()):
         """Join a client to the cluster if necessary, and return its directory."""
         directory = directory or self.state / f"client-{name}"
         if not directory.exists():
             admin = self.state / "admin"
-            token = self.cfs("node", "token", "--dir", admin, "--role", role).stdout.strip()
+            made = self.cfs("node", "token", "--dir", admin, "--role", role, *options)
+            token = made.stdout.strip()
             self.cfs("node", "join", "--token", token, "--dir", directory, "--name", name)
         return directory
 

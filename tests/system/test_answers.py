@@ -124,8 +124,11 @@ smb share remove answers
 gateway address remove 192.0.2.10
 
 backup restore BESIDE/files --path /tree/large --to /large
+volume create answers
 
 backup forget BESIDE/files
+volume set answers --operations 100
+volume list
 admin shards set 9
 node processes meta1 1
 console

@@ -29,7 +29,6 @@ from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import DeadlineExceeded, FsError, Refused
-from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
 from cfs.fs.client.recovery_log import RecoveryLog
@@ -323,7 +322,7 @@ def _serve(
         if taken:
             root = taken[0].state.root
         else:
-            root = await _root_of(files, view.subdir) if view.subdir else ROOT_INO
+            root = await _root_of(files, view.subdir) if view.subdir else files.client.root
         options = _options(view, startup, node.process.view.map.name, root, reader=reader)
         files.client.access_times.enabled = not (options.read_only or options.noatime)
         desk = UnstoredServer(

@@ -70,18 +70,37 @@ def token(
                 "a list such as meta,storage,client."
             )
         ),
-    ],
+    ] = "",
+    volume: Annotated[
+        str, typer.Option(help="Confine the client to this volume. Implies --role client.")
+    ] = "",
+    read_only: Annotated[  # noqa: FBT002
+        bool, typer.Option("--read-only", help="Let the client only read, as the role reader does.")
+    ] = False,
+    all_volumes: Annotated[  # noqa: FBT002
+        bool, typer.Option("--all-volumes", help="Let the client reach every volume.")
+    ] = False,
     valid_hours: Annotated[float, typer.Option(help="Hours until the token expires.")] = 1.0,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Create a single-use join token for a new machine.
 
-    Run this as an administrator, then pass the token to `cfs node join` on the new machine.
+    Run this as an administrator, then pass the token to `cfs node join` on the new machine. A
+    client reaches only the default volume, unless you name another or all. A gateway reaches all.
     """
-    roles = [item.strip() for item in role.split(",")]
+    if not (role or volume or read_only or all_volumes):
+        raise typer.BadParameter("name the new member's role, or a --volume", param_hint="--role")
+    roles = [item.strip() for item in (role or Role.CLIENT).split(",")]
+    if read_only:
+        if not {Role.CLIENT, Role.READER} & set(roles):
+            raise ConfigurationError(f"the role {role} cannot be read-only; omit --read-only")
+        roles = [Role.READER.value if item == Role.CLIENT else item for item in roles]
     if len(set(roles)) < len(roles):
         raise ConfigurationError(f"'{role}' names a role twice; list each role once")
-    encoded = [make_token(directory, item, valid_hours) for item in roles]
+    encoded = [
+        make_token(directory, item, valid_hours, volume=volume, all_volumes=all_volumes)
+        for item in roles
+    ]
     combined = (
         encoded[0] if len(encoded) == 1 else encode_tokens([decode_token(item) for item in encoded])
     )
@@ -89,9 +108,18 @@ def token(
     report("created", combined, as_json=as_json, token=combined, roles=roles, valid_s=valid_s)
 
 
-def make_token(directory: Path, role: str, valid_hours: float = 1.0) -> str:
+def make_token(
+    directory: Path,
+    role: str,
+    valid_hours: float = 1.0,
+    *,
+    volume: str = "",
+    all_volumes: bool = False,
+) -> str:
     """Request a token for joining the cluster, using the admin credentials in `directory`."""
-    request = api.TokenCreate(role=role, valid_s=int(valid_hours * 3600))
+    request = api.TokenCreate(
+        role=role, valid_s=int(valid_hours * 3600), volume=volume, all_volumes=all_volumes
+    )
     return call_admin(directory, request).token
 
 
@@ -201,7 +229,9 @@ def list_members(
         typer.echo(json.dumps(members, indent=2))
         return
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
-    columns = ("name", "role", "state", "address", "domain", "certificates", "expires", "serial")
+    columns = ["name", "role", "state", "address", "domain", "certificates", "expires", "serial"]
+    if any(member["volume"] not in ("", "*") for member in members):
+        columns.insert(2, "volume")
     for column in columns:
         table.add_column(column, no_wrap=True)
     for member in members:
@@ -336,6 +366,7 @@ def _members(directory: Path) -> list[dict[str, Any]]:
             "certificates": (not expired) + (before["certificates"] if before else 0),
             "expires": expires.strftime("%Y-%m-%dT%H:%M:%SZ"),
             "serial": certificate.serial,
+            "volume": certificate.volume,
         }
     return sorted(members.values(), key=lambda m: (not m["node"], m["role"], m["name"]))
 

@@ -78,10 +78,10 @@ def set_quota(
         kind=kind,
         id=number,
         name=name,
-        bytes=_parse_limit(max_bytes, parse_size),
-        bytes_soft=_parse_limit(soft_bytes, parse_size),
-        inodes=_parse_limit(inodes, parse_count),
-        inodes_soft=_parse_limit(soft_inodes, parse_count),
+        bytes=parse_limit(max_bytes, parse_size),
+        bytes_soft=parse_limit(soft_bytes, parse_size),
+        inodes=parse_limit(inodes, parse_count),
+        inodes_soft=parse_limit(soft_inodes, parse_count),
         grace_s=parse_duration(grace) if grace else None,
     )
     _follow(directory, call_admin(directory, limit).job, as_json=as_json)
@@ -235,7 +235,7 @@ def describe_limits(row: admin.QuotaRow | None) -> str:
     return f"{', '.join(parts)}; it uses {size(row.bytes)} and {row.inodes} inodes"
 
 
-def _parse_limit(text: str, read: Callable[[str], int]) -> int | None:
+def parse_limit(text: str, read: Callable[[str], int]) -> int | None:
     if not text:
         return None
     return UNLIMITED if text.strip().lower() == "none" else read(text)

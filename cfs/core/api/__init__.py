@@ -29,6 +29,7 @@
     trash         listing and purging the trash (client -> shard leader)
     s3            access keys and buckets (gateway -> root leader)
     trees         cloning and restoring directory trees (client -> root leader)
+    volumes       volumes, and the scope of a certificate
     quota         quota reservations, limits and usage
     locking       advisory file locks
     xattr         reading extended attributes

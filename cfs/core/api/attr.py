@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 
 from cfs.core.api.protection import Protection
-from cfs.core.levels import CLASSES, Since
+from cfs.core.levels import CLASSES, VOLUMES, Since
 
 TIME_MAX = (1 << 63) - 1
 """The largest absolute value of a stored timestamp, in nanoseconds since the epoch."""
@@ -72,6 +72,8 @@ class Attr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """File attributes (chattr), retention and legal hold; see `core.meta.protection`."""
     storage_class: Annotated[str, Since(CLASSES)] = ""
     """The name of the storage class for the inode's data; empty for the default class."""
+    volume: Annotated[int, Since(VOLUMES)] = 0
+    """The number of the inode's volume, which never changes."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

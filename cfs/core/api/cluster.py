@@ -11,7 +11,8 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from cfs.core.levels import CLASSES, META_PROCESSES, RESTORE_HOLD, Since
+from cfs.core.api.volumes import WHOLE_CLUSTER, Scope
+from cfs.core.levels import CLASSES, META_PROCESSES, RESTORE_HOLD, VOLUMES, Since
 
 
 class NodeState(enum.StrEnum):
@@ -37,6 +38,11 @@ class Role(enum.StrEnum):
     """The certificate role of a client that may only read the file system."""
     SITE = "site"
     """The certificate role of the peer site in replication. See `cfs.fs.root.sites`."""
+
+
+def effective_scope(role: str, named: Scope) -> Scope:
+    """Return the volumes that a member reaches, given the scope that its certificate names."""
+    return WHOLE_CLUSTER if role in (Role.META, Role.STORAGE, Role.ADMIN, Role.SITE) else named
 
 
 class Profile(msgspec.Struct, frozen=True, array_like=True):
@@ -185,6 +191,8 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The storage classes other than the default one, in the order of their placement groups."""
     last_class: Annotated[int, Since(CLASSES)] = 0
     """The highest number that any storage class has had."""
+    volume_epoch: Annotated[int, Since(VOLUMES)] = 0
+    """A counter of changes to volumes and their keys; 0 if there has never been a volume."""
 
     def is_pending(self, group: int) -> bool:
         """Return whether a Raft group belongs to a shard that is still being added."""

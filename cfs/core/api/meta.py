@@ -149,6 +149,8 @@ class Create(Op, frozen=True, kw_only=True, tag="create"):
     caller: Caller | None = None
     request_id: Annotated[bytes, Since(4)] = b""
     """Makes the operation exactly-once across gateways; see `cfs.core.meta.receipts`."""
+    volume: Annotated[int, Since(7)] = 0
+    """If not 0, the new directory is this volume's root. Only metadata nodes may set it."""
 
 
 class Unlink(Op, frozen=True, kw_only=True, tag="unlink"):

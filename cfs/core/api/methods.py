@@ -48,6 +48,7 @@ from cfs.core.api import (
     tier,
     trash,
     trees,
+    volumes,
 )
 from cfs.core.api.cluster import Role
 from cfs.core.api.locking import LockGraph, LockGraphReply
@@ -68,10 +69,10 @@ _FORMAT = Format(
 _META, _STORAGE, _ADMIN = Role.META, Role.STORAGE, Role.ADMIN
 _USERS = frozenset({Role.CLIENT, Role.GATEWAY, Role.ADMIN})
 _NODES = frozenset({_META, _STORAGE})
-_READERS = _USERS | {Role.READER, Role.SITE}
+_READERS = _USERS | {Role.READER, Role.SITE, _META}
 """The certificate roles that may call the RPC methods that read the file system.
 
-`cfs.fs.meta.shard.readers` restricts read-only clients.
+Metadata nodes run clients for their jobs. `cfs.fs.meta.shard.readers` restricts read-only clients.
 """
 _ENROLLED = _READERS | _NODES
 _SITE = frozenset({Role.SITE})
@@ -193,12 +194,11 @@ _E = meta.Empty
 _metas = frozenset({_META})
 _admins = frozenset({_ADMIN})
 _writers = _USERS | _metas
-_readers_and_metas = _READERS | _metas
 _scrubbers = frozenset({_META, _STORAGE, _ADMIN})
 
 # root
 ROOT_MAP = _row(1, "root.map", root.GetMap, root.GetMapReply, _ANY | {Role.ENROL})
-ROOT_SESSION = _row(2, "root.session", root.NewSession, root.NewSessionReply, _readers_and_metas)
+ROOT_SESSION = _row(2, "root.session", root.NewSession, root.NewSessionReply, _READERS)
 ROOT_KEYS = _row(
     3, "root.keys", root.GetVolumeKeys, root.GetVolumeKeysReply, VOLUME_KEYS.receivers | _metas
 )
@@ -223,26 +223,27 @@ ROOT_JOB_CONTROL = _row(13, "root.job_control", trees.ControlJob, root.AdminRepl
 ROOT_WEB = _row(
     14, "root.web", root.MakeWebCertificate, root.WebCertificate, HTTPS_CERTIFICATES.receivers
 )
+ROOT_VOLUMES = _row(250, "root.volumes", _E, volumes.Volumes, _NODES | {_ADMIN, Role.SITE})
 RAFT_DISCARD = _row(195, "raft.discard", DiscardReplica, _E, _metas)
 ROOT_MASTER = _row(
     15, "root.master", root.MasterKeys, root.MasterKeys, MASTER_KEY.receivers | _metas
 )
 
 # metadata
-META_MUTATE = _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _readers_and_metas)
-META_LOOKUP = _row(21, "meta.lookup", meta.Lookup, meta.LookupReply, _readers_and_metas)
-META_GETATTR = _row(22, "meta.getattr", meta.GetAttr, meta.GetAttrReply, _readers_and_metas)
-META_READDIR = _row(23, "meta.readdir", meta.ReadDir, meta.ReadDirReply, _readers_and_metas)
-META_LAYOUT = _row(24, "meta.layout", meta.Layout, meta.LayoutReply, _readers_and_metas)
-META_LAYOUTS = _row(33, "meta.layouts", layout.Layouts, layout.LayoutsReply, _readers_and_metas)
+META_MUTATE = _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _READERS)
+META_LOOKUP = _row(21, "meta.lookup", meta.Lookup, meta.LookupReply, _READERS)
+META_GETATTR = _row(22, "meta.getattr", meta.GetAttr, meta.GetAttrReply, _READERS)
+META_READDIR = _row(23, "meta.readdir", meta.ReadDir, meta.ReadDirReply, _READERS)
+META_LAYOUT = _row(24, "meta.layout", meta.Layout, meta.LayoutReply, _READERS)
+META_LAYOUTS = _row(33, "meta.layouts", layout.Layouts, layout.LayoutsReply, _READERS)
 META_ACCESSED = _row(34, "meta.accessed", access_times.Accessed, _E, _USERS)
-META_GETXATTR = _row(25, "meta.getxattr", meta.GetXattr, meta.XattrReply, _readers_and_metas)
-META_LISTXATTR = _row(26, "meta.listxattr", meta.ListXattr, meta.XattrReply, _readers_and_metas)
-META_STATFS = _row(27, "meta.statfs", meta.StatFs, meta.StatFsReply, _readers_and_metas)
-META_GETLOCK = _row(28, "meta.getlock", meta.GetLock, meta.GetLockReply, _readers_and_metas)
-META_LOCKWAIT = _row(29, "meta.lockwait", meta.LockWait, meta.LockWaitReply, _readers_and_metas)
-META_SESSION = _row(30, "meta.session", meta.OpenSession, meta.OpenSessionReply, _readers_and_metas)
-META_RENEW = _row(31, "meta.renew", meta.Renew, meta.RenewReply, _readers_and_metas)
+META_GETXATTR = _row(25, "meta.getxattr", meta.GetXattr, meta.XattrReply, _READERS)
+META_LISTXATTR = _row(26, "meta.listxattr", meta.ListXattr, meta.XattrReply, _READERS)
+META_STATFS = _row(27, "meta.statfs", meta.StatFs, meta.StatFsReply, _READERS)
+META_GETLOCK = _row(28, "meta.getlock", meta.GetLock, meta.GetLockReply, _READERS)
+META_LOCKWAIT = _row(29, "meta.lockwait", meta.LockWait, meta.LockWaitReply, _READERS)
+META_SESSION = _row(30, "meta.session", meta.OpenSession, meta.OpenSessionReply, _READERS)
+META_RENEW = _row(31, "meta.renew", meta.Renew, meta.RenewReply, _READERS)
 META_HOLDERS = _row(
     32, "meta.holders", insight.GetHolders, insight.GetHoldersReply, _metas | _admins
 )
@@ -278,7 +279,7 @@ META_FIND_TRASH = _row(131, "meta.find_trash", trash.FindTrash, trash.FindTrashR
 META_SORTED_NAMES = _row(
     132, "meta.sorted_names", sorted_names.SortedNames, sorted_names.SortedNamesReply, _READERS
 )
-META_LIMITS = _row(55, "meta.limits", quota.GetLimits, quota.GetLimitsReply, _readers_and_metas)
+META_LIMITS = _row(55, "meta.limits", quota.GetLimits, quota.GetLimitsReply, _READERS)
 ROOT_ROOM = _row(56, "root.room", quota.RequestQuota, quota.RequestQuotaReply, _metas)
 ROOT_QUOTA = _row(57, "root.quota", quota.GetQuota, quota.GetQuotaReply, _READERS)
 

@@ -1,22 +1,22 @@
 """Quota messages: reservations for file growth, limits and usage.
 
-A *domain* is the subject of a quota: a directory tree (identified by its root inode), a user or a
-group. Space for a file is *charged* (reserved) before a write is accepted. It counts as used until
-it is committed or released, so an accepted write can always be committed.
+A *domain* is the subject of a quota: a directory tree (identified by its root inode), a user, a
+group or a volume. Space for a file is *charged* (reserved) before a write is accepted. It counts as
+used until it is committed or released, so an accepted write can always be committed.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-TREE, USER, GROUP = 1, 2, 3
-"""The kinds of subject that a quota can apply to: directory tree, user and group."""
-NAMES = {TREE: "tree", USER: "user", GROUP: "group"}
+TREE, USER, GROUP, VOLUME = 1, 2, 3, 4
+"""The kinds of subject that a quota can apply to. The last needs `levels.VOLUMES`."""
+NAMES = {TREE: "tree", USER: "user", GROUP: "group", VOLUME: "volume"}
 UNLIMITED = -1
 
 
 class Domain(msgspec.Struct, frozen=True, array_like=True):
-    """The subject of a quota; `id` is a tree's root inode, a uid or a gid."""
+    """The subject of a quota; `id` is a tree's root inode, a uid, a gid or a volume's number."""
 
     kind: int
     id: int
@@ -72,9 +72,10 @@ class RequestQuotaReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
 
 
 class GetQuota(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask for the quota limits and usage of a directory tree."""
+    """Ask for the quota limits and usage of a directory tree, or else of a volume."""
 
     tree: int
+    volume: int = 0
 
 
 class GetQuotaReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -85,7 +85,7 @@ class GetVolumeKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The 32-byte volume encryption keys by version."""
+    """The 32-byte encryption keys of the volumes in the caller's scope, by version."""
 
     keys: dict[int, bytes]
     access: Access | None = None
@@ -96,6 +96,10 @@ class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=T
     """The NFS exports; None if not requested or if the leader predates NFS."""
     smb: SmbTable | None = None
     """The SMB shares and users; None if not requested or if the leader predates SMB."""
+    root: int = 1
+    """The root inode of the caller's volume."""
+    all_volumes: bool = False
+    """Whether the caller reaches all volumes."""
 
 
 class Enrol(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -21,6 +21,7 @@ and releases the GIL.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from hashlib import blake2b
 from typing import Literal
 
 from pyfastcdc import FastCDC
@@ -54,6 +55,13 @@ class Chunker:
     def cut(self, data: bytes | bytearray | memoryview) -> Iterator[int]:
         """Return the lengths of the chunks of `data`, in order; they sum to its length."""
         return (chunk.length for chunk in self._chunker.cut_buf(data))
+
+
+def volume_seed(seed: int, volume: int) -> int:
+    """Return a volume's chunking seed, from which its tenants cannot compute the cluster's."""
+    key = seed.to_bytes(SEED_BYTES, "big")
+    digest = blake2b(volume.to_bytes(2, "big"), key=key, digest_size=SEED_BYTES).digest()
+    return int.from_bytes(digest, "big")
 
 
 def cut(data: bytes | bytearray | memoryview) -> Iterator[int]:

@@ -9,6 +9,7 @@ either succeeds or reports the exact error.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,10 +18,10 @@ from typing import TYPE_CHECKING, cast
 from cfs.core.api.meta import Extent
 from cfs.core.api.store import ChunkRef
 from cfs.core.data import digest, encryption, proof
-from cfs.core.data.chunking import CHUNK_BYTES_MAX, Chunker
+from cfs.core.data.chunking import CHUNK_BYTES_MAX, Chunker, volume_seed
 from cfs.core.data.frames import Bytes
-from cfs.core.errors import Corrupt
-from cfs.core.ids import ChunkId
+from cfs.core.errors import Corrupt, Refused
+from cfs.core.ids import ChunkId, volume_of_key
 
 if TYPE_CHECKING:
     from cfs_engine import VolumeKey
@@ -38,7 +39,7 @@ class EncryptedChunk:
 
 
 class ChunkCipher:
-    """Encrypts and decrypts the chunks of one volume."""
+    """Encrypts the chunks of one volume, and decrypts those of any volume whose keys it has."""
 
     def __init__(
         self,
@@ -57,9 +58,29 @@ class ChunkCipher:
         self._subkeys: dict[int, digest.Subkeys] = {}
         self.native: dict[int, VolumeKey] = {}
         """The keys in the native engine, by version; empty without the engine."""
+        self._newest: dict[int, int] = {}
+        self._of_volumes: dict[int, ChunkCipher] = {}
         self.learn(keys)
         self._current = self._subkeys[current]
         self.current = current
+
+    def of(self, volume: int) -> ChunkCipher:
+        """Return the cipher that encrypts for a volume. Raises Refused without its key."""
+        if volume == volume_of_key(self.current):
+            return self
+        version = self._newest.get(volume)
+        if version is None:
+            raise Refused(f"this client has no key of volume {volume}, which may have been removed")
+        cipher = self._of_volumes.get(volume)
+        if cipher is None or cipher.current != version:
+            cipher = self._of_volumes[volume] = copy.copy(self)
+            cipher.chunker = Chunker(volume_seed(self.chunker.seed, volume))
+            cipher.current, cipher._current = version, self._subkeys[version]  # noqa: SLF001
+        return cipher
+
+    def encrypts_for(self, volume: int) -> bool:
+        """Return whether a key of this volume is known."""
+        return volume in self._newest
 
     def chunk_id(self, plain: bytes | bytearray | memoryview) -> ChunkId:
         """Compute a chunk's id under the current key."""
@@ -175,8 +196,10 @@ class ChunkCipher:
         return keys is not None and proof.is_proved(keys, ref)
 
     def learn(self, keys: Mapping[int, bytes]) -> None:
-        """Add key versions for decrypting chunks, without changing the key for new data."""
+        """Add key versions, without changing the key for new data of this cipher's own volume."""
         for version in keys.keys() - self._subkeys.keys():
+            volume = volume_of_key(version)
+            self._newest[volume] = max(version, self._newest.get(volume, 0))
             self._subkeys[version] = digest.derive(keys[version])
             if key := self._engine(keys[version]):
                 self.native[version] = key

@@ -20,6 +20,7 @@ limiting           applies quota caps, reservations and tree marks
 needs              predicts the quota that a batch lacks
 estimates          quota estimates for each operation type
 totals             quota usage queries and recounts
+volumes            keeps inodes and extents within their volume
 class_commands     the storage class commands
 classes            the storage classes of inodes
 misplaced          finds data outside the storage class of its files

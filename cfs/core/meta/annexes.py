@@ -38,6 +38,7 @@ def make(draft: Draft, _session: int, op: MakeAnnex) -> tuple[Attr, ...]:
         parent=op.parent,
         project=parent.project,
         storage_class=parent.storage_class,
+        volume=parent.volume,
     )
     attr = draft.set_inode(ino, replace(inode, flags=inode.flags | IN_ANNEX))
     set_entry(draft, op.parent, ANNEX, ino, stat.S_IFDIR)

@@ -7,11 +7,14 @@ match the shard's result. `now` is the operation's time in nanoseconds.
 
 from __future__ import annotations
 
+import errno
 import stat
 from typing import Any
 
 from cfs.core.api.attr import Attr
 from cfs.core.api.meta import Create, MakeOrphan, SetAttr
+from cfs.core.errors import FsError
+from cfs.core.ids import ALL_VOLUMES
 from cfs.core.meta import access
 from cfs.core.meta import acl as acls
 from cfs.core.meta.records import Inode
@@ -30,6 +33,7 @@ def initial_fields(
     default_acl: bytes = b"",
     project: int = 0,
     storage_class: str = "",
+    volume: int = 0,
 ) -> dict[str, Any]:
     """Return the fields of a new inode, with one link (two for a directory)."""
     return {
@@ -53,6 +57,7 @@ def initial_fields(
         "default_acl": default_acl,
         "project": project,
         "storage_class": storage_class,
+        "volume": volume,
     }
 
 
@@ -111,12 +116,18 @@ def _keeps_mode(op: SetAttr) -> bool:
 
 
 def inherit(parent: Inode | Attr, op: Create | MakeOrphan) -> dict[str, Any]:
-    """Return the mode, owner, ACLs, quota tree and storage class of a new inode.
+    """Return the mode, owner, ACLs, quota tree, storage class and volume of a new inode.
 
     A setgid directory passes on its group, and its setgid bit to subdirectories. A default ACL
-    takes the place of the umask, and subdirectories inherit it as their default ACL too.
+    takes the place of the umask, and subdirectories inherit it as their default ACL too. The root
+    of a volume inherits only the storage class.
     """
     mode, gid, acl, default = op.mode, op.gid, b"", b""
+    if isinstance(op, Create) and op.volume:
+        own = {"mode": mode, "uid": op.uid, "gid": gid, "project": 0, "volume": op.volume}
+        return own | {"storage_class": parent.storage_class}
+    if parent.volume == ALL_VOLUMES:
+        raise FsError(errno.EPERM, "only cfs volume create adds to the directory of volumes")
     if parent.default_acl and not stat.S_ISLNK(mode):
         mode, acl = acls.inherit(parent.default_acl, mode)
         default = parent.default_acl if stat.S_ISDIR(mode) else b""
@@ -136,6 +147,7 @@ def inherit(parent: Inode | Attr, op: Create | MakeOrphan) -> dict[str, Any]:
         "default_acl": default,
         "project": parent.project,
         "storage_class": parent.storage_class,
+        "volume": parent.volume,
     }
 
 

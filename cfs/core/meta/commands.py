@@ -162,6 +162,7 @@ class MakeInode(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
     default_acl: bytes = b""
     project: int = 0
     storage_class: Annotated[str, levels.Since(levels.CLASSES)] = ""
+    volume: Annotated[int, levels.Since(levels.VOLUMES)] = 0
 
 
 class Adjust(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="adjust"):

@@ -25,6 +25,7 @@ from cfs.core.meta import (
     protection,
     reencryption,
     trimming,
+    volumes,
 )
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import INLINE
@@ -39,6 +40,7 @@ def copy(draft: Draft, session: int, op: CopyRange) -> tuple[Attr, ...]:
     target = files.regular(draft, op.ino)
     links.local(draft, op.source)
     source = files.regular(draft, op.source)
+    volumes.check_same(source, target, op.source)
     if leases.holder(draft, op.ino) != session:
         raise FsError(errno.ESTALE, f"session {session} does not hold WRITE on inode {op.ino}")
     if min(op.start, op.to) < 0 or op.length <= 0:

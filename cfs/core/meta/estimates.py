@@ -7,12 +7,21 @@ from __future__ import annotations
 
 import stat
 
-from cfs.core.api.meta import Commit, CopyRange, Create, Link, MakeAnnex, MakeOrphan, SetAttr
-from cfs.core.api.quota import GROUP, TREE, USER, Charge, Domain
+from cfs.core.api.meta import (
+    Commit,
+    CopyRange,
+    Create,
+    Link,
+    MakeAnnex,
+    MakeOrphan,
+    SetAttr,
+    SetXattr,
+)
+from cfs.core.api.quota import GROUP, USER, VOLUME, Charge, Domain
 from cfs.core.kv import Reader
-from cfs.core.meta import keys, quota
+from cfs.core.meta import acl, keys, quota, xattrs
 from cfs.core.meta.commands import MakeInode
-from cfs.core.meta.records import INODE, Inode
+from cfs.core.meta.records import INODE, XATTR, Inode
 
 Sums = dict[Domain, tuple[int, int]]
 """Byte and inode totals for each tree, user or group that a quota can apply to."""
@@ -24,19 +33,21 @@ def of_new(kv: Reader, op: Create | MakeOrphan, sums: Sums) -> None:
     if parent is not None:
         gid = parent.gid if parent.mode & stat.S_ISGID else op.gid
         length = len(op.target) if isinstance(op, Create) else 0
-        _add(sums, _owned(parent.project, op.uid, gid), length, 1)
+        length += 2 * len(parent.default_acl) if parent.volume else 0
+        _add(sums, quota.domains_of(parent.project, op.uid, gid, parent.volume), length, 1)
 
 
 def of_annex(kv: Reader, op: MakeAnnex, sums: Sums) -> None:
     """Add a new hidden gateway state directory, owned by root, to the quota estimate."""
     parent = _inode(kv, op.parent)
     if parent is not None:
-        _add(sums, _owned(parent.project, 0, 0), 0, 1)
+        _add(sums, quota.domains_of(parent.project, 0, 0, parent.volume), 0, 1)
 
 
 def of_step(step: MakeInode, sums: Sums) -> None:
     """Add a directory created by a cross-shard transaction to the quota estimate."""
-    _add(sums, _owned(step.project, step.uid, step.gid), 0, 1)
+    acls = len(step.acl) + len(step.default_acl) if step.volume else 0
+    _add(sums, quota.domains_of(step.project, step.uid, step.gid, step.volume), acls, 1)
 
 
 def of_charge(kv: Reader, op: Charge, sums: Sums) -> None:
@@ -62,7 +73,7 @@ def of_attributes(kv: Reader, op: SetAttr, sums: Sums) -> None:
     if op.size is not None:
         _grow(kv, op.ino, op.size, sums)
     inode = _inode(kv, op.ino)
-    if inode is None:
+    if inode is None or inode.volume:
         return
     size = 0 if stat.S_ISDIR(inode.mode) else max(inode.size, inode.charged)
     if op.uid is not None and op.uid != inode.uid:
@@ -72,21 +83,32 @@ def of_attributes(kv: Reader, op: SetAttr, sums: Sums) -> None:
 
 
 def of_link(kv: Reader, op: Link, sums: Sums) -> None:
-    """Add a file restored from the trash to the quota estimate."""
+    """Add a file restored from the trash, or a further link in a volume, to the quota estimate."""
     inode, above = _inode(kv, op.ino), _inode(kv, op.parent)
-    if inode is not None and above is not None and inode.trashed:
-        _add(sums, _owned(above.project, inode.uid, inode.gid), inode.size, 1)
+    if inode is None or above is None:
+        return
+    if inode.trashed:
+        domains = quota.domains_of(above.project, inode.uid, inode.gid, inode.volume)
+        _add(sums, tuple(d for d in domains if d.kind != VOLUME), inode.size, 1)
+    elif inode.volume and inode.nlink:
+        _add(sums, (Domain(VOLUME, inode.volume),), 0, 1)
+
+
+def of_xattr(kv: Reader, op: SetXattr, sums: Sums) -> None:
+    """Add the growth of an extended attribute or ACL in a volume to the quota estimate."""
+    inode = _inode(kv, op.ino)
+    if inode is None or not inode.volume:
+        return
+    size = len(op.value) if op.name in acl.NAMES else xattrs.stored_bytes(op.name, op.value)
+    if (old := kv.get(keys.xattr(op.ino, op.name))) is not None:
+        size = max(0, len(op.value) - len(XATTR.decode(old).value))
+    _add(sums, (Domain(VOLUME, inode.volume),), size, 0)
 
 
 def _grow(kv: Reader, ino: int, size: int, sums: Sums) -> None:
     inode = _inode(kv, ino)
     if inode is not None and size > max(inode.size, inode.charged):
         _add(sums, quota.domains(inode), size - max(inode.size, inode.charged), 0)
-
-
-def _owned(project: int, uid: int, gid: int) -> tuple[Domain, ...]:
-    owners = Domain(USER, uid), Domain(GROUP, gid)
-    return (Domain(TREE, project), *owners) if project else owners
 
 
 def _add(sums: Sums, domains: tuple[Domain, ...], count: int, inodes: int) -> None:

@@ -25,6 +25,7 @@ from cfs.core.meta import (
     protection,
     reencryption,
     trimming,
+    volumes,
 )
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import INLINE, MARK, Inline, Inode, Mark
@@ -55,6 +56,8 @@ def commit(draft: Draft, session: int, op: Commit) -> tuple[Attr, ...]:
     size = max(inode.size, end, op.size or 0)
     if size > SIZE_MAX:
         raise FsError(errno.EFBIG, f"size {size} is beyond {SIZE_MAX}")
+    if inode.volume:  # the leader checks the default volume, whose log is older than volumes
+        volumes.check_extents(inode.volume, op.extents)
     reencryption.check_keys(draft, op.extents)
     collection.check_usable(draft, op.extents)
     inode = trimming.trim_for_growth(draft, op.ino, inode, size)

@@ -15,9 +15,11 @@ import stat
 from msgspec.structs import replace
 
 from cfs.core.api.meta import Attr
-from cfs.core.api.quota import GROUP, TREE, UNLIMITED, USER, Charge, Domain
+from cfs.core.api.quota import UNLIMITED, Charge
 from cfs.core.errors import FsError, Refused
+from cfs.core.ids import ALL_VOLUMES
 from cfs.core.meta import files, keys, leases, locks, quota
+from cfs.core.meta.commands import MakeInode
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.quota_commands import KEEP, Cap, MarkTree, Recount, SetCaps
 from cfs.core.meta.records import ENTRIES, Inode, Slot, Usage
@@ -102,7 +104,7 @@ def _cap(before: int, wanted: int, taken: int) -> tuple[int, int]:
 def mark(draft: Draft, command: MarkTree) -> Marked:
     """Assign inodes to a quota tree (`MarkTree`). Raises Refused for a nested tree, `Locked`."""
     directory = draft.find(command.ino)
-    if directory is None or not directory.nlink:
+    if directory is None or not directory.nlink or directory.volume == ALL_VOLUMES:
         return Marked(marked=0, end=True)
     marked = 0
     if directory.project != command.project:
@@ -148,9 +150,7 @@ def recount(draft: Draft, command: Recount) -> Reclaimed:
     return Reclaimed(done=draft.state.counted == quota.ALL)
 
 
-def hold(draft: Draft, project: int, uid: int, gid: int, inodes: int) -> None:
+def hold(draft: Draft, step: MakeInode, inodes: int) -> None:
     """Reserve or release quota for an inode that a cross-shard transaction will create."""
-    if project:
-        draft.ledger.promise(Domain(TREE, project), inodes)
-    draft.ledger.promise(Domain(USER, uid), inodes)
-    draft.ledger.promise(Domain(GROUP, gid), inodes)
+    for domain in quota.domains_of(step.project, step.uid, step.gid, step.volume):
+        draft.ledger.promise(domain, inodes)

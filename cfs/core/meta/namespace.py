@@ -14,7 +14,7 @@ import msgspec
 from cfs.core import levels
 from cfs.core.api.meta import Attr, Create, Lease, Link, MakeOrphan, ReserveInos, Rmdir, Unlink
 from cfs.core.errors import FsError
-from cfs.core.meta import access, change, leases, links, locks, protection, quota, trash
+from cfs.core.meta import access, change, leases, links, locks, protection, quota, trash, volumes
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.entries import check_name, find, remove_entry, require, set_entry
 from cfs.core.meta.records import Inode
@@ -158,6 +158,7 @@ def link(draft: Draft, _session: int, op: Link) -> tuple[Attr, ...]:
     protection.check_names(draft, op.ino, 1, keeps_versions=op.keeps_versions)
     links.check_links(inode, op.ino)
     locks.check_ino_free(draft, op.ino)
+    volumes.check_same(inode, parent, op.ino)
     if inode.project != parent.project:
         if inode.nlink:
             raise quota.cross_tree_error(op.ino)
@@ -182,6 +183,7 @@ def new_inode(
     default_acl: bytes = b"",
     project: int = 0,
     storage_class: str = "",
+    volume: int = 0,
 ) -> Inode:
     """Build an inode with one link (two for a directory) and add it to the shard's count."""
     draft.state.inodes += 1
@@ -197,6 +199,7 @@ def new_inode(
         default_acl=default_acl,
         project=project,
         storage_class=storage_class,
+        volume=volume,
     )
     return Inode(**fields, flags=links.BARE, hlc=draft.now)
 

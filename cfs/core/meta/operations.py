@@ -209,7 +209,10 @@ OPERATIONS: dict[type[Any], Operation] = {
         attributes.set_attributes, changes=_ino, estimate_quota=estimates.of_attributes
     ),
     SetXattr: _on_inode(
-        xattrs.set_xattr, changes=_ino, weight=lambda op: _weight(op) + len(op.value)
+        xattrs.set_xattr,
+        changes=_ino,
+        estimate_quota=estimates.of_xattr,
+        weight=lambda op: _weight(op) + len(op.value),
     ),
     RemoveXattr: _on_inode(xattrs.remove_xattr, changes=_ino),
     Protect: _on_inode(protection.protect, changes=_ino),

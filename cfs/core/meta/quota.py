@@ -16,6 +16,10 @@ inodes incrementally.
 
 Tree membership is a mark on each inode. New inodes inherit their directory's mark, and entries
 cannot move between trees (EXDEV, as on XFS, so `mv` copies). Trees do not nest.
+
+Outside the default volume, an inode counts for its volume instead of its owner and group, because
+each tenant has its own users. The volume's count includes everything else that a tenant can pile
+up in a shard: the trash, exempt files, extended attributes, ACLs, and an inode for each hard link.
 """
 
 from __future__ import annotations
@@ -30,10 +34,10 @@ from msgspec.structs import replace
 
 from cfs.core.api.annex import EXEMPT
 from cfs.core.api.meta import Attr
-from cfs.core.api.quota import GROUP, NAMES, TREE, UNLIMITED, USER, Domain
+from cfs.core.api.quota import GROUP, NAMES, TREE, UNLIMITED, USER, VOLUME, Domain
 from cfs.core.errors import FsError
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import keys
+from cfs.core.meta import keys, volumes
 from cfs.core.meta.records import INODE, USAGE, Inode, Usage
 
 if TYPE_CHECKING:
@@ -45,15 +49,21 @@ STEP_INODES = 256
 """The number of inodes counted per Raft log entry during a recount of quota usage."""
 _KIND, _DIRECTORY = 0o170000, stat.S_IFDIR
 
-Owners = tuple[int, int, int]
-"""The directory tree, user and group to which an inode's usage is attributed."""
+Owners = tuple[int, int, int] | Domain
+"""The tree, user and group to which an inode's usage is attributed, or a single domain."""
 Sums = dict[Owners, list[int]]
 """Quota usage per owner: bytes, reserved bytes, inodes, and bytes subject to enforcement."""
 
 
 def domains(inode: Inode | Attr) -> tuple[Domain, ...]:
-    """Return the quota domains (tree, user, group) of an inode."""
-    return _owned(inode.project, inode.uid, inode.gid)
+    """Return the quota domains of an inode."""
+    return domains_of(inode.project, inode.uid, inode.gid, inode.volume)
+
+
+def domains_of(project: int, uid: int, gid: int, volume: int = 0) -> tuple[Domain, ...]:
+    """Return the quota domains of an inode with these fields."""
+    owners = (Domain(VOLUME, volume),) if volume else (Domain(USER, uid), Domain(GROUP, gid))
+    return (Domain(TREE, project), *owners) if project else owners
 
 
 def usage(kv: Reader, domain: Domain) -> Usage:
@@ -114,8 +124,8 @@ def count(draft: Draft, changed: Mapping[int, Inode | None]) -> Sums:
 def spread(sums: Sums) -> dict[Domain, list[int]]:
     """Split usage keyed by (tree, user, group) into separate totals per tree, user and group."""
     by_domain: dict[Domain, list[int]] = {}
-    for (project, uid, gid), delta in sums.items():
-        for domain in _owned(project, uid, gid):
+    for owners, delta in sums.items():
+        for domain in (owners,) if isinstance(owners, Domain) else domains_of(*owners):
             total = by_domain.get(domain)
             by_domain[domain] = (
                 delta if total is None else [x + y for x, y in zip(total, delta, strict=True)]
@@ -177,7 +187,8 @@ def exceeded(domain: Domain, what: str) -> FsError:
 
 def _same_usage(first: Inode, other: Inode) -> bool:
     return (
-        first.size == other.size
+        (not first.volume or _overhead(first) == _overhead(other))
+        and first.size == other.size
         and first.charged == other.charged
         and first.uid == other.uid
         and first.gid == other.gid
@@ -188,12 +199,30 @@ def _same_usage(first: Inode, other: Inode) -> bool:
 
 
 def _add_usage(sums: Sums, inode: Inode, sign: int) -> None:
-    if inode.trashed or inode.flags & EXEMPT:
+    counts = not (inode.trashed or inode.flags & EXEMPT)
+    if not inode.volume:
+        if counts:
+            _add(sums, (inode.project, inode.uid, inode.gid), inode, sign)
         return
+    if counts and inode.project:
+        _add(sums, Domain(TREE, inode.project), inode, sign)
+    delta = _add(sums, Domain(VOLUME, inode.volume), inode, sign)
+    extra, links = _overhead(inode)
+    delta[0] += sign * extra
+    delta[2] += sign * links
+    delta[3] += sign * extra
+
+
+def _overhead(inode: Inode) -> tuple[int, int]:
+    """Return the bytes and the inodes that only a volume's quota counts."""
+    links = max(0, inode.nlink - 1) if inode.mode & _KIND != _DIRECTORY else 0
+    return inode.xattr_bytes + len(inode.acl) + len(inode.default_acl), links
+
+
+def _add(sums: Sums, owners: Owners, inode: Inode, sign: int) -> list[int]:
     size, held = inode.size, 0
     if inode.charged > size:
         held = inode.charged - size
-    owners = (inode.project, inode.uid, inode.gid)
     delta = sums.get(owners)
     if delta is None:
         delta = sums[owners] = [0, 0, 0, 0]
@@ -202,11 +231,7 @@ def _add_usage(sums: Sums, inode: Inode, sign: int) -> None:
     delta[2] += sign
     if inode.mode & _KIND != _DIRECTORY:
         delta[3] += sign * (size + held)
-
-
-def _owned(project: int, uid: int, gid: int) -> tuple[Domain, ...]:
-    owners = Domain(USER, uid), Domain(GROUP, gid)
-    return (Domain(TREE, project), *owners) if project else owners
+    return delta
 
 
 def count_all(inodes: Iterable[Inode]) -> dict[Domain, tuple[int, int]]:
@@ -243,7 +268,9 @@ def is_top(inode: Inode | Attr, ino: int) -> bool:
 def check_move(
     moved: Inode | Attr, ino: int, old_parent: Inode | Attr, new_parent: Inode | Attr
 ) -> None:
-    """Raise EXDEV if a rename would cross the boundary of a quota tree."""
+    """Raise EXDEV if a rename would cross the boundary of a volume or a quota tree."""
+    volumes.check_same(moved, new_parent, ino)
+    volumes.check_same(old_parent, new_parent, ino)
     if old_parent.project != new_parent.project:
         raise cross_tree_error(ino)
     if moved.project != new_parent.project and not is_top(moved, ino):

@@ -79,6 +79,9 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     storage_class: Annotated[str, levels.Since(levels.CLASSES)] = ""
     assigned: Annotated[bool, levels.Since(levels.CLASSES)] = False
     """Whether the storage class was set on this directory, not inherited; see `classes`."""
+    volume: Annotated[int, levels.Since(levels.VOLUMES)] = 0
+    xattr_bytes: Annotated[int, levels.Since(levels.VOLUMES)] = 0
+    """The space that extended attributes take; always 0 in the default volume. See `quota`."""
 
     def attr(self, ino: int) -> Attr:
         """Return the inode's attributes as `stat` shows them."""
@@ -106,6 +109,7 @@ class Inode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             charged=self.charged,
             protection=self.protection,
             storage_class=self.storage_class,
+            volume=self.volume,
         )
 
 

@@ -37,7 +37,7 @@ def is_hub(directory: Attr, attr_of: Callable[[int], Attr | None], now_ns: int) 
     """Return whether a loaded shard spreads a directory's new subdirectories automatically."""
     if directory.nlink - 2 < HUB_SUBDIRECTORIES or now_ns - directory.btime_ns < HUB_AGE_S * 10**9:
         return False
-    if directory.parent == ROOT_INO:
+    if directory.parent == ROOT_INO or directory.volume:  # the depth in a volume is unknown here
         return True
     if shard_of(Ino(directory.parent)) != shard_of(Ino(directory.ino)):
         return False

@@ -71,7 +71,7 @@ def hold(draft: Draft, txid: bytes, coordinator: int, step: Step) -> int:
             locks.take(draft, keys.name_lock(step.parent, step.name), lock)
             locks.pin(draft, step.parent, Pin(txid, coordinator, stay=False))
         case MakeInode():
-            limiting.hold(draft, step.project, step.uid, step.gid, 1)
+            limiting.hold(draft, step, 1)
             return draft.new_ino()
         case Adjust():
             locks.take(draft, keys.ino_lock(step.ino), lock)
@@ -93,7 +93,7 @@ def release(draft: Draft, txid: bytes, step: Step) -> None:
             locks.drop(draft, keys.name_lock(step.parent, step.name), txid)
             locks.unpin(draft, step.parent, txid)
         case MakeInode():
-            limiting.hold(draft, step.project, step.uid, step.gid, -1)
+            limiting.hold(draft, step, -1)
         case Adjust() | Empty():
             locks.drop(draft, keys.ino_lock(step.ino), txid)
         case PinParent():
@@ -127,6 +127,7 @@ def apply(draft: Draft, step: Step, new_ino: int) -> int | None:
                 default_acl=step.default_acl,
                 project=step.project,
                 storage_class=step.storage_class,
+                volume=step.volume,
             )
             draft.set_inode(new_ino, inode)
             return new_ino

@@ -26,6 +26,8 @@ The names' terminators count.
 """
 TOTAL_BYTES_MAX = 1 << 20
 """The limit on an inode's total xattr size, because setting one scans them all."""
+_RECORD_BYTES = 64
+"""About the space that the record of an empty attribute takes."""
 SPACES = (b"user.", b"trusted.", b"security.", b"system.posix_acl_")
 """The supported namespace prefixes of extended attribute names."""
 
@@ -57,6 +59,7 @@ def set_xattr(draft: Draft, _session: int, op: SetXattr) -> tuple[Attr, ...]:
         draft.set_inode(op.ino, replace(inode, flags=inode.flags & ~BARE))
     else:
         _check_limits(draft, op, key)
+    _count(draft, op.ino, key, stored_bytes(op.name, op.value))
     draft.put(key, XATTR.encode(Xattr(op.value), draft.state.epoch))
     return (_touch(draft, op),)
 
@@ -72,6 +75,7 @@ def remove_xattr(draft: Draft, _session: int, op: RemoveXattr) -> tuple[Attr, ..
         return (_store_acl(draft, op.ino, inode, op.name, b"", inode.mode),)
     key = keys.xattr(op.ino, op.name)
     check_existence(op, there=draft.get(key) is not None)
+    _count(draft, op.ino, key, 0)
     draft.delete(key)
     return (_touch(draft, op),)
 
@@ -95,6 +99,20 @@ def check_existence(op: SetXattr | RemoveXattr, *, there: bool) -> None:
         raise FsError(errno.EEXIST, f"inode {op.ino} has xattr {op.name!r} already")
     if flags & REPLACE and not there:
         raise FsError(errno.ENODATA, f"inode {op.ino} has no xattr {op.name!r}")
+
+
+def stored_bytes(name: bytes, value: bytes) -> int:
+    """Return the bytes that an extended attribute counts for in its volume's quota."""
+    return len(name) + len(value) + _RECORD_BYTES
+
+
+def _count(draft: Draft, ino: int, key: bytes, size: int) -> None:
+    """Record in the inode that the attribute under `key` is about to take `size` bytes."""
+    inode = draft.inode(ino)
+    if inode.volume:
+        if (old := draft.get(key)) is not None:
+            size -= stored_bytes(key[len(keys.xattr(ino, b"")) :], XATTR.decode(old).value)
+        draft.set_inode(ino, replace(inode, xattr_bytes=inode.xattr_bytes + size))
 
 
 def _check_limits(draft: Draft, op: SetXattr, key: bytes) -> None:

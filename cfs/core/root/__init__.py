@@ -13,6 +13,7 @@ processes          the number of processes of a metadata node
 rounds             garbage collection rounds
 moves              replacement of placement group members
 splits             splitting of placement groups
+volumes            the records of volumes
 class_commands     the storage class commands
 classes            storage classes and disk labels
 jobs               background job records

@@ -13,9 +13,10 @@ from typing import Annotated, Any, ClassVar
 import msgspec
 
 from cfs.core.api.cluster import Node, Profile, ShardPlacement
+from cfs.core.api.volumes import DEFAULT_SCOPE, Scope
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
-from cfs.core.levels import ADOPTION, Since
+from cfs.core.levels import ADOPTION, VOLUMES, Since
 from cfs.core.root.audit import Audit as Audit
 from cfs.core.root.audit import AuditWithExpiry as AuditWithExpiry
 from cfs.core.root.class_commands import AddClass as AddClass
@@ -46,6 +47,8 @@ from cfs.core.root.snapshot_commands import KeepTrash as KeepTrash
 from cfs.core.root.snapshot_commands import SetLocalSchedule as SetLocalSchedule
 from cfs.core.root.snapshot_commands import SetSchedule as SetSchedule
 from cfs.core.root.snapshot_commands import SettleSnapshot as SettleSnapshot
+from cfs.core.root.volumes import AddVolume as AddVolume
+from cfs.core.root.volumes import SetVolume as SetVolume
 
 _FORMAT = Format("a command of the root group", "the metadata node stops")
 VERSION = _FORMAT.version
@@ -83,6 +86,7 @@ class MintToken(Command, frozen=True, kw_only=True, tag="mint"):
     expires_ms: int
     serial: int
     now_ms: int
+    scope: Annotated[Scope, Since(VOLUMES)] = DEFAULT_SCOPE
 
 
 class RevokeToken(Command, frozen=True, kw_only=True, tag="unmint"):
@@ -133,6 +137,7 @@ class IssueCertificate(Command, frozen=True, kw_only=True, tag="issue"):
     node_id: int
     expires_ms: int
     now_ms: int
+    scope: Annotated[Scope, Since(VOLUMES)] = DEFAULT_SCOPE
 
 
 class RevokeCertificates(Command, frozen=True, kw_only=True, tag="revoke"):
@@ -498,6 +503,8 @@ AnyCommand = (
     | SetLocalSchedule
     | SetReplication
     | ReleaseHold
+    | AddVolume
+    | SetVolume
 )
 
 _ENCODER = msgspec.msgpack.Encoder()

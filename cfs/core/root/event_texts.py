@@ -104,6 +104,7 @@ PROFILE_SET = _derived(
     "the erasure profile is {} from now on",
     now="the erasure profile was set to {}",
 )
+VOLUME_ADDED = _derived("volume_added", "config", "the volume {} was created")
 CLASS_ADDED = _derived("class_added", "config", "the storage class {} was created")
 CLASS_CHANGED = _derived("class_changed", "config", "the storage class {} was changed")
 CLASS_REMOVED = _derived("class_removed", "config", "the storage class {} was removed")

@@ -190,6 +190,7 @@ _DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[Event]]] = {
     commands.SetProfile: lambda _kv, c, _: [
         texts.PROFILE_SET(f"{c.profile.data}+{c.profile.parity}")
     ],
+    commands.AddVolume: lambda _kv, c, _: [texts.VOLUME_ADDED(c.name)],
     commands.AddClass: lambda _kv, c, _: [texts.CLASS_ADDED(c.storage_class.name)],
     commands.SetClass: lambda _kv, c, _: [texts.CLASS_CHANGED(c.storage_class.name)],
     commands.DropClass: lambda _kv, c, _: [texts.CLASS_REMOVED(c.name)],

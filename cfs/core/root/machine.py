@@ -19,6 +19,7 @@ import msgspec
 
 from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
 from cfs.core.errors import CfsError, Malformed, NotFound, Refused, Retryable
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, first_key_version, volume_of_key
 from cfs.core.kv import Reader, Writer
 from cfs.core.levels import Newer
 from cfs.core.machine import decode_committed
@@ -42,6 +43,7 @@ from cfs.core.root import (
     sites,
     snapshots,
     splits,
+    volumes,
 )
 from cfs.core.root.commands import Result
 from cfs.core.root.records import (
@@ -56,6 +58,7 @@ from cfs.core.root.records import (
     get_counters,
     long_key,
     number_key,
+    volume_key_name,
 )
 
 _NODE_ROLES = (Role.META.value, Role.STORAGE.value)
@@ -87,11 +90,6 @@ class RootMachine:
             return Result(error=error)
 
 
-def volume_key_name(version: int) -> str:
-    """Name of the secret that holds a volume encryption key."""
-    return f"volume/{version:010d}"
-
-
 def read_secret(kv: Reader, name: str) -> bytes:
     """Return a wrapped secret. Raises NotFound."""
     record = get(kv, SecretRecord, records.SECRET_PREFIX + name.encode())
@@ -100,14 +98,17 @@ def read_secret(kv: Reader, name: str) -> bytes:
     return record.blob
 
 
-def read_volume_keys(kv: Reader) -> dict[int, bytes]:
-    """Return the wrapped volume encryption keys by version, excluding retired ones."""
-    keys: dict[int, bytes] = {}
-    for version in range(1, get_counters(kv).key_version + 1):
-        name = records.SECRET_PREFIX + volume_key_name(version).encode()
-        if (record := get(kv, SecretRecord, name)) is not None:
-            keys[version] = record.blob
-    return keys
+def read_volume_keys(kv: Reader, volume: int = ALL_VOLUMES) -> dict[int, bytes]:
+    """Return the wrapped encryption keys of one volume or all, by version, except retired ones."""
+    first, last = (DEFAULT_VOLUME, volume) if volume == ALL_VOLUMES else (volume, volume)
+    start, end = (
+        records.SECRET_PREFIX + volume_key_name(first_key_version(number)).encode()
+        for number in (first, last + 1)
+    )
+    return {
+        int(key.rpartition(b"/")[2]): records.decode(SecretRecord, value).blob
+        for key, value in kv.scan(start, end)
+    }
 
 
 # --- creation and secrets ------------------------------------------------------------------------
@@ -170,6 +171,8 @@ def _add_volume_key(kv: Writer, command: commands.AddVolumeKey) -> int:
     counters = get_counters(kv)
     if command.version != counters.key_version + 1:
         raise Retryable(f"the current volume key has changed to version {counters.key_version}")
+    if volume_of_key(command.version) != DEFAULT_VOLUME:
+        raise Refused(f"the volume has had all {counters.key_version} keys that it can have")
     records.put_secret(kv, volume_key_name(command.version), command.blob)
     records.bump(kv, key_version=command.version)
     return command.version
@@ -240,6 +243,7 @@ def _mint(kv: Writer, command: commands.MintToken) -> int:
             role=command.role,
             expires_ms=command.expires_ms,
             serial=command.serial,
+            scope=command.scope,
         ),
     )
     return 0
@@ -289,6 +293,7 @@ def _admit(kv: Writer, command: commands.Admit) -> int:
             node_id=node_id,
             expires_ms=command.expires_ms,
             authority=_authority_version(kv),
+            scope=token.scope,
         ),
     )
     return node_id
@@ -361,6 +366,7 @@ def _issue(kv: Writer, command: commands.IssueCertificate) -> int:
             node_id=command.node_id,
             expires_ms=command.expires_ms,
             authority=_authority_version(kv),
+            scope=command.scope,
         ),
     )
     record = get(kv, NodeRecord, number_key(records.NODE_PREFIX, command.node_id))
@@ -405,6 +411,8 @@ _APPLY: dict[type, Any] = {
     commands.RemoveNode: nodes.remove_node,
     commands.MarkFullyEncoded: nodes.mark_fully_encoded,
     commands.SetProfile: nodes.set_profile,
+    commands.AddVolume: volumes.add,
+    commands.SetVolume: volumes.change,
     commands.AddClass: classes.add,
     commands.SetClass: classes.change,
     commands.DropClass: classes.drop,

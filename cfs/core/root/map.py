@@ -53,4 +53,5 @@ def read_map(kv: Reader) -> ClusterMap | None:
         held=counters.level >= levels.RESTORE_HOLD and restore_hold.is_held(kv),
         classes=cluster.classes,
         last_class=cluster.last_class,
+        volume_epoch=counters.volume_epoch,
     )

@@ -26,6 +26,7 @@ with a default). Keys, all big endian:
     "r"                       ReplicationRecord see `replication`
     "y"                       TrashRecord
     "q" kind u8 id u64        QuotaRecord       see `quotas`
+    "v" volume u32            Volume            see `volumes`
     "i"                       SiteRecord        see `sites`
 """
 
@@ -39,6 +40,7 @@ import msgspec
 from cfs.core import levels
 from cfs.core.api.cluster import Node, NodeState, Profile, ShardPlacement, StorageClass
 from cfs.core.api.snapshots import Snapshot
+from cfs.core.api.volumes import DEFAULT_SCOPE, Scope
 from cfs.core.errors import Corrupt
 from cfs.core.formats import Format
 from cfs.core.kv import Reader, Writer, prefix_end
@@ -67,6 +69,8 @@ LOCAL_COUNTER_KEY = b"M"
 REPLICATION_KEY = b"r"
 TRASH_KEY = b"y"
 
+VOLUME_KEYS = "volume/"
+"""The start of the names of the secrets that hold volume keys."""
 SECRET_CA = "ca"  # noqa: S105 - a name
 """Name of the secret that holds the certificate authority's private key."""
 SECRET_CA_NEXT = "ca-next"  # noqa: S105 - a name
@@ -123,6 +127,8 @@ class Counters(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     level: Annotated[int, Since(2)] = 1
     """The cluster's feature level; see `cfs.core.levels`."""
+    last_volume: Annotated[int, Since(levels.VOLUMES)] = 0
+    volume_epoch: Annotated[int, Since(levels.VOLUMES)] = 0
 
 
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -179,6 +185,7 @@ class TokenRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     node_id: int = 0
     revoked: bool = False
+    scope: Annotated[Scope, Since(levels.VOLUMES)] = DEFAULT_SCOPE
 
 
 class CertificateRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -192,6 +199,7 @@ class CertificateRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     revoked: bool = False
     authority: int = 0
     """The CA version at issue, which identifies the trust bundle that the holder received."""
+    scope: Annotated[Scope, Since(levels.VOLUMES)] = DEFAULT_SCOPE
 
 
 class SecretRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -427,6 +435,11 @@ def read_secrets(kv: Reader) -> dict[str, bytes]:
         key[len(SECRET_PREFIX) :].decode(): decode(SecretRecord, value).blob
         for key, value in kv.scan(SECRET_PREFIX, prefix_end(SECRET_PREFIX))
     }
+
+
+def volume_key_name(version: int) -> str:
+    """Return the name of the secret that holds a volume encryption key."""
+    return f"{VOLUME_KEYS}{version:010d}"
 
 
 def put_secret(kv: Writer, name: str, blob: bytes) -> None:

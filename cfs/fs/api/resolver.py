@@ -13,7 +13,6 @@ from dataclasses import dataclass
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO
 from cfs.core.meta import access
 from cfs.core.meta.entries import DOTS
 from cfs.fs.api.records import AnyPath
@@ -63,7 +62,7 @@ async def resolve(files: Files, path: AnyPath, caller: Caller | None, *, follow:
         raise ValueError(f"{path!r} contains a null byte")
     if not encoded:
         raise FsError(errno.ENOENT)
-    ancestors: list[int] = [ROOT_INO]
+    ancestors: list[int] = [files.client.root]
     pending = _components(encoded)
     wants_directory = encoded.endswith(b"/")
     links = 0

@@ -19,6 +19,7 @@ import msgspec
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller, Lease
 from cfs.core.errors import CfsError, FsError, NoSpace
+from cfs.core.ids import ROOT_INO
 from cfs.core.meta import access, attributes
 from cfs.core.meta import acl as lists
 from cfs.core.meta.xattrs import check_space
@@ -273,9 +274,11 @@ class Attributes:
         space = client.space.of_class(attr.storage_class if attr else "")
         free = max(0, space.free - client.buffer.used)
         totals = msgspec.structs.replace(totals, capacity=space.capacity, free=free, available=free)
-        if attr is None or not attr.project:
+        if attr is None and client.root != ROOT_INO:
+            attr = await self._names.getattr(client.root)
+        if attr is None:
             return totals
-        return await client.quotas.cap_totals(totals, attr.project, client.deadline())
+        return await client.quotas.cap_totals(totals, attr, client.deadline())
 
     # --- extended attributes
 

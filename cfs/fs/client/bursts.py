@@ -164,7 +164,7 @@ class Bursts:
             number=journal.durable_count,
             at=journal.at,
             ino=file.ino,
-            key_version=self._cipher().current,
+            key_version=self._cipher().of(file.volume).current,
             fh=fh,
             may_append=bool(handle.flags & os.O_APPEND),
             size=file.size,

@@ -23,6 +23,7 @@ from cfs.core.api.meta import Held, Lease
 from cfs.core.api.methods import META_GETATTR
 from cfs.core.api.session import LossReport
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Retryable, Unavailable
+from cfs.core.ids import ROOT_INO
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.quotas import Quotas
@@ -79,6 +80,10 @@ class Client:
     io_errors = 0
     """The requests of programs that the mount has failed with EIO or ETIMEDOUT."""
     recalls_received = 0
+    root: int = ROOT_INO
+    """The directory at which paths start: the root of this client's volume."""
+    reaches_volumes = False
+    """Whether the directory of all volumes can be looked up. No listing shows it."""
 
     def __init__(
         self,

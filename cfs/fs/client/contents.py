@@ -487,6 +487,7 @@ class Contents:
             and client.space.admits(count, file.storage_class)
             and not client.session.is_full(file.inode.shard)
             and client.quotas.admits(file, _end(file, at, count))
+            and (not file.volume or client.uploads.has_key(file.volume))
         )
 
     async def wait_writable(self, fh: int, offset: int, count: int) -> None:
@@ -515,8 +516,15 @@ class Contents:
                     await client.buffer.wait()
             elif not client.quotas.admits(file, _end(file, at, count)):
                 await client.quotas.reserve(file, _end(file, at, count), deadline)
-            elif not await client.space.check(count, file.storage_class):
-                raise FsError(errno.ENOSPC)
+            else:
+                await self._prepare_upload(file, count)
+
+    async def _prepare_upload(self, file: File, count: int) -> None:
+        client = self.client
+        if file.volume and not client.uploads.has_key(file.volume):
+            await client.uploads.fetch_key(file.volume)
+        elif not await client.space.check(count, file.storage_class):
+            raise FsError(errno.ENOSPC)
 
 
 def _check_open(attr: Attr, flags: int, caller: Caller | None) -> None:

@@ -19,8 +19,9 @@ from cfs.core.api.annex import ANNEX
 from cfs.core.api.entry_checks import CHECKED_MAX, CheckEntries
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.methods import META_CHECK_ENTRIES, META_READDIR
+from cfs.core.api.volumes import DIRECTORY as VOLUMES_DIRECTORY
 from cfs.core.errors import CfsError, FsError
-from cfs.core.ids import Ino, ShardId, group_of, shard_of
+from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
 from cfs.core.meta import access
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Directory, Handles
@@ -28,7 +29,7 @@ from cfs.fs.client.inodes.directory_prefetch import DirectoryPrefetcher
 from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.names import Names
-from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.client.numbers import SNAPSHOT_BIT, identity
 from cfs.fs.client.snapshots import Snapshots
 from cfs.net.tasks import open_tasks
 
@@ -115,13 +116,15 @@ class Directories:
         Empty at the end.
         """
         listed = await self._read(handle, cookie, limit, plain=plain)
-        visible = self._visible(listed)
+        visible = self._visible(self._directories[handle].ino, listed)
         if listed and not visible:  # an empty page would end the listing
             return await self._read(handle, listed[-1].cookie, limit, plain=plain)
         return visible
 
-    def _visible(self, entries: list[_Entry]) -> list[_Entry]:
-        """Filter out the hidden S3 state directory, unless this client is privileged."""
+    def _visible(self, ino: int, entries: list[_Entry]) -> list[_Entry]:
+        """Filter out the directory of volumes, and that of S3 state for unprivileged clients."""
+        if identity(ino) == identity(ROOT_INO) and self.client.router.has_volumes():
+            entries = [entry for entry in entries if entry.name != VOLUMES_DIRECTORY]
         if self._names.annexes.privileged:
             return entries
         return [entry for entry in entries if entry.name != ANNEX]
@@ -149,7 +152,7 @@ class Directories:
         if listed is None:
             return None
         self._names.touch(ino)
-        visible = self._visible(listed)
+        visible = self._visible(ino, listed)
         return (
             self.try_readdir(handle, listed[-1].cookie, limit)
             if listed and not visible
@@ -163,7 +166,8 @@ class Directories:
             return None
         self._names.touch(ino)
         self.client.intents.listed(ino)
-        return self._visible(names) if ANNEX in self.client.inodes[ino].entries else names
+        hides = ino == ROOT_INO or ANNEX in self.client.inodes[ino].entries
+        return self._visible(ino, names) if hides else names
 
     def fresh(self, listed: Listed) -> Attr | None:
         """Return the newest known attributes of a listed directory entry; None if deleted."""

@@ -299,6 +299,10 @@ class Files:
             parent, name, mode, uid=uid, gid=gid, umask=umask, caller=caller
         )
 
+    async def make_volume_root(self, parent: int, name: bytes, mode: int, volume: int) -> Attr:
+        """Create the first directory of a volume. Only metadata nodes may."""
+        return await self._names.make_volume_root(parent, name, mode, volume)
+
     async def mknod(
         self,
         parent: int,

@@ -26,8 +26,9 @@ from cfs.core.api.gateways import GetReceipt
 from cfs.core.api.meta import Attr, Caller, Lease
 from cfs.core.api.methods import META_GETATTR, META_LOOKUP, META_RECEIPT
 from cfs.core.api.protection import PROTECTION_LEVEL
+from cfs.core.api.volumes import DIRECTORY as VOLUMES_DIRECTORY
 from cfs.core.errors import CfsError, FsError
-from cfs.core.ids import Ino, shard_of
+from cfs.core.ids import ALL_VOLUMES, ROOT_INO, Ino, shard_of
 from cfs.core.meta import access, link_notes
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, RESERVED, SNAPSHOTS
 from cfs.fs.client.annexes import Annexes
@@ -83,7 +84,17 @@ class Names:
             return await self._dots(parent, name)
         if caller is not None:
             access.may_enter(await self.getattr(parent), caller)
+        if name == VOLUMES_DIRECTORY and parent == ROOT_INO and not self.client.reaches_volumes:
+            return await self._unless_of_volumes(parent, name)
         return await self.entry(parent, name)
+
+    async def _unless_of_volumes(self, parent: int, name: bytes) -> Attr:
+        """Look up the name that is an ordinary one until the first volume is created."""
+        if not self.client.router.has_volumes():
+            attr = await self.entry(parent, name)
+            if attr.volume != ALL_VOLUMES:
+                return attr
+        raise FsError(errno.ENOENT)
 
     async def entry(self, parent: int, name: bytes) -> Attr:
         """Look up a directory entry, even a hidden one, without permission checks.
@@ -102,7 +113,7 @@ class Names:
         """
         if len(name) > NAME_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG)
-        if name in RESERVED or name == ANNEX:
+        if name in RESERVED or name in (ANNEX, VOLUMES_DIRECTORY):
             return None
         if caller is not None:
             directory = self.client.cache.attr(parent)
@@ -163,7 +174,8 @@ class Names:
         attr = await self.getattr(directory)
         if not attr.nlink:
             raise FsError(errno.ENOENT)  # an old file handle of a removed directory
-        return await self.getattr(attr.parent) if name == b".." and attr.parent else attr
+        goes_up = name == b".." and attr.parent and directory != self.client.root
+        return await self.getattr(attr.parent) if goes_up else attr
 
     async def _lookup(self, parent: int, name: bytes) -> tuple[int, Attr | None]:
         client, cache, intents = self.client, self.client.cache, self.client.intents
@@ -447,6 +459,16 @@ class Names:
         mode = stat.S_IFDIR | stat.S_IMODE(mode)
         created = self.create(parent, name, mode, uid=uid, gid=gid, umask=umask, caller=caller)
         return (await created)[0]
+
+    async def make_volume_root(self, parent: int, name: bytes, mode: int, volume: int) -> Attr:
+        """Create the first directory of a volume. Only metadata nodes may."""
+        client = self.client
+        op = meta.Create(parent=parent, name=name, mode=mode, uid=0, gid=0, volume=volume)
+        _, result = await client.session.mutate(
+            shard_of(Ino(parent)), op, deadline=client.deadline()
+        )
+        client.abandoned(op)
+        return result.attrs[0] if result.attrs else await self.getattr(result.ino)
 
     async def mknod(
         self,

@@ -12,8 +12,9 @@ import stat
 from contextlib import suppress
 
 from cfs.core.api.meta import Attr
+from cfs.core.api.volumes import DIRECTORY
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ALL_VOLUMES
 from cfs.fs.client.contents import Contents
 from cfs.fs.client.directories import Directories
 from cfs.fs.client.listing import Listed
@@ -72,7 +73,7 @@ class Paths:
 
     async def make_directories(self, path: str | bytes, mode: int = 0o755) -> Attr:
         """Create a directory and any missing parents."""
-        attr = await self._names.getattr(ROOT_INO)
+        attr = await self._names.getattr(self._names.client.root)
         for name in _names(os.fsencode(path)):
             try:
                 attr = await self._step(attr.ino, name, follow=True, links=0)
@@ -90,8 +91,11 @@ class Paths:
     async def path_of(self, ino: int) -> bytes:
         """Return the path of a directory. Raises ENOENT if it is removed or moved meanwhile."""
         names: list[bytes] = []
-        while ino != ROOT_INO:
+        while ino != self._names.client.root:
             attr = await self._names.getattr(ino)
+            if attr.volume == ALL_VOLUMES:  # no listing shows it
+                names.append(DIRECTORY)
+                break
             pages = self._directories.pages(attr.parent, plain=True)
             matches = [entry.name async for page in pages for entry in page if entry.ino == ino]
             if not attr.nlink or not matches:
@@ -100,10 +104,10 @@ class Paths:
             ino = attr.parent
         return b"/" + b"/".join(reversed(names))
 
-    async def _resolve(self, path: bytes, links: int, start: int = ROOT_INO) -> tuple[int, bytes]:
+    async def _resolve(self, path: bytes, links: int, start: int = 0) -> tuple[int, bytes]:
         """Return the parent directory and last component of a path."""
         names = _names(path)
-        parent = int(ROOT_INO) if path.startswith(b"/") else start
+        parent = start if start and not path.startswith(b"/") else self._names.client.root
         if not names:
             return parent, b"."
         for name in names[:-1]:

@@ -36,14 +36,27 @@ class Uploads(Protocol):
     `cfs.fs.data.uploader.Uploader` implements it.
     """
 
+    def has_key(self, volume: int) -> bool:
+        """Return whether data of a volume can be encrypted."""
+        ...
+
+    async def fetch_key(self, volume: int) -> None:
+        """Fetch the key of a new volume. Raises ESTALE."""
+        ...
+
     async def write(
-        self, runs: Sequence[Run], *, avoid: Collection[bytes] = (), storage_class: str = ""
+        self,
+        runs: Sequence[Run],
+        *,
+        avoid: Collection[bytes] = (),
+        storage_class: str = "",
+        volume: int = 0,
     ) -> list[list[Extent]]:
         """Store byte ranges durably and return one list of extents per range. Raises NoSpace."""
         ...
 
     async def stream(
-        self, feed: Feed, *, avoid: Collection[bytes] = (), storage_class: str = ""
+        self, feed: Feed, *, avoid: Collection[bytes] = (), storage_class: str = "", volume: int = 0
     ) -> None:
         """Upload a stream of file data, reporting its extents as they become durable.
 
@@ -51,7 +64,7 @@ class Uploads(Protocol):
         """
         ...
 
-    def inline(self, offset: int, data: Any) -> Extent:
+    def inline(self, offset: int, data: Any, volume: int = 0) -> Extent:
         """Encrypt a small amount of data into an extent embedded in metadata."""
         ...
 

@@ -217,6 +217,9 @@ class Ranges:
         if not length:
             return 0
         same_shard = shard_of(Ino(source.file.ino)) == shard_of(Ino(target.file.ino))
+        attrs = [await self._names.getattr(handle.file.ino) for handle in (source, target)]
+        if attrs[0].volume != attrs[1].volume:  # they have different keys
+            return await self._copy_bytes(fh_in, offset_in, fh_out, offset_out, length)
         share = self._share if same_shard and source.file.ino < SNAPSHOT_BIT else self._share_remote
         done = 0
         while done < length:

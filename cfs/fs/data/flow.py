@@ -7,7 +7,8 @@ A write is processed in batches of up to `Limits.batch_bytes` of plaintext:
 
 Chunking a batch overlaps with encrypting the previous one and sending earlier segments. Chunk order
 is preserved, so chunks adjacent in a file are adjacent in a segment. Each expensive step is
-offloaded to a thread once per batch, not per chunk; small batches run on the event loop.
+offloaded to a thread once per batch, not per chunk; small batches run on the event loop. A segment
+holds chunks of one volume.
 
 All flows of an `Engine` share two limits: plaintext that is not yet durable, and segments being
 sent. A flow sends the data it holds before it waits for budget, so flows cannot starve each other.
@@ -27,7 +28,7 @@ import trio
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
 from cfs.core.errors import CfsError
-from cfs.core.ids import ChunkId
+from cfs.core.ids import ChunkId, volume_of_key
 from cfs.core.segment.container import CHUNK_COUNT_MAX, SEGMENT_BYTES_MAX, built_length
 from cfs.fs.data.budget import Budget
 from cfs.fs.data.dedupe import Dedupe
@@ -177,6 +178,7 @@ class Flow:
             if ref is not None and same and accept(ref):
                 self.refs[chunk.chunk_id] = ref
         missing = [chunk for chunk in unique if chunk.chunk_id not in self.refs]
+        missing.sort(key=lambda chunk: volume_of_key(chunk.key_version))
         try:
             async with open_tasks() as self._nursery:
                 for chunk in missing:
@@ -248,7 +250,7 @@ class Flow:
         missing = []
         for cut in batch.cuts:
             ref = hits.get(cut.chunk_id)
-            if ref is not None and ref.raw == len(cut.plain) and cipher.knows(ref.key_version):
+            if ref is not None and ref.raw == len(cut.plain) and _can_share(cipher, ref):
                 self.refs[cut.chunk_id] = ref
             else:
                 missing.append(cut)
@@ -280,7 +282,9 @@ class Flow:
 
     async def _add(self, chunk: EncryptedChunk) -> None:
         grown = built_length(len(self._open) + 1, self._open_bytes + len(chunk.blob))
-        if grown > SEGMENT_BYTES_MAX or len(self._open) == CHUNK_COUNT_MAX:
+        is_full = grown > SEGMENT_BYTES_MAX or len(self._open) == CHUNK_COUNT_MAX
+        first = self._open[0] if self._open else chunk
+        if is_full or volume_of_key(first.key_version) != volume_of_key(chunk.key_version):
             await self._dispatch()
         self._open.append(chunk)
         self._open_bytes += len(chunk.blob)
@@ -319,6 +323,12 @@ class _Batch:
     held: int
     sealed: Sequence[EncryptedChunk] = ()
     ready: trio.Event = field(default_factory=trio.Event)
+
+
+def _can_share(cipher: ChunkCipher, ref: ChunkRef) -> bool:
+    """Return whether a file of the cipher's volume may refer to a stored chunk."""
+    same_volume = volume_of_key(ref.key_version) == volume_of_key(cipher.current)
+    return same_volume and cipher.knows(ref.key_version)
 
 
 def _chunk_and_hash(cipher: ChunkCipher, pieces: Sequence[Piece]) -> tuple[list[Cut], int]:

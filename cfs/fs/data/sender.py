@@ -32,7 +32,15 @@ from cfs.core.errors import (
     StaleEpoch,
     Unavailable,
 )
-from cfs.core.ids import CLASS_SHIFT, SegmentId, SessionId, class_of_segment, make_segment_id
+from cfs.core.ids import (
+    CLASS_SHIFT,
+    VOLUME_SHIFT,
+    SegmentId,
+    SessionId,
+    class_of_segment,
+    make_segment_id,
+    volume_of_key,
+)
 from cfs.core.place import classes
 from cfs.core.segment import container
 from cfs.fs.data.fragment_client import FragmentClient
@@ -108,7 +116,7 @@ class Sender:
         self._session = session
         self._refresh = refresh
         self._sequences: dict[int, int] = {}
-        """The last sequence number used in each storage class."""
+        """The last sequence number used, by its bits for the storage class and the volume."""
         self._next_log_at = 0.0
         self.counters = SendCounters()
         self.waits = Waits()
@@ -116,7 +124,7 @@ class Sender:
     async def send(
         self, chunks: Sequence[EncryptedChunk], *, repair: bool = False, storage_class: str = ""
     ) -> list[ChunkRef]:
-        """Store the chunks durably as one data segment, and return their references in order.
+        """Store chunks of one volume durably as a segment, and return their references in order.
 
         Raises NoSpace. A cancelled send leaves fragments that nothing refers to.
         """
@@ -132,7 +140,7 @@ class Sender:
         encodings: dict[Profile, Encoded] = {}
         delay_s = _RETRY_S_MIN
         while True:
-            plan = self.plan(length, storage_class)
+            plan = self.plan(length, storage_class, volume_of_key(chunks[0].key_version))
             if plan is None:
                 if delay_s == _RETRY_S_MAX:
                     self._log_waiting(storage_class)
@@ -154,7 +162,7 @@ class Sender:
         self.counters.replicated += plan.profile.data == 1
         return refs_of(plan.segment, plan.profile, chunks, encoded)
 
-    def plan(self, segment_length: int, storage_class: str = "") -> Plan | None:
+    def plan(self, segment_length: int, storage_class: str = "", volume: int = 0) -> Plan | None:
         """Choose the id and storage nodes of a new data segment; None if the write must wait.
 
         Raises NoSpace.
@@ -164,7 +172,7 @@ class Sender:
             return None
         chosen = classes.by_name(nodes.map, storage_class)
         for usable in (nodes.has_space, nodes.writable):
-            if (plan := self._find(segment_length, chosen, usable)) is not None:
+            if (plan := self._find(segment_length, chosen, volume, usable)) is not None:
                 return plan
         copies = chosen.profile.parity + 1
         live, with_space = nodes.live_domains(chosen.number)
@@ -180,6 +188,7 @@ class Sender:
         self,
         segment_length: int,
         storage_class: StorageClass,
+        volume: int,
         is_usable: Callable[[int, int], bool],
     ) -> Plan | None:
         """Choose a data segment id whose placement group has enough usable nodes."""
@@ -189,7 +198,8 @@ class Sender:
         coded = profile.data > 1 and segment_length > REPLICATE_BYTES_MAX
         session = SessionId(self._session())
         fallback: tuple[int, Plan] | None = None
-        sequence = self._sequences.get(number, number << CLASS_SHIFT)
+        prefix = number << CLASS_SHIFT | volume << VOLUME_SHIFT
+        sequence = self._sequences.get(prefix, prefix)
         for trial in range(max(TRIALS, 4 * len(nodes.map.placement))):
             if trial >= TRIALS and fallback is not None:
                 break
@@ -198,7 +208,7 @@ class Sender:
             members = nodes.members(segment)
             usable = tuple(node for node in members[: profile.total] if is_usable(node, number))
             if coded and len(usable) == profile.total:
-                self._sequences[number] = sequence
+                self._sequences[prefix] = sequence
                 return Plan(segment, profile, usable, nodes.map.epoch)
             if fallback is None and len(usable) >= copies:
                 plan = Plan(segment, Profile(1, profile.parity), usable[:copies], nodes.map.epoch)
@@ -207,7 +217,7 @@ class Sender:
                     break
         if fallback is None:
             return None
-        self._sequences[number], chosen = fallback
+        self._sequences[prefix], chosen = fallback
         return chosen
 
     async def _store(

@@ -7,8 +7,9 @@ to the constructor, or else before `write` returns.
 
 from __future__ import annotations
 
+import errno
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 
 import trio
@@ -18,6 +19,7 @@ from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
+from cfs.core.errors import FsError
 from cfs.core.place import classes
 from cfs.fs.data.dedupe import Dedupe
 from cfs.fs.data.flow import Cut, Engine, Flow, Limits
@@ -53,12 +55,14 @@ class Uploader:
         nodes: Nodes | None = None,
         nursery: trio.Nursery | None = None,
         keep: Callable[[bytes, bytes], None] = lambda _chunk_id, _plain: None,
+        keys: Callable[[], Awaitable[Mapping[int, bytes]]] | None = None,
     ) -> None:
         """Create an uploader; without the keys in `cipher` it can only store encrypted chunks.
 
         `keep` receives the plaintext chunks of small writes, because fresh data is often read next.
         `session` returns a session id under which no other writer has ever stored segments; it may
-        change to another such id. `cipher` may be replaced when the volume key changes.
+        change to another such id. `cipher` may be replaced when a volume key changes, and
+        `keys` fetches those of a new volume.
         """
         self.cipher = cipher
         client = FragmentClient(pool)
@@ -79,16 +83,34 @@ class Uploader:
             limits=limits or Limits(),
             published=self._published,
         )
-        self._batchers: dict[str, WriteBatcher] = {}
-        """One for each storage class, because a segment belongs to one."""
+        self._batchers: dict[tuple[str, int], WriteBatcher] = {}
+        """One for each storage class and volume, because a segment belongs to one of each."""
         self._unknown: dict[str, int] = {}
         """The names that are no storage class, with the epoch of the map that showed it."""
         self._nursery = nursery
         self._keep = keep
+        self._keys = keys
         self._publishing = 0
 
+    def has_key(self, volume: int) -> bool:
+        """Return whether data of a volume can be encrypted."""
+        return self.cipher is not None and self.cipher.encrypts_for(volume)
+
+    async def fetch_key(self, volume: int) -> None:
+        """Fetch the key of a volume that is newer than the cipher. Raises ESTALE if it has none."""
+        if self._keys is not None and self.cipher is not None:
+            keys = await self._keys()
+            self.cipher.learn(keys)
+        if not self.has_key(volume):
+            raise FsError(errno.ESTALE, f"volume {volume} was removed")
+
     async def write(
-        self, runs: Sequence[Run], *, avoid: Collection[bytes] = (), storage_class: str = ""
+        self,
+        runs: Sequence[Run],
+        *,
+        avoid: Collection[bytes] = (),
+        storage_class: str = "",
+        volume: int = 0,
     ) -> list[list[Extent]]:
         """Store byte ranges durably and return each range's extents, in order.
 
@@ -98,10 +120,11 @@ class Uploader:
         size = sum(len(run.data) for run in runs)
         name = await self._known(storage_class)
         if avoid or size > SMALL_BYTES_MAX:
-            return await self._write(runs, avoid, name)
-        if name not in self._batchers:
-            self._batchers[name] = WriteBatcher(partial(self._write, storage_class=name))
-        return await self._batchers[name].write(runs, size)
+            return await self._write(runs, avoid, name, volume)
+        if (name, volume) not in self._batchers:
+            write = partial(self._write, storage_class=name, volume=volume)
+            self._batchers[name, volume] = WriteBatcher(write)
+        return await self._batchers[name, volume].write(runs, size)
 
     async def _known(self, storage_class: str) -> str:
         """Return the class that takes the data for a name, which may be newer than the map."""
@@ -113,7 +136,11 @@ class Uploader:
         return classes.by_name(self.nodes.map, storage_class).name
 
     async def _write(
-        self, runs: Sequence[Run], avoid: Collection[bytes] = (), storage_class: str = ""
+        self,
+        runs: Sequence[Run],
+        avoid: Collection[bytes] = (),
+        storage_class: str = "",
+        volume: int = 0,
     ) -> list[list[Extent]]:
         assert self.cipher is not None
         fast = sum(len(run.data) for run in runs) >= _STREAM_BYTES
@@ -121,7 +148,7 @@ class Uploader:
             self._engine, avoid, fast=fast, framed=self._framed, storage_class=storage_class
         )
         cuts: list[Cut] = []
-        await flow.write(self.cipher, Runs(runs, self._engine.limits.batch_bytes), cuts)
+        await flow.write(self.cipher.of(volume), Runs(runs, self._engine.limits.batch_bytes), cuts)
         extents: list[list[Extent]] = [[] for _ in runs]
         for cut in cuts:
             extent = extent_of(cut.offset, flow.refs[cut.chunk_id])
@@ -131,7 +158,7 @@ class Uploader:
         return extents
 
     async def stream(
-        self, feed: Feed, *, avoid: Collection[bytes] = (), storage_class: str = ""
+        self, feed: Feed, *, avoid: Collection[bytes] = (), storage_class: str = "", volume: int = 0
     ) -> None:
         """Upload a stream of file data, reporting its extents as they become durable.
 
@@ -155,7 +182,9 @@ class Uploader:
             storage_class=await self._known(storage_class),
             settled=report_durable,
         )
-        await flow.write(self.cipher, Stream(feed, self._engine.limits.batch_bytes), cuts)
+        await flow.write(
+            self.cipher.of(volume), Stream(feed, self._engine.limits.batch_bytes), cuts
+        )
         report_durable()  # the last chunks may all be duplicates of chunks stored earlier
         assert not cuts
 
@@ -182,10 +211,10 @@ class Uploader:
         """Look up chunks in the dedupe index; a miss does not prove that a chunk is absent."""
         return await self.dedupe.find(chunk_ids)
 
-    def inline(self, offset: int, data: Buffer) -> Extent:
+    def inline(self, offset: int, data: Buffer, volume: int = 0) -> Extent:
         """Encrypt up to 256 KiB (normally 16 KiB) into an extent embedded in metadata."""
         assert self.cipher is not None
-        encrypted = self.cipher.encrypt(data)
+        encrypted = self.cipher.of(volume).encrypt(data)
         self._keep(encrypted.chunk_id, bytes(data))
         return Extent(
             offset=offset,

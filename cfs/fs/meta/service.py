@@ -75,7 +75,7 @@ from cfs.core.api.snapshots import (
 )
 from cfs.core.api.sorted_names import SortedNames
 from cfs.core.api.trash import FindTrash, ListTrash, PurgeTrash
-from cfs.core.errors import Malformed, Retryable, Unavailable
+from cfs.core.errors import Malformed, Refused, Retryable, Unavailable
 from cfs.core.ids import ROOT_GROUP, GroupId, Ino, ShardId, group_of, shard_of, shard_of_group
 from cfs.core.kv import Reader
 from cfs.core.meta import (
@@ -300,6 +300,8 @@ class MetaService:
     ) -> meta.MutateReply:
         if context.peer.role in (Role.READER, Role.SITE):
             check_reader(request.ops)
+        if context.peer.role != Role.META and any(getattr(op, "volume", 0) for op in request.ops):
+            raise Refused("only metadata nodes create the root of a volume")
         if self._admit is not None:
             await self._admit(self.shard_leader(request.shard).group)
         await self.shard_leader(request.shard).stagger_serials()

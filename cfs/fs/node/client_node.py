@@ -17,8 +17,9 @@ import trio
 
 from cfs.core.api import root
 from cfs.core.api.meta import Empty, Recall
-from cfs.core.api.methods import BY_NAME, CLIENT_RECALL, ROOT_KEYS, ROOT_SESSION
-from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Unavailable
+from cfs.core.api.methods import CLIENT_RECALL, META_ACCESSED, ROOT_KEYS, ROOT_SESSION
+from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Refused, Unavailable
+from cfs.core.ids import ROOT_INO
 from cfs.fs.client.claim import Claim
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
@@ -175,6 +176,8 @@ async def connect(
     section = process.configuration.client
     keys = VolumeKeys(process)
     cipher = await keys.cipher()
+    if exclusive and keys.root != ROOT_INO:
+        raise Refused("only the default volume can be mounted exclusively; omit --exclusive")
     session = await process.leader.call(
         ROOT_SESSION, root.NewSession(client=process.member.name), timeout_s=60
     )
@@ -203,6 +206,7 @@ async def connect(
         nodes=nodes,
         nursery=nursery,
         keep=fetcher.keep,
+        keys=keys.fetch,
     )
     files = Files(
         pool=process.pool,
@@ -217,7 +221,9 @@ async def connect(
         ),
     )
     # Calling a method that the role may not use closes the connection.
-    files.client.access_times.enabled = process.member.role in BY_NAME["meta.accessed"].callers
+    files.client.access_times.enabled = process.member.role in META_ACCESSED.callers
+    files.client.root = keys.root
+    files.client.reaches_volumes = keys.all_volumes and not exclusive
     nursery.start_soon(keys.follow, uploader, fetcher)
     register(files)
     handed = await adopt() if adopt is not None else None
@@ -241,6 +247,8 @@ async def _enter(
     claim = Claim(files.client, exclusive=exclusive)
     if handed is not None and handed.unstored is not None:
         await files.recover()
+    if files.client.root != ROOT_INO:
+        return  # an exclusive mount reaches only the default volume
     try:
         await claim.take()
     except CfsError as error:

@@ -6,6 +6,7 @@ from cfs.core.api import root
 from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError
+from cfs.core.ids import ROOT_INO, volume_of_key
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.node.process import Process
@@ -22,25 +23,31 @@ class VolumeKeys:
 
     def __init__(self, process: Process) -> None:
         self._process = process
+        self._epochs = 0, 0
+        """The key version and the volume epoch of the cluster map that the keys are as new as."""
+        self.root: int = ROOT_INO
+        """The root of this member's volume; known once the keys were fetched."""
+        self.all_volumes = False
 
     async def fetch(self) -> dict[int, bytes]:
-        """Return all volume encryption keys, by version."""
+        """Return the encryption keys of this member's volumes, by version."""
         return (await self._request_keys()).keys
 
     async def cipher(self) -> ChunkCipher:
         """Return a cipher that encrypts with the current key and decrypts with any version."""
-        version = self._process.view.map.key_version
+        epochs = self._current_epochs()
         reply = await self._request_keys()
+        home = volume_of_key(min(reply.keys))
+        version = max(version for version in reply.keys if volume_of_key(version) == home)
+        self._epochs, self.root, self.all_volumes = epochs, reply.root, reply.all_volumes
         return ChunkCipher(reply.keys, version, cuts=reply.cuts, engine=native.volume_key)
 
     async def follow(self, uploader: Uploader, fetcher: Fetcher) -> None:
         """Switch the uploader and fetcher to each new volume encryption key, until cancelled."""
 
         async def step() -> None:
-            version = self._process.view.map.key_version
-            if version <= fetcher.cipher.current:
-                return
-            uploader.cipher = fetcher.cipher = await self.cipher()
+            if self._current_epochs() != self._epochs:
+                uploader.cipher = fetcher.cipher = await self.cipher()
 
         await run_periodically(
             step,
@@ -50,6 +57,10 @@ class VolumeKeys:
             worker=Worker("volume-keys"),
             failure_event="volume_key_again",
         )
+
+    def _current_epochs(self) -> tuple[int, int]:
+        cluster_map = self._process.view.map
+        return cluster_map.key_version, cluster_map.volume_epoch
 
     async def _request_keys(self) -> root.GetVolumeKeysReply:
         reply: root.GetVolumeKeysReply = await self._process.leader.call(

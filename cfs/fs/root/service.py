@@ -37,10 +37,13 @@ from cfs.core.api.methods import (
 )
 from cfs.core.api.secret_holders import S3_KEYS, SMB_SECRETS
 from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply
+from cfs.core.api.volumes import Scope
+from cfs.core.data.chunking import volume_seed
 from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO
 from cfs.core.levels import GATEWAY_DOMAINS
 from cfs.core.place import domains
-from cfs.core.root import commands, records, snapshots
+from cfs.core.root import commands, records, snapshots, volumes
 from cfs.core.root.machine import check_token
 from cfs.core.root.records import TokenRecord
 from cfs.core.root.settings import read_settings
@@ -173,14 +176,25 @@ class RootService:
         self, context: Context, request: root.GetVolumeKeys, _payload: Any
     ) -> root.GetVolumeKeysReply:
         state = await self._replica.read()
+        scope = context.peer.scope
+        keys, cuts = self._vault.volume_keys(state, scope.volume), self._vault.cuts(state)
+        if scope.volume not in (DEFAULT_VOLUME, ALL_VOLUMES):
+            volume = volumes.find(state, scope.volume)
+            if volume is None or not keys:
+                raise Refused(f"the volume of {context.peer.name} was removed")
+            cuts = volume_seed(cuts, volume.number)
+            return root.GetVolumeKeysReply(keys=keys, cuts=cuts, root=volume.root)
+        if scope.tenant:
+            return root.GetVolumeKeysReply(keys=keys, cuts=cuts, root=ROOT_INO)
         wants_access = request.access and S3_KEYS.is_held_by(context.peer.role)
         access = read_access(self._vault, state) if wants_access else None
         wants_smb = request.smb and SMB_SECRETS.is_held_by(context.peer.role)
         wants_nfs = request.nfs and context.peer.role != Role.READER
         return root.GetVolumeKeysReply(
-            keys=self._vault.volume_keys(state),
+            keys=keys,
             access=access,
-            cuts=self._vault.cuts(state),
+            cuts=cuts,
+            all_volumes=scope.volume == ALL_VOLUMES,
             nfs=EXPORTS.read(self._vault, state) if wants_nfs else None,
             smb=SMB.read(self._vault, state) if wants_smb else None,
         )
@@ -191,7 +205,9 @@ class RootService:
         if token is None or token.serial != context.peer.serial:
             raise Refused("this token is unknown or expired: create a new one with cfs node token")
         version = self._replica.cluster().authority
-        certificate, digest, subject = self._issue(request.csr, request.role, request.name)
+        certificate, digest, subject = self._issue(
+            request.csr, request.role, request.name, token.scope
+        )
         now_ms = self._replica.latest_ms()
         if token.expires_ms < now_ms:
             raise Refused(
@@ -290,7 +306,7 @@ class RootService:
         else:
             node_id = admission.node_of(state, peer.serial) or self._node_id(role, name)
         version = self._replica.cluster().authority
-        certificate, _digest, subject = self._issue(request.csr, role, name)
+        certificate, _digest, subject = self._issue(request.csr, role, name, peer.named_scope)
         await self._record(subject, node_id)
         if admission.is_revoked(self._replica.state, peer.serial):
             # The peer was revoked during this renewal, so its new certificate is revoked too.
@@ -327,7 +343,9 @@ class RootService:
         if self._view.refused(peer.serial):
             raise Refused(f"certificate {peer.serial:x} of {peer.role} {peer.name} is revoked")
         version = self._replica.cluster().authority
-        certificate, _digest, _subject = self._issue(csr, peer.role, peer.name, INTERIM_S)
+        certificate, _digest, _subject = self._issue(
+            csr, peer.role, peer.name, peer.named_scope, INTERIM_S
+        )
         return self._enrolled(certificate, 0, {}, version)
 
     async def _readmit(self, request: api.Readmit, _by: str) -> api.Readmitted:
@@ -366,6 +384,7 @@ class RootService:
                 node_id=node_id,
                 expires_ms=subject.not_after_s * 1000,
                 now_ms=max(1, self._replica.earliest_ms() - admission.KEPT_MS),
+                scope=subject.scope,
             )
         )
 
@@ -443,14 +462,16 @@ class RootService:
     # --- certificates
 
     def _issue(
-        self, csr: bytes, role: str, name: str, valid_s: int = LEAF_VALID_S
+        self, csr: bytes, role: str, name: str, scope: Scope, valid_s: int = LEAF_VALID_S
     ) -> tuple[bytes, bytes, Subject]:
         """Sign a CSR; return the certificate (PEM), the digest of its key and its subject."""
         if role not in tuple(Role) or role == Role.ENROL:
             raise Refused(f"no certificate can be issued for the role {role!r}")
         authority = self._vault.authority(self._replica.state)
         now_s = self._clock.time_ns() // 1_000_000_000
-        certificate = authority.issue(csr, role=role, name=name, now_s=now_s, valid_s=valid_s)
+        certificate = authority.issue(
+            csr, role=role, name=name, now_s=now_s, valid_s=valid_s, scope=scope
+        )
         return certificate, key_digest(certificate), subject_of(certificate)
 
     def _enrolled(

@@ -27,6 +27,7 @@
     snapshots    snapshots and the trash
     tier         the S3 tier
     upgrades     upgrades
+    volumes      volumes
 
 To add a command:
 
@@ -74,6 +75,7 @@ from cfs.core.api.admin.smb import *
 from cfs.core.api.admin.snapshots import *
 from cfs.core.api.admin.tier import *
 from cfs.core.api.admin.upgrades import *
+from cfs.core.api.admin.volumes import *
 
 COMMANDS = tuple(declared())
 BY_NAME = {command.name: command for command in COMMANDS}

@@ -23,6 +23,10 @@ class TokenCreate(Request[Token], frozen=True, kw_only=True):
     role: str
     valid_s: int | None = None
     """The cluster join token's lifetime in seconds; None means one hour."""
+    volume: str = ""
+    """The only volume that the client may reach, as a tenant."""
+    all_volumes: bool = False
+    """Whether a client reaches all volumes. A gateway does, unless `volume` is the default one."""
 
 
 class TokenRevoke(Request[Done], frozen=True, kw_only=True):
@@ -41,6 +45,7 @@ class TokenRow(msgspec.Struct, frozen=True, kw_only=True):
     expires_ms: int
     used: bool
     revoked: bool
+    volume: str = ""
 
 
 class Tokens(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,6 +69,8 @@ class CertificateRow(msgspec.Struct, frozen=True, kw_only=True):
     node: int
     expires_ms: int
     revoked: bool
+    volume: str = ""
+    """A tenant's volume, or `*` for all volumes; empty if the certificate names no scope."""
 
 
 class Certificates(msgspec.Struct, frozen=True, kw_only=True):

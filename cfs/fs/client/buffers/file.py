@@ -105,6 +105,7 @@ class File:
         "tiles_start",
         "unanswered_times",
         "version",
+        "volume",
         "window",
         "written_ns",
     )
@@ -137,7 +138,7 @@ class File:
         """
         self.protection: Protection | None = None
         """The file's retention and flags; they cannot change while the WRITE lease is held."""
-        self.storage_class = ""  # nor can the storage class
+        self.storage_class, self.volume = "", 0  # nor can these
         self.version = 0
         """The newest attribute version returned for a commit or resize by this client."""
         self.changes = 0
@@ -233,6 +234,7 @@ class File:
         self.forfeited = False
         self.protection = attr.protection
         self.storage_class = attr.storage_class
+        self.volume = attr.volume
         if not self.unclean or lost:
             self.size = attr.size
             self.mtime_ns = attr.mtime_ns

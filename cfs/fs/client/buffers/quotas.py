@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import errno
 import math
+from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -25,9 +26,9 @@ from cfs.core.api.meta import Attr, Lease
 from cfs.core.api.methods import META_LIMITS, ROOT_QUOTA
 from cfs.core.api.quota import (
     GROUP,
-    TREE,
     UNLIMITED,
     USER,
+    VOLUME,
     Charge,
     Domain,
     GetLimits,
@@ -136,10 +137,12 @@ class Quotas:
         if not self._version(shard):
             return True
         inherited = change.inherit(directory, op)
-        owners = [Domain(USER, inherited["uid"]), Domain(GROUP, inherited["gid"])]
-        if inherited["project"]:
-            owners.append(Domain(TREE, inherited["project"]))
-        return self.limited(shard, *owners) is False
+        fields = (inherited[name] for name in ("project", "uid", "gid", "volume"))
+        return self.limited(shard, *quota.domains_of(*fields)) is False
+
+    def may_add_to(self, shard: int, attr: Attr) -> bool:
+        """Return whether a link or an extended attribute of an inode is subject to no quota."""
+        return not attr.volume or self.limited(shard, Domain(VOLUME, attr.volume)) is False
 
     def may_set(self, shard: int, attr: Attr, op: meta.SetAttr, charged: int) -> bool:
         """Return whether an attribute change adds no usage to any quota."""
@@ -215,19 +218,14 @@ class Quotas:
                 self._charged[file] = _Reservation(file, end)
         return True
 
-    async def cap_totals(self, totals: Totals, tree: int, deadline: float) -> Totals:
-        """Return the cluster's space statistics capped by a directory quota."""
-        reply: GetQuotaReply = await self._router.call(
-            ROOT_GROUP, ROOT_QUOTA, GetQuota(tree=tree), deadline=deadline
-        )
-        if reply.bytes_max != UNLIMITED:
-            free = max(0, reply.bytes_max - reply.bytes)
-            totals = replace(
-                totals, capacity=reply.bytes_max, free=free, available=min(free, totals.available)
-            )
-        if reply.inodes_max != UNLIMITED:
-            used = min(reply.inodes, reply.inodes_max)
-            totals = replace(totals, inodes=used, inodes_max=reply.inodes_max)
+    async def cap_totals(self, totals: Totals, attr: Attr, deadline: float) -> Totals:
+        """Return the cluster's space statistics, capped by an inode's volume and quota tree."""
+        call = partial(self._router.call, ROOT_GROUP, ROOT_QUOTA, deadline=deadline)
+        if attr.volume:
+            reply: GetQuotaReply = await call(GetQuota(tree=0, volume=attr.volume))
+            totals = _capped(replace(totals, inodes=reply.inodes), reply)
+        if attr.project:
+            totals = _capped(totals, await call(GetQuota(tree=attr.project)))
         return totals
 
     # --- releasing reservations
@@ -288,3 +286,15 @@ class Quotas:
             await self._session.mutate(file.inode.shard, op, deadline=deadline)
         except CfsError as error:
             LOG.debug("charge_kept", ino=file.ino, error=str(error))  # ends with the lease
+
+
+def _capped(totals: Totals, limit: GetQuotaReply) -> Totals:
+    if limit.bytes_max != UNLIMITED:
+        free = max(0, limit.bytes_max - limit.bytes)
+        totals = replace(
+            totals, capacity=limit.bytes_max, free=free, available=min(free, totals.available)
+        )
+    if limit.inodes_max != UNLIMITED:
+        used = min(limit.inodes, limit.inodes_max)
+        totals = replace(totals, inodes=used, inodes_max=limit.inodes_max)
+    return totals

@@ -98,7 +98,10 @@ class Stream:
             try:
                 # A finished upload may linger in a reference cycle and must not retain the data.
                 await uploads.stream(
-                    weakref.proxy(self), avoid=avoid, storage_class=self._file.storage_class
+                    weakref.proxy(self),
+                    avoid=avoid,
+                    storage_class=self._file.storage_class,
+                    volume=self._file.volume,
                 )
             except CfsError as error:
                 self._errors = self._errors or [error]

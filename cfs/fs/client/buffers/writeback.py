@@ -313,7 +313,7 @@ class Writeback:
             file.flush_lock.acquire_nowait()
         except trio.WouldBlock:
             return False
-        commit = _commit(file, self._inline(self._take(file)), file.size)
+        commit = _commit(file, self._inline(file, self._take(file)), file.size)
         token = self._fences.begin()
         waiting = lane.enqueue(commit, chained=True, lazy=True, on_reply=on_reply)
         file.commit_queued = True
@@ -385,22 +385,24 @@ class Writeback:
     ) -> list[Extent]:
         small = file.size <= self._limits.inline
         if small or (synced and taken.size - taken.holes <= self._limits.inline_awaited):
-            return self._inline(taken)
+            return self._inline(file, taken)
         with ExitStack() as stack:
             # A finished upload may linger in a reference cycle and must not retain the data.
             views = [(at, stack.enter_context(memoryview(data))) for at, data in taken.joined()]
             runs = [Run(offset, view) for offset, view in views]
             lists = (
-                await self._uploads.write(runs, avoid=avoid, storage_class=file.storage_class)
+                await self._uploads.write(
+                    runs, avoid=avoid, storage_class=file.storage_class, volume=file.volume
+                )
                 if runs
                 else []
             )
         return taken.with_holes([extent for run in lists for extent in run])
 
-    def _inline(self, taken: Dirty) -> list[Extent]:
+    def _inline(self, file: File, taken: Dirty) -> list[Extent]:
         step = max(self._limits.inline, self._limits.inline_awaited)
         extents = [
-            self._uploads.inline(offset + at, bytes(run[at : at + step]))
+            self._uploads.inline(offset + at, bytes(run[at : at + step]), file.volume)
             for offset, run in taken.joined()
             for at in range(0, len(run), step)
         ]
@@ -474,7 +476,7 @@ class Writeback:
 
         def commit() -> PendingOp:
             file.commit_queued = True
-            return shard.data.enqueue(_commit(file, self._inline(taken)))
+            return shard.data.enqueue(_commit(file, self._inline(file, taken)))
 
         name = JournalId(
             session=self._session.id,
@@ -501,7 +503,7 @@ class Writeback:
                 return False
             if not file.dirty:
                 return True
-            commit = _commit(file, self._inline(file.dirty))
+            commit = _commit(file, self._inline(file, file.dirty))
             self._buffer.add(file.flush_more())
             return await journal.add(commit)
         finally:

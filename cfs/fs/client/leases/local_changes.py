@@ -23,7 +23,17 @@ from msgspec.structs import replace
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Lease
 from cfs.core.errors import FsError
-from cfs.core.meta import access, acl, attributes, change, extents, namespace, renaming, xattrs
+from cfs.core.meta import (
+    access,
+    acl,
+    attributes,
+    change,
+    extents,
+    namespace,
+    renaming,
+    volumes,
+    xattrs,
+)
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, check_name
 from cfs.core.meta.links import NLINK_MAX
 from cfs.core.meta.spreading import SPREAD_XATTR
@@ -180,6 +190,9 @@ class LocalChanges:
         access.may_add(cached_attr(inode), op.caller)
         check_links(attr)
         self._session.check_space(inode.shard)
+        volumes.check_same(attr, cached_attr(inode), op.ino)
+        if not self._quotas.may_add_to(inode.shard, attr):
+            return None
         if attr.project != cached_attr(inode).project or not self._queue_commit(op.ino):
             return None
         now = self._clock.time_ns()
@@ -314,6 +327,7 @@ class LocalChanges:
             or source.ino in self._delegations.failed
         ):
             return None
+        volumes.check_same(cached_attr(moved), cached_attr(new), source.ino)
         if (
             old is not new
             and not cached_attr(old).project
@@ -442,6 +456,7 @@ class LocalChanges:
             or op.name in acl.NAMES
             or op.name == SPREAD_XATTR
             or _is_reclaimable(inode)
+            or not self._quotas.may_add_to(inode.shard, cached_attr(inode))
         ):
             return False
         if len(names) >= XATTRS_MAX or not names <= inode.xattrs.keys() or _is_flagged(inode):

@@ -71,6 +71,10 @@ class Router:
         """
         return self._view.map.level
 
+    def has_volumes(self) -> bool:
+        """Return whether a volume was ever created, which reserves a name in the root."""
+        return self._view.map.volume_epoch > 0
+
     def leader(self, group: int) -> int | None:
         """Return the last known leader of a Raft group."""
         return self._leaders.known.get(group)

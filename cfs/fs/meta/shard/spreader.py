@@ -7,7 +7,7 @@ import trio
 from cfs.core import levels
 from cfs.core.api.annex import IN_ANNEX
 from cfs.core.api.meta import Attr
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ALL_VOLUMES, ROOT_INO, Ino, shard_of
 from cfs.core.meta import keys, read, spreading
 from cfs.core.meta.records import XATTR
 from cfs.fs.meta.replicas.host import Group
@@ -36,7 +36,7 @@ class Spreader:
         """Return whether a new subdirectory of `parent` is placed by its hash now."""
         if (setting := self._setting(parent)) is not None:
             return setting
-        if parent == ROOT_INO:
+        if parent == ROOT_INO or self._is_of_volumes(parent):
             return True
         if not self.is_loaded() or not self._budget.available(trio.current_time()):
             return False
@@ -49,8 +49,13 @@ class Spreader:
 
     def record(self, parent: int) -> None:
         """Charge the budget for a directory that was created in another shard."""
-        if parent != ROOT_INO and self._setting(parent) is None:
+        if parent != ROOT_INO and not self._is_of_volumes(parent) and self._setting(parent) is None:
             self._budget.spend(trio.current_time())
+
+    def _is_of_volumes(self, ino: int) -> bool:
+        """Return whether a directory is the one that holds the roots of volumes."""
+        inode = read.inode(self._group.state, ino) if shard_of(Ino(ino)) == 0 else None
+        return inode is not None and inode.volume == ALL_VOLUMES
 
     def _setting(self, ino: int) -> bool | None:
         stored = self._group.state.get(keys.xattr(ino, spreading.SPREAD_XATTR))

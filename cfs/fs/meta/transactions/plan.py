@@ -18,7 +18,7 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Entry
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO, Ino, shard_of
-from cfs.core.meta import access, change, quota
+from cfs.core.meta import access, change, quota, volumes
 from cfs.core.meta.commands import Adjust, Attach, Detach, Empty, MakeInode, PinParent, Step
 from cfs.core.meta.namespace import check_same
 from cfs.core.meta.renaming import check_replaced
@@ -186,6 +186,7 @@ async def _plan_link(space: Namespace, op: meta.Link) -> Plan:
         raise FsError(errno.EEXIST)
     parent = await space.attr(op.parent)
     access.may_add(parent, op.caller)
+    volumes.check_same(attr, parent, op.ino)
     if attr.project != parent.project:
         raise quota.cross_tree_error(op.ino)
     kind, tree = stat.S_IFMT(attr.mode), attr.project

@@ -7,6 +7,7 @@ snapshot_commands  the commands for snapshots and the trash
 quotas             divides quota limits among shards and monitors soft limits
 quota_job          the job that enables or removes a quota
 quota_commands     the commands for quotas
+volumes            the commands that create, change and list volumes
 tree_jobs          the jobs that clone and restore directory trees
 undo_snapshots     keeps what a snapshot restore replaces
 shard_growth       the job that adds metadata shards

@@ -1,4 +1,4 @@
-"""Declares the features of the namespace: snapshots, quotas, clones and shard growth."""
+"""Declares the features of the namespace: snapshots, quotas, clones, volumes and shard growth."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from cfs.fs.root.namespace.snapshot_commands import SnapshotCommands
 from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.namespace.tree_jobs import Connect, TreeJobs
 from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
+from cfs.fs.root.namespace.volumes import VolumeCommands
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.net.workers import Worker
@@ -88,6 +89,8 @@ class Namespace:
             self.features.append(
                 Feature(handlers=trees.handlers, jobs=trees.kinds, workers=[clients])
             )
+            volumes = VolumeCommands(runtime, trees.client, quotas, self.quota_commands)
+            self.features.append(Feature(commands=volumes.table, handlers=volumes.handlers))
 
     def _read_by(self, epoch: int) -> int:
         return 0 if self.trees is None else self.trees.reads(epoch)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import msgspec
@@ -16,6 +16,7 @@ from cfs.core.api.quota import (
     TREE,
     UNLIMITED,
     USER,
+    VOLUME,
     Domain,
     GetQuota,
     GetQuotaReply,
@@ -23,7 +24,7 @@ from cfs.core.api.quota import (
     RequestQuotaReply,
 )
 from cfs.core.errors import CfsError, FsError, Malformed, Refused
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ALL_VOLUMES, ROOT_INO
 from cfs.core.meta import totals
 from cfs.core.root import quotas
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
@@ -54,7 +55,7 @@ class QuotaCommands:
         self._paths = paths
         self._worker = worker
         self.table: Table = {
-            admin.QuotaSet: self._set,
+            admin.QuotaSet: self._set_other,
             admin.QuotaRemove: self._remove,
             admin.QuotaList: self._list,
             admin.QuotaCheck: self._check,
@@ -65,7 +66,13 @@ class QuotaCommands:
         }
         """The handlers of the quota RPCs that metadata shard leaders and clients call."""
 
-    async def _set(self, request: admin.QuotaSet, by: str) -> admin.QuotaJob:
+    async def _set_other(self, request: admin.QuotaSet, by: str) -> admin.QuotaJob:
+        if request.kind == VOLUME:
+            raise Malformed("a volume's quota is one of its limits: use cfs volume set")
+        return await self.set(request, by)
+
+    async def set(self, request: admin.QuotaSet, by: str) -> admin.QuotaJob:
+        """Set or change a quota, and return the job that starts to enforce a new one."""
         domain = _domain(request)
         limits = {
             "bytes_hard": request.bytes,
@@ -189,12 +196,13 @@ class QuotaCommands:
             if top in theirs:
                 raise _nested(f"{other.name} in it")
 
-    async def _ancestors(self, ino: int) -> set[int]:
+    async def _ancestors(self, ino: int) -> Collection[int]:
         ancestors = {ino}
         while ino != ROOT_INO:
-            ino = (await self._paths.attributes(ino)).parent
-            if ino in ancestors or not ino:
-                break
+            attr = await self._paths.attributes(ino)
+            ino = attr.parent
+            if ino in ancestors or not ino or attr.volume == ALL_VOLUMES:
+                break  # a quota of the root does not cover the volumes
             ancestors.add(ino)
         return ancestors
 
@@ -255,7 +263,7 @@ class QuotaCommands:
                 for row in page.rows:
                     before = sums.get(row.domain, (0, 0))
                     sums[row.domain] = before[0] + row.bytes, before[1] + row.inodes
-                    inodes += row.inodes if row.domain.kind == USER else 0
+                    inodes += row.inodes if row.domain.kind in (USER, VOLUME) else 0
                 changes = page.changes
             counted = {r.domain: (r.bytes, r.inodes) for r in await self._counted(shard)}
             last = await self._worker.query(shard, totals.UsageOf(domains=()), totals.UsageRows)
@@ -288,10 +296,10 @@ class QuotaCommands:
 
     async def _quota_of(self, _context: Context, request: GetQuota, _payload: Any) -> GetQuotaReply:
         await self._replica.read()
-        domain = Domain(TREE, request.tree)
+        domain = Domain(TREE, request.tree) if request.tree else Domain(VOLUME, request.volume)
         record = quotas.find(self._replica.state, domain)
         if record is None or record.phase != QuotaPhase.ACTIVE:
-            return GetQuotaReply(bytes_max=UNLIMITED, inodes_max=UNLIMITED, bytes=0, inodes=0)
+            record = QuotaRecord(domain=domain, name="", phase=QuotaPhase.ACTIVE)  # no limits
         count, inodes, _ = (await self._worker.used([domain]))[domain]
         return GetQuotaReply(
             bytes_max=_reported_limit(record.bytes_hard, record.bytes_soft),

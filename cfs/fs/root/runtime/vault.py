@@ -16,9 +16,11 @@ import trio
 
 from cfs.core.data.chunking import SEED_BYTES
 from cfs.core.errors import Corrupt, NotFound
+from cfs.core.ids import ALL_VOLUMES
 from cfs.core.kv import Reader
 from cfs.core.root import records
-from cfs.core.root.machine import read_secret, read_volume_keys, volume_key_name
+from cfs.core.root.machine import read_secret, read_volume_keys
+from cfs.core.root.records import volume_key_name
 from cfs.net.certificates import Authority
 from cfs.net.ports import Entropy
 from cfs.net.wrapping import unwrap, wrap
@@ -70,16 +72,17 @@ class Vault:
         packed = msgspec.msgpack.encode([authority.key, authority.certificate, authority.others])
         return self._wrap(packed, _NEXT_PURPOSE if following else _AUTHORITY_PURPOSE)
 
-    def volume_keys(self, state: Reader) -> dict[int, bytes]:
-        """Return all unwrapped volume keys by version. Raises NotFound, Corrupt."""
-        wrapped = read_volume_keys(state)
+    def volume_keys(self, state: Reader, volume: int = ALL_VOLUMES) -> dict[int, bytes]:
+        """Return the unwrapped keys of one volume or all, by version. Raises NotFound, Corrupt."""
+        wrapped = read_volume_keys(state, volume)
         for version, blob in wrapped.items():
             cached = self._keys.get(version)
             if cached is None or cached[0] != blob:
                 key = self._unwrap(blob, _volume_purpose(version))
                 self._keys[version] = (blob, key)
-        self._keys = {version: self._keys[version] for version in wrapped}
-        return {version: key for version, (_, key) in self._keys.items()}
+        if volume == ALL_VOLUMES:
+            self._keys = {version: self._keys[version] for version in wrapped}
+        return {version: self._keys[version][1] for version in wrapped}
 
     def new_volume_key(self, version: int) -> bytes:
         """Create a volume key and return it wrapped."""

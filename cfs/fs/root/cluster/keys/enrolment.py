@@ -5,8 +5,10 @@ from __future__ import annotations
 from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.volumes import DEFAULT_NAME, DEFAULT_SCOPE, WHOLE_CLUSTER, Scope
 from cfs.core.errors import Malformed, NotFound
-from cfs.core.root import commands, records
+from cfs.core.ids import DEFAULT_VOLUME
+from cfs.core.root import commands, records, volumes
 from cfs.core.root.records import CertificateRecord, TokenRecord
 from cfs.fs.root.cluster.keys.admission import KEPT_MS
 from cfs.fs.root.cluster.nodes import find_node
@@ -47,6 +49,7 @@ class EnrolmentCommands:
             )
         if role == Role.SITE:
             levels.require(levels.SITES, self._replica.require().level, "a second site")
+        scope = self._scope_of(request)
         valid_s = TOKEN_VALID_S if request.valid_s is None else request.valid_s
         if not 0 < valid_s <= TOKEN_VALID_S_MAX:
             raise Malformed(f"a token is valid for 1 to {TOKEN_VALID_S_MAX} seconds")
@@ -71,6 +74,7 @@ class EnrolmentCommands:
                 expires_ms=token.expires_s * 1000,
                 serial=token.identity.subject.serial,
                 now_ms=max(1, self._replica.earliest_ms()),
+                scope=scope,
             )
         )
         return admin.Token(
@@ -78,6 +82,36 @@ class EnrolmentCommands:
             token_id=token.token_id.hex(),
             expires_ms=token.expires_s * 1000,
         )
+
+    def _scope_of(self, request: admin.TokenCreate) -> Scope:
+        """Return the scope of a new member. Raises Malformed, NotFound, Refused."""
+        role, name, level = request.role, request.volume, self._replica.require().level
+        if not name and not request.all_volumes:
+            serves_all = role == Role.GATEWAY and level >= levels.VOLUMES
+            return WHOLE_CLUSTER if serves_all else DEFAULT_SCOPE
+        levels.require(levels.VOLUMES, level, "a token for volumes")
+        if name and request.all_volumes:
+            raise Malformed("a token is for one volume or for all: give only one of the options")
+        if role == Role.GATEWAY and name in ("", DEFAULT_NAME):
+            return DEFAULT_SCOPE if name else WHOLE_CLUSTER
+        if role not in (Role.CLIENT, Role.READER):
+            raise Malformed(
+                f"the role {role} cannot be limited to a volume: use the role client or reader"
+            )
+        if request.all_volumes:
+            return WHOLE_CLUSTER
+        if name == DEFAULT_NAME:
+            return Scope(DEFAULT_VOLUME, tenant=True)
+        return Scope(volumes.require(self._replica.state, name).number, tenant=True)
+
+    def _shown(self, scope: Scope) -> str:
+        """Return a scope as listings show it."""
+        if not scope.tenant:
+            return "*" if scope == WHOLE_CLUSTER else ""
+        if scope.volume == DEFAULT_VOLUME:
+            return DEFAULT_NAME
+        volume = volumes.find(self._replica.state, scope.volume)
+        return "(removed)" if volume is None else volume.name
 
     async def _token_revoke(self, request: admin.TokenRevoke, _by: str) -> admin.Done:
         token_id = _unhex("token_id", request.token_id)
@@ -94,6 +128,7 @@ class EnrolmentCommands:
                     expires_ms=t.expires_ms,
                     used=bool(t.used_by),
                     revoked=t.revoked,
+                    volume=self._shown(t.scope),
                 )
                 for t in tokens
             )
@@ -113,6 +148,7 @@ class EnrolmentCommands:
                     node=c.node_id,
                     expires_ms=c.expires_ms,
                     revoked=c.revoked,
+                    volume=self._shown(c.scope),
                 )
                 for c in self._listed()
             )

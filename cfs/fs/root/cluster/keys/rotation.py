@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cfs.core.api import admin
 from cfs.core.errors import Refused
+from cfs.core.kv import Reader
 from cfs.core.root import commands, records, restore_hold, sites
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
@@ -62,17 +63,7 @@ class RotationCommands:
         return admin.Version(version=version)
 
     async def _key_rotate(self, _request: admin.KeyRotate, _by: str) -> admin.Version:
-        site = sites.read_site(self._replica.state)
-        if site is not None and site.common:
-            raise Refused(
-                f"{site.peer} may have created a volume key since the failover: run "
-                "cfs failback first, or abandon that site with cfs site forget"
-            )
-        if site is not None and site.peer and restore_hold.is_rolled_back(self._replica.state):
-            raise Refused(
-                f"{site.peer} may have volume keys that are newer than the restored metadata: run "
-                f"{restore_hold.RELEASE} and wait for replication, or run cfs site forget"
-            )
+        check_no_keys_elsewhere(self._replica.state)
         async with self._vault.changing:
             version = records.get_counters(self._replica.state).key_version + 1
             blob = self._vault.new_volume_key(version)
@@ -81,3 +72,18 @@ class RotationCommands:
 
     def _now_ms(self) -> int:
         return self._clock.time_ns() // 1_000_000
+
+
+def check_no_keys_elsewhere(state: Reader) -> None:
+    """Raise Refused if the other site may have given out the next key version or volume number."""
+    site = sites.read_site(state)
+    if site is not None and site.common:
+        raise Refused(
+            f"{site.peer} may have created a volume key since the failover: run "
+            "cfs failback first, or abandon that site with cfs site forget"
+        )
+    if site is not None and site.peer and restore_hold.is_rolled_back(state):
+        raise Refused(
+            f"{site.peer} may have volume keys that are newer than the restored metadata: run "
+            f"{restore_hold.RELEASE} and wait for replication, or run cfs site forget"
+        )

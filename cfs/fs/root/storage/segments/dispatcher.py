@@ -25,7 +25,7 @@ from cfs.core.api.methods import STORE_REPACK
 from cfs.core.api.repack import SOURCES_MAX, Repack, Repacked, Source, Unreadable
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import CfsError, Unavailable
-from cfs.core.ids import class_of_segment
+from cfs.core.ids import class_of_segment, volume_of_segment
 from cfs.core.place import classes
 from cfs.core.segment import container
 from cfs.fs.data.uploader import Uploader
@@ -86,15 +86,16 @@ class Dispatcher:
     ) -> Copied:
         """Store the chunks of `sources` durably in new segments. Raises Unavailable, NoSpace.
 
-        They stay in their storage classes, unless `into` names another.
+        They stay in their volumes, and in their storage classes unless `into` names another.
         """
-        by_class: dict[str, list[Source]] = {}
+        groups: dict[tuple[str, int], list[Source]] = {}
         for source in sources:
             name = classes.of_segment(self._nodes.map, source.segment).name
-            by_class.setdefault(name if into is None else into, []).append(source)
+            group = name if into is None else into, volume_of_segment(source.segment)
+            groups.setdefault(group, []).append(source)
         copied = Copied()
-        for name, of_class in by_class.items():
-            await self._copy(of_class, name, pace, copied)
+        for (name, _), of_group in groups.items():
+            await self._copy(of_group, name, pace, copied)
         await self._publish(copied.all_refs())
         return copied
 
@@ -136,9 +137,10 @@ class Dispatcher:
     ) -> Repacked:
         """Build one segment remotely, trying other nodes after a failure."""
         reason = "too few storage nodes are in service"
+        volume = volume_of_segment(sources[0].segment)
         for attempt in range(ATTEMPTS):
             await trio.sleep(attempt * RETRY_S)
-            if (plan := self._uploader.sender.plan(length, into)) is None:
+            if (plan := self._uploader.sender.plan(length, into, volume)) is None:
                 continue
             request = Repack(
                 sources=tuple(sources),
