@@ -455,6 +455,8 @@ cfs nfs unlock 192.0.2.7
 cfs serve gateway --dir /var/lib/cfs/gateway --nfs
 # Serve NFS and SMB, as root
 cfs serve gateway --dir /var/lib/cfs/gateway --nfs --smb
+# Run the Kubernetes driver
+cfs serve csi --endpoint unix:///csi/csi.sock
 # Serve plain HTTP on port 9000
 cfs serve gateway --dir /var/lib/cfs/gateway --s3 0.0.0.0:9000
 # Serve HTTPS with virtual-hosted buckets

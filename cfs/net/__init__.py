@@ -32,6 +32,7 @@ token         join tokens
 wrapping      encrypts secrets with the master key
 counters      named event counters
 http          an HTTP/1.1 server
+grpc/         a gRPC server, for Kubernetes
 oncrpc/       ONC RPC, the transport of NFS
 interfaces    moves IP addresses between machines
 histogram     latency histograms

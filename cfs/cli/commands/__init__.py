@@ -44,6 +44,7 @@ s3                s3 ca, defaults, key
 s3_bucket         s3 bucket
 scrub             admin scrub, fsck, findings
 serve             serve meta, storage, gateway
+serve_csi         serve csi
 shards            admin shards
 site              site, failover, failback
 site_replication  site pause, resume, throttle

@@ -15,6 +15,7 @@ import trio
 import typer
 
 from cfs.cli.cache_options import CacheDir, CacheSize
+from cfs.cli.commands.serve_csi import csi
 from cfs.cli.metrics_option import Metrics
 from cfs.cli.units import BASE_DIRECTORY
 from cfs.core.api.cluster import Role
@@ -243,6 +244,9 @@ def console(
     run = partial(server.serve, directory, endpoint)
     with _without_traceback(directory):
         run_until_signal(directory, run, name="console", claim=False)
+
+
+app.command()(csi)
 
 
 def _nfs(listen: str, *, portmapper: bool) -> Builder:

@@ -30,6 +30,7 @@
     s3            access keys and buckets (gateway -> root leader)
     trees         cloning and restoring directory trees (client -> root leader)
     volumes       volumes, and the scope of a certificate
+    claims        the names and directories of Kubernetes claims
     quota         quota reservations, limits and usage
     locking       advisory file locks
     xattr         reading extended attributes

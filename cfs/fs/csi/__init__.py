@@ -1,0 +1,11 @@
+"""The Kubernetes driver, which implements the Container Storage Interface (CSI).
+
+In this package, as in CSI, a *volume* is what a claim gets: a directory. A volume of the cluster
+is a *CFS volume*. See docs/design/kubernetes.md.
+
+messages    the messages of CSI and of the kubelet's plugin registration
+methods     their gRPC methods
+ids         the ids of volumes and snapshots
+identity    the Identity service
+driver      runs the services of one process
+"""
