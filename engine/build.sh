@@ -4,7 +4,10 @@
 #   build.sh check [VENV]   run rustfmt and clippy
 #   build.sh test [VENV]    run the unit tests and the fuzzer
 #   build.sh format         reformat the sources
-#   build.sh crates         print cargo's metadata on one line, then the crates that are linked in
+#   build.sh crates VENV TARGET
+#                           print cargo's metadata on one line, then the crates that are linked in
+#   build.sh cross VENV MACHINE SYSROOT
+#                           compile for another architecture, whose standard library is in SYSROOT
 set -eu
 engine=$(dirname "$0")
 
@@ -35,14 +38,18 @@ check)
   cargo clippy --quiet --release --locked -- --deny warnings
   ;;
 crates)
-  host=$(rustc -vV | sed -n 's/^host: //p')
-  cargo metadata --quiet --locked --format-version 1 --filter-platform "$host"
-  cargo tree --quiet --locked --edges normal,no-proc-macro --prefix none
+  cargo metadata --quiet --locked --format-version 1 --filter-platform "$3"
+  cargo tree --quiet --locked --edges normal,no-proc-macro --prefix none --target "$3"
+  ;;
+cross)
+  # Cargo applies these flags only to the target, and not to build scripts.
+  CARGO_ENCODED_RUSTFLAGS=$(printf -- '--sysroot=%s\037-Clinker=%s-linux-gnu-gcc' "$4" "$3") \
+    cargo build --quiet --release --locked --target "$3-unknown-linux-gnu"
   ;;
 test) cargo test --quiet --release --locked ;;
 format) cargo fmt ;;
 *)
-  echo "usage: $0 install VENV | check [VENV] | test [VENV] | crates | format" >&2
+  echo "usage: $0 install VENV | check [VENV] | test [VENV] | crates | cross | format" >&2
   exit 2
   ;;
 esac

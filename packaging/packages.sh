@@ -1,7 +1,8 @@
 #!/bin/sh
 # Install the Debian packages that CFS needs. `test` adds the test tools, `guests` the container
-# tools for tests/guests, and `acceptance` the large programs of the acceptance tests. Prints
-# nothing if all are installed. Uses sudo when not root.
+# tools for tests/guests, and `acceptance` the large programs of the acceptance tests. `dist` adds
+# the packaging tools, and `cross` those for the other architecture. Prints nothing if all are
+# installed. Uses sudo when not root.
 set -eu
 packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 # The engine needs Rust 1.85, which Debian 12 packages under other names than later releases.
@@ -14,6 +15,13 @@ fi
 [ "${1:-}" = test ] && packages="$packages git make tar rsync acl attr ccache dbench e2fsprogs mount iproute2 nftables xfsprogs rclone restic s3cmd awscli s3fs"
 [ "${1:-}" = guests ] && packages="$packages git iproute2 mmdebstrap nftables systemd-container"
 case "${1:-}" in dist | guests | test) packages="$packages git openssl patchelf" ;; esac
+case "${1:-}" in dist | guests) packages="$packages rpm" ;; esac
+if [ "${1:-}" = cross ]; then
+  case $(uname -m) in
+    aarch64) packages="gcc-x86-64-linux-gnu libc6-dev-amd64-cross qemu-user" ;;
+    *) packages="gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user" ;;
+  esac
+fi
 [ "${1:-}" = lintian ] && packages=lintian
 [ "${1:-}" = acceptance ] && packages="podman postgresql runc stress-ng"
 [ "${1:-}" = test ] && packages="$packages chromium cpio"

@@ -3,11 +3,17 @@
 KEY ?= cosign.key
 # Only `make dist VERSION=1.4.0` sets it: the name is too common to take from the environment.
 VERSION :=
+# `make dist` builds for this machine, and `make release` for all.
+ARCHITECTURES :=
+release release-tools: ARCHITECTURES := amd64 arm64
 
 .PHONY: dist-tools release-tools actionlint seaweedfs dist lintian release publish download verify ci
 
 dist-tools: setup docs
 	@sh packaging/packages.sh dist
+	@[ -z "$(filter-out $(shell dpkg --print-architecture),$(ARCHITECTURES))" ] || \
+	  sh packaging/packages.sh cross
+	$(BIN)/python -m tools.dist --prepare --architectures $(ARCHITECTURES)
 
 release-tools: dist-tools
 	@sh packaging/conda-tool.sh cosign 3.0.4
@@ -22,14 +28,14 @@ seaweedfs: setup
 
 dist: dist-tools
 	rm -rf dist
-	$(BIN)/python -m tools.dist --version "$(VERSION)"
+	$(BIN)/python -m tools.dist --version "$(VERSION)" --architectures $(ARCHITECTURES)
 
 lintian:
 	@sh packaging/packages.sh lintian
 	lintian --allow-root --fail-on error,warning dist/*.deb
 
 release: release-tools
-	$(BIN)/python -m tools.release --key "$(KEY)"
+	$(BIN)/python -m tools.release --key "$(KEY)" --architectures $(ARCHITECTURES)
 
 publish:
 	gh release create --verify-tag --title "CFS $$TAG" --notes-file dist/RELEASE_NOTES.md \

@@ -27,7 +27,7 @@ def build_dist(directory: Path, *options: str | Path) -> Path:
 
 def build_package(directory: Path, version: str = "", source: Path = TOP) -> Path:
     """Build the Debian package of a tree, which has the files of `tools.dist.bundle.SOURCES`."""
-    build_dist(directory, "--deb-only", "--version", version, "--source", source)
+    build_dist(directory, "--only=deb", "--version", version, "--source", source)
     return next(directory.glob(f"cfs_{version or '*'}_*.deb"))
 
 

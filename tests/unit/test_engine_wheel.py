@@ -7,7 +7,7 @@ import sysconfig
 import pytest
 
 from cfs.net import native
-from tools.dist import engine, runtime
+from tools.dist import architecture, engine, runtime
 
 
 @pytest.mark.skipif(native.why_missing() is not None, reason="needs the native engine")
@@ -17,7 +17,7 @@ def test_the_wheel_has_the_engine_its_licences_and_the_version_of_the_release(tm
     (bundle / runtime.PACKAGES).symlink_to(sysconfig.get_path("platlib"))
     (bundle / "licenses").mkdir()
     (bundle / "licenses/rust-ring-1").write_text("a notice")
-    wheel = engine.build_wheel(bundle, "7.8.9", 1_700_000_000, tmp_path)
+    wheel = engine.build_wheel(bundle, architecture.native(), "7.8.9", 1_700_000_000, tmp_path)
     pip = [sys.executable, "-m", "pip", "install", "--no-index", "--target", target, wheel]
     subprocess.run(pip, check=True, capture_output=True)
     program = "import cfs_engine; print(cfs_engine.INTERFACE)"

@@ -6,11 +6,26 @@ import os
 import shutil
 import time
 import tomllib
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from cfs.core.releases import check_version
-from tools.dist import bundle, debian, engine, single_file
+from tools.dist import (
+    architecture,
+    bundle,
+    debian,
+    engine,
+    image,
+    rpm,
+    runtime,
+    single_file,
+    system_tree,
+)
+from tools.dist.architecture import Architecture
+from tools.dist.bundle import Bundle
 from tools.shell import git
+
+KINDS = ("deb", "rpm", "single-file", "image", "wheels")
 
 
 def declared_version(tree: Path) -> str:
@@ -18,29 +33,58 @@ def declared_version(tree: Path) -> str:
     return str(tomllib.loads((tree / "pyproject.toml").read_text())["project"]["version"])
 
 
-def build(
-    tree: Path, version: str, work: Path, out: Path, *, deb_only: bool = False, fast: bool = False
-) -> Path:
-    """Build a release's installable files, and return the directory tree that they package.
+def prepare(tree: Path, architectures: Sequence[Architecture]) -> None:
+    """Download and compile what builds need, so that they then work without a network."""
+    os.umask(0o022)
+    for target in dict.fromkeys([architecture.native(), *architectures]):
+        runtime.build(tree, target)
+        image.base_system(target)
+        if not target.is_native:
+            engine.cross_compile(target)
 
-    The files go into `out`. The bundle is built in `work`, which must be empty.
+
+def build(
+    tree: Path,
+    version: str,
+    work: Path,
+    out: Path,
+    architectures: Sequence[Architecture],
+    *,
+    kinds: Collection[str] = KINDS,
+    fast: bool = False,
+) -> list[Bundle]:
+    """Build a release's installable files, and return the bundle of each architecture.
+
+    The files go into `out`. The bundles are built in `work`, which must be empty.
     """
     os.umask(0o022)
     source = bundle.copy_source(tree, work / "source", check_version(version), _timestamp_s(tree))
-    root = work / "root"
-    bundled = root / debian.BUNDLE
-    bundled.parent.mkdir(parents=True)
     wheel = bundle.build_python_package(source, "wheel", work)
-    bundle.build(source, wheel, bundled)
-    files = [debian.build(source, root, work, fast=fast)]
-    if not deb_only:
-        files += [wheel, bundle.build_python_package(source, "sdist", work)]
-        files.append(engine.build_wheel(bundled, version, source.timestamp_s, work))
-        files.append(single_file.build(source, bundled, work, fast=fast))
+    packages = [module for kind, module in (("deb", debian), ("rpm", rpm)) if kind in kinds]
+    native = architecture.native()
+    bundles = {
+        target: bundle.build(source, wheel, target, work / target.name)
+        for target in dict.fromkeys([*architectures, *([native] if packages else [])])
+    }
+    system_files = system_tree.list_files(bundles[native]) if packages else []
+    chosen = [bundles[target] for target in dict.fromkeys(architectures)]
+    files = [wheel, bundle.build_python_package(source, "sdist", work)] if "wheels" in kinds else []
+    for built in chosen:
+        files += [module.build(source, built, system_files, work, fast=fast) for module in packages]
+        if "single-file" in kinds:
+            files.append(single_file.build(source, built, work, fast=fast))
+        if "image" in kinds:
+            files.append(image.build(source, built, work, fast=fast))
+        if "wheels" in kinds:
+            files.append(
+                engine.build_wheel(
+                    built.path, built.architecture, version, source.timestamp_s, work
+                )
+            )
     out.mkdir(parents=True, exist_ok=True)
     for file in files:
         shutil.move(file, out / file.name)
-    return bundled
+    return chosen
 
 
 def print_sizes(directory: Path) -> None:

@@ -1,7 +1,8 @@
 """Adds the native engine to a bundle with the licences of its crates, and packs its wheel.
 
-The engine is the one that `make setup` has installed in the running environment; nothing is
-compiled here. It changes with CFS, so it is not part of the cached runtime.
+For this machine, the engine is the one that `make setup` has installed in the running environment.
+For another architecture it is cross-compiled. It changes with CFS, so it is not part of the cached
+runtime.
 """
 
 from __future__ import annotations
@@ -9,47 +10,75 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
-import platform
 import re
 import shutil
+import sys
 import time
 import zipfile
 from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from tools.dist import runtime
+from tools.dist import cache, elf, runtime, sysroot, wheels
+from tools.dist.architecture import Architecture
 from tools.shell import TOP, BuildError, run
 
 CRATE_LIST = "crates.tsv"
 """A bundle's file with a line for each crate in the engine: name, version and licence."""
+_STANDARD_LIBRARY = "libstd-rust-web-dev"
 _NOTICE = re.compile(r"licen[cs]e|copying|copyright|notice", re.IGNORECASE)
 
 
-def copy_to(bundle: Path) -> bytes:
+def copy_to(bundle: Path, architecture: Architecture) -> bytes:
     """Copy the engine into a bundle, and return its shared object for the bundle's digest."""
     try:
         distribution = metadata.distribution("cfs-engine")
     except metadata.PackageNotFoundError:
         raise BuildError("the native engine is not installed; run 'make setup'") from None
     packages = bundle / runtime.PACKAGES
-    runtime.add_distribution(packages, distribution)
+    wheels.copy(distribution, packages)
+    [library] = packages.glob("cfs_engine/*.so")
+    if not architecture.is_native:
+        library.write_bytes(cross_compile(architecture))
+    elf.check(library.parent, architecture)
     [information] = packages.glob("cfs_engine-*.dist-info")
     # Both name the build directory, and maturin's list also has crates that are not linked in.
     (information / "direct_url.json").unlink(missing_ok=True)
     shutil.rmtree(information / "sboms", ignore_errors=True)
     runtime.compile_modules(bundle, f"{runtime.PACKAGES}/cfs_engine")
     lines = []
-    for crate in _linked_crates():
+    for crate in _linked_crates(architecture):
         lines.append(f"{crate['name']}\t{crate['version']}\t{crate['license'] or ''}\n")
         notices = bundle / "licenses" / f"rust-{crate['name']}-{crate['version']}"
         notices.write_bytes(_notices(crate))
     (bundle / CRATE_LIST).write_text("".join(lines))
-    [library] = packages.glob("cfs_engine/*.so")
     return library.read_bytes()
 
 
-def build_wheel(bundle: Path, version: str, timestamp_s: int, directory: Path) -> Path:
+def cross_compile(architecture: Architecture) -> bytes:
+    """Return the engine's shared object for another architecture. Cargo's files stay cached."""
+    # Only the standard library of exactly the compiler's version links.
+    version = run("dpkg-query", "--show", "--showformat=${Version}", _STANDARD_LIBRARY)
+    try:
+        system = sysroot.unpack(architecture, f"{_STANDARD_LIBRARY}={version}", dependencies=False)
+    except BuildError as error:
+        raise BuildError(f"{error}update the compiler with 'apt-get install rustc-web'") from None
+    with cache.locked(f"engine-{architecture.name}") as directory:
+        run(
+            "sh",
+            TOP / "engine/build.sh",
+            "cross",
+            sys.prefix,
+            architecture.machine,
+            system.root / "usr",
+            CARGO_TARGET_DIR=str(directory),
+        )
+        return (directory / _rust_target(architecture) / "release/libcfs_engine.so").read_bytes()
+
+
+def build_wheel(
+    bundle: Path, architecture: Architecture, version: str, timestamp_s: int, directory: Path
+) -> Path:
     """Pack a bundle's engine into a wheel, and return its path.
 
     The wheel has the version of the release, because pip skips one whose version is installed.
@@ -63,7 +92,7 @@ def build_wheel(bundle: Path, version: str, timestamp_s: int, directory: Path) -
     }
     [library] = (content for name, content in files.items() if name.endswith(".so"))
     glibc = max(map(int, re.findall(rb"\0GLIBC_2\.(\d+)", library)))
-    tag = f"cp311-abi3-manylinux_2_{glibc}_{platform.machine()}"
+    tag = f"cp311-abi3-manylinux_2_{glibc}_{architecture.machine}"
     information = f"cfs_engine-{version}.dist-info"
     [described] = packages.glob("cfs_engine-*.dist-info/METADATA")
     texts = {
@@ -88,12 +117,18 @@ def _digest(content: bytes) -> str:
     return base64.urlsafe_b64encode(hashlib.sha256(content).digest()).decode().rstrip("=")
 
 
-def _linked_crates() -> list[dict[str, Any]]:
+def _rust_target(architecture: Architecture) -> str:
+    return f"{architecture.machine}-unknown-linux-gnu"
+
+
+def _linked_crates(architecture: Architecture) -> list[dict[str, Any]]:
     """Return cargo's description of each crate that is compiled into the engine."""
-    description, *tree = run("sh", TOP / "engine/build.sh", "crates").splitlines()
+    command = ("sh", TOP / "engine/build.sh", "crates", sys.prefix, _rust_target(architecture))
+    description, *tree = run(*command).splitlines()
     linked = {tuple(line.split()[:2]) for line in tree}
     return [
-        crate for crate in json.loads(description)["packages"]
+        crate
+        for crate in json.loads(description)["packages"]
         if crate["source"] and (crate["name"], f"v{crate['version']}") in linked
     ]
 

@@ -1,9 +1,10 @@
-"""Writes the CycloneDX 1.6 bill of materials of a bundle, from the files that it contains.
+"""Writes the CycloneDX 1.6 bill of materials of a release, from the files that it contains.
 
 It lists the Debian packages that files were taken from, the Python distributions, and the libraries
 compiled into their wheels. Those come from a wheel's own bill of materials (PEP 770) if it has one,
 and from `_EMBEDDED` otherwise; the bundle itself lists the engine's crates. Every shared object is
-also listed with its hash. Generic tools report only the Python distributions.
+also listed with its hash, and every image with its digest and the packages of its base layer.
+Generic tools report only the Python distributions.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ import json
 import platform
 import re
 import uuid
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -21,42 +23,59 @@ from urllib.parse import quote
 from packaging.utils import canonicalize_name
 
 from cfs.fs.node.release import sha256_of
-from tools.dist import engine, runtime
-from tools.shell import BuildError, run
+from tools.dist import engine, image, oci, runtime
+from tools.dist.bundle import Bundle
+from tools.shell import BuildError
 
 Component = dict[str, Any]
-Probe = Callable[[Path], str]
+Probe = Callable[[Bundle], str]
 """A function that finds a library's version in a self-contained CFS installation."""
 
 
-def describe(bundle: Path) -> dict[str, Any]:
-    """Return the bill of materials as a JSON document."""
-    version = (bundle / "VERSION").read_text().strip()
+def describe(version: str, bundles: Sequence[Bundle], directory: Path) -> dict[str, Any]:
+    """Return the bill of materials as a JSON document. `directory` has the release's files."""
     product = _library("generic", "cfs", version) | {"type": "application"}
-    components = list(_debian_packages(bundle))
-    contains = {product["bom-ref"]: list(components)}
-    for distribution in sorted((bundle / runtime.PACKAGES).glob("*.dist-info")):
-        wheel = _wheel(distribution)
-        if wheel["name"] != "cfs":
-            embedded = list(_embedded(bundle, distribution, wheel["name"]))
-            contains[product["bom-ref"]].append(wheel)
-            contains[wheel["bom-ref"]] = embedded
-            components += [wheel, *embedded]
-    components += _shared_objects(bundle)
-    identity = f"{product['purl']}#{(bundle / 'BUILD').read_text()}"
+    components: list[Component] = []
+    contains: dict[str, set[str]] = defaultdict(set)
+
+    def add(whole: Component, parts: Iterable[Component]) -> None:
+        for part in parts:
+            components.append(part)
+            contains[whole["bom-ref"]].add(part["bom-ref"])
+
+    for bundle in bundles:
+        add(product, _debian_packages((bundle.path / runtime.DEBIAN_LIST).read_text()))
+        for distribution in sorted((bundle.path / runtime.PACKAGES).glob("*.dist-info")):
+            wheel = _wheel(distribution)
+            if wheel["name"] != "cfs":
+                add(product, [wheel])
+                add(wheel, _embedded(bundle, distribution, wheel["name"]))
+        container = _image(
+            directory / image.file_name(version, bundle.architecture), version, bundle
+        )
+        components += [container, *_shared_objects(bundle)]
+        contains[container["bom-ref"]].add(product["bom-ref"])
+        base = image.base_system(bundle.architecture).describe(image.BASE_PACKAGES)
+        add(container, _debian_packages(base))
+    unique = {part["bom-ref"]: part for part in components}
+    builds = [(bundle.path / "BUILD").read_text() for bundle in bundles]
     return {
         "bomFormat": "CycloneDX",
         "specVersion": "1.6",
-        "serialNumber": uuid.uuid5(uuid.NAMESPACE_URL, identity).urn,
+        "serialNumber": uuid.uuid5(uuid.NAMESPACE_URL, " ".join([*builds, *unique])).urn,
         "version": 1,
         "metadata": {"component": product},
-        "components": list({part["bom-ref"]: part for part in components}.values()),
+        "components": list(unique.values()),
         "dependencies": [
-            {"ref": whole, "dependsOn": sorted({part["bom-ref"] for part in parts})}
-            for whole, parts in contains.items()
-            if parts
+            {"ref": whole, "dependsOn": sorted(parts)} for whole, parts in contains.items()
         ],
     }
+
+
+def _image(path: Path, version: str, bundle: Bundle) -> Component:
+    qualifiers = f"?arch={bundle.architecture.name}&tag={version}"
+    component = _library("oci", "cfs", oci.manifest_digest(path), qualifiers)
+    return component | {"type": "container", "name": path.name, "version": version}
 
 
 def _library(kind: str, name: str, version: str, qualifiers: str = "") -> Component:
@@ -65,10 +84,10 @@ def _library(kind: str, name: str, version: str, qualifiers: str = "") -> Compon
     return component | ({"version": version} if version else {})
 
 
-def _debian_packages(bundle: Path) -> Iterator[Component]:
+def _debian_packages(listed: str) -> Iterator[Component]:
     system = platform.freedesktop_os_release()
     distro = f"{system['ID']}-{system.get('VERSION_ID', 'unstable')}"
-    for line in (bundle / runtime.DEBIAN_LIST).read_text().splitlines():
+    for line in listed.splitlines():
         name, version, architecture, source = line.split("\t")
         qualifiers = f"?arch={architecture}&distro={distro}&upstream={source}"
         yield _library(f"deb/{system['ID']}", name, version, qualifiers)
@@ -88,14 +107,14 @@ def _wheel(path: Path) -> Component:
     return component
 
 
-def _embedded(bundle: Path, distribution: Path, wheel: str) -> Iterator[Component]:
+def _embedded(bundle: Bundle, distribution: Path, wheel: str) -> Iterator[Component]:
     for path in sorted(distribution.glob("sboms/*.json")):
         for part in json.loads(path.read_text()).get("components", ()):
             component = _library("generic", part["name"], part.get("version", ""))
             component |= {key: part[key] for key in ("purl", "licenses", "hashes") if key in part}
             yield component | {"bom-ref": component["purl"]}
     if wheel == "cfs-engine":
-        yield from _crates(bundle)
+        yield from _crates(bundle.path)
     for name, probe in _EMBEDDED.get(wheel, {}).items():
         yield _library("generic", name, probe(bundle) if probe else "")
 
@@ -109,11 +128,12 @@ def _crates(bundle: Path) -> Iterator[Component]:
             yield _library("generic", "zstd", version.partition("+zstd.")[2])
 
 
-def _shared_objects(bundle: Path) -> Iterator[Component]:
-    for path in sorted([bundle / runtime.INTERPRETER, *bundle.rglob("*.so*")]):
-        name = str(path.relative_to(bundle))
+def _shared_objects(bundle: Bundle) -> Iterator[Component]:
+    for path in sorted([bundle.path / runtime.INTERPRETER, *bundle.path.rglob("*.so*")]):
+        name = str(path.relative_to(bundle.path))
+        reference = f"{bundle.architecture.name}/{name}"
         hashes = [{"alg": "SHA-256", "content": sha256_of(path)}]
-        yield {"type": "file", "bom-ref": name, "name": name, "hashes": hashes}
+        yield {"type": "file", "bom-ref": reference, "name": name, "hashes": hashes}
 
 
 def _reported(module: str, parts: str) -> Probe:
@@ -122,14 +142,14 @@ def _reported(module: str, parts: str) -> Probe:
     `parts` is an expression for the version's parts, with the module imported as `m`.
     """
     program = f"import {module} as m; print(*{parts}, sep='.')"
-    return lambda bundle: run(bundle / "bin/python", "-c", program).strip()
+    return lambda bundle: bundle.python("-c", program).strip()
 
 
 def _in_binary(files: str, prefix: bytes) -> Probe:
     """Read the version that follows a prefix in a binary."""
 
-    def probe(bundle: Path) -> str:
-        for path in (bundle / runtime.PACKAGES).glob(files):
+    def probe(bundle: Bundle) -> str:
+        for path in (bundle.path / runtime.PACKAGES).glob(files):
             if match := re.search(prefix + rb"(\d+\.\d+\.\d+)", path.read_bytes()):
                 return match[1].decode()
         raise BuildError(f"{files} contains no version; update _EMBEDDED in {__file__}")

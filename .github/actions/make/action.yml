@@ -17,7 +17,7 @@ runs:
       with:
         path: |
           .venv
-          ~/.cache/cfs/runtime
+          ~/.cache/cfs/dist
         key: bookworm-${{ runner.arch }}-${{ inputs.target }}-${{ hashFiles('*.lock', 'tests/*/*.lock', 'deploy/*.lock') }}
     - name: Cache the crates and the engine's build
       uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5

@@ -29,18 +29,21 @@ CHECKSUMS_BYTES_MAX = 1 << 20
 
 Both are read into memory before they are trusted.
 """
+KIND_FILE = Path("/usr/share/cfs/package")
+"""Holds `rpm` on a machine where the RPM is installed."""
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 _LINE = re.compile(r"([0-9a-f]{64}) [ *]([A-Za-z0-9][A-Za-z0-9._+~-]*)")
 
 
-def architecture() -> str:
-    """Return Debian's name for this machine's architecture."""
-    return _ARCHITECTURES.get(platform.machine(), platform.machine())
+def package_name(version: str, kind: str = "deb", machine: str = "") -> str:
+    """Return the file name of a version's package, of the kind "deb" or "rpm". Raises Refused.
 
-
-def package_name(version: str) -> str:
-    """Return the file name of a version's Debian package for this machine. Raises Refused."""
-    return f"cfs_{check_version(version)}_{architecture()}.deb"
+    `machine` is an architecture as uname(1) prints it, by default that of this machine.
+    """
+    machine = machine or platform.machine()
+    if kind == "rpm":
+        return f"cfs-{check_version(version)}-1.{machine}.rpm"
+    return f"cfs_{check_version(version)}_{_ARCHITECTURES.get(machine, machine)}.deb"
 
 
 def sha256_of(path: Path) -> str:

@@ -2,13 +2,13 @@
 
 import sys
 
-from tools.dist import engine, runtime
+from tools.dist import architecture, engine, runtime
 from tools.shell import TOP, run
 
 
 def test_the_engine_is_copied_with_its_crates_and_without_the_build_directory(tmp_path):
     (tmp_path / "licenses").mkdir()
-    assert engine.copy_to(tmp_path).startswith(b"\x7fELF")
+    assert engine.copy_to(tmp_path, architecture.native()).startswith(b"\x7fELF")
     run(
         sys.executable,
         "-S",
