@@ -46,11 +46,10 @@ def handles(
 
 
 class Served(msgspec.Struct, frozen=True, kw_only=True):
-    """An RPC method with its permitted callers and its local handler."""
+    """An RPC method with its local handler."""
 
     method: Method[Any, Any]
     name: str
-    callers: frozenset[str]
     handler: Handler | None
 
 
@@ -94,11 +93,5 @@ class Service:
         self.refused = refused
         self.level = level
         self.table: dict[int, Served] = {
-            m.number: Served(
-                method=m,
-                name=m.name,
-                callers=frozenset(str(role) for role in m.callers),
-                handler=handlers.get(m.name),
-            )
-            for m in METHODS
+            m.number: Served(method=m, name=m.name, handler=handlers.get(m.name)) for m in METHODS
         }

@@ -463,8 +463,9 @@ class Peer:
             served = self._service.table.get(header.method)
             if served is None:
                 raise Malformed(f"method {header.method} is unknown", reason="method")
-            if self.role not in served.callers:
-                self.denied = f"role {self.role} may not call {served.name}"
+            if not served.method.allows(self.role, self.scope):
+                caller = "a tenant" if self.role in served.method.callers else f"role {self.role}"
+                self.denied = f"{caller} may not call {served.name}"
                 raise Refused(self.denied, reason="role")
             if self._service.refused(self.serial):
                 raise Refused(f"certificate {self.serial:x} is revoked", reason="revoked")

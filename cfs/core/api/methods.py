@@ -6,13 +6,15 @@ To add a method, define its messages in this package, add a row here, and add it
 all services. A node closes the connection on an unknown method, so a new method needs a line in
 `cfs.core.levels.TABLE` and may be called only once the cluster map has that feature level.
 
-Authorisation uses the role in the caller's certificate and happens before the message is decoded.
-A method may be resent after a lost connection, unless its row says `idempotent=False`. Callers also
-check the server's role: only metadata nodes may speak for the root group.
+Authorisation uses the role and scope in the caller's certificate, and happens before the message is
+decoded. A method is denied to tenants unless its row has a `Tenants` rule that allows it. A method
+may be resent after a lost connection, unless its row says `idempotent=False`. Callers also check
+the server's role: only metadata nodes may speak for the root group.
 """
 
 from __future__ import annotations
 
+import enum
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -87,6 +89,16 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 
+class Tenants(enum.Enum):
+    """What a method offers to a tenant whose role may call it."""
+
+    DENIED = enum.auto()
+    OWN = enum.auto()
+    """The handler confines every caller to its scope, and tenants to less where necessary."""
+    SHARED = enum.auto()
+    """The method neither reads nor changes anything that belongs to a volume or another member."""
+
+
 class Method(str, Generic[RequestT, ReplyT]):  # noqa: SLOT000 - a str cannot have slots
     """The definition of one RPC method, which equals its name in tables and messages.
 
@@ -99,12 +111,20 @@ class Method(str, Generic[RequestT, ReplyT]):  # noqa: SLOT000 - a str cannot ha
     request: type[RequestT]
     reply: type[ReplyT]
     callers: frozenset[Role]
+    tenants: Tenants | None
+    """None denies the method too, but is only for those that no client or gateway may call."""
     idempotent: bool
     servers: frozenset[str]
     """The certificate roles that a server must have for its replies to this RPC to be trusted."""
 
+    def allows(self, role: str, scope: volumes.Scope) -> bool:
+        """Return whether a member may call the method."""
+        return role in self.callers and (not scope.tenant or self.tenants in _FOR_TENANTS)
+
 
 BY_NAME: dict[str, Method[Any, Any]] = {}
+_OWN, _SHARED, _DENIED = Tenants.OWN, Tenants.SHARED, Tenants.DENIED
+_FOR_TENANTS = (_OWN, _SHARED)
 
 
 class RaftMessages(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -174,6 +194,7 @@ def _row(
     request: type[RequestT],
     reply: type[ReplyT],
     callers: frozenset[Role],
+    tenants: Tenants | None = None,
     *,
     idempotent: bool = True,
 ) -> Method[RequestT, ReplyT]:
@@ -182,7 +203,7 @@ def _row(
     method: Method[RequestT, ReplyT] = Method(name)
     method.number, method.name = number, name
     method.request, method.reply = request, reply
-    method.callers, method.idempotent = callers, idempotent
+    method.callers, method.tenants, method.idempotent = callers, tenants, idempotent
     only_metas = name.startswith(_ANSWERED_BY_METAS)
     method.servers = frozenset({_META.value} if only_metas else (role.value for role in Role))
     BY_NAME[name] = method
@@ -197,31 +218,41 @@ _writers = _USERS | _metas
 _scrubbers = frozenset({_META, _STORAGE, _ADMIN})
 
 # root
-ROOT_MAP = _row(1, "root.map", root.GetMap, root.GetMapReply, _ANY | {Role.ENROL})
-ROOT_SESSION = _row(2, "root.session", root.NewSession, root.NewSessionReply, _READERS)
+ROOT_MAP = _row(1, "root.map", root.GetMap, root.GetMapReply, _ANY | {Role.ENROL}, _OWN)
+ROOT_SESSION = _row(2, "root.session", root.NewSession, root.NewSessionReply, _READERS, _SHARED)
 ROOT_KEYS = _row(
-    3, "root.keys", root.GetVolumeKeys, root.GetVolumeKeysReply, VOLUME_KEYS.receivers | _metas
+    3,
+    "root.keys",
+    root.GetVolumeKeys,
+    root.GetVolumeKeysReply,
+    VOLUME_KEYS.receivers | _metas,
+    _OWN,
 )
 ROOT_ENROL = _row(
     4, "root.enrol", root.Enrol, root.EnrolReply, frozenset({Role.ENROL}), idempotent=False
 )
-ROOT_SMB = _row(210, "root.smb", smb.Poll, smb.PollReply, SMB_SECRETS.receivers - _SITE)
-ROOT_RENEW = _row(5, "root.renew", root.RenewCertificate, root.EnrolReply, _ANY)
+ROOT_SMB = _row(210, "root.smb", smb.Poll, smb.PollReply, SMB_SECRETS.receivers - _SITE, _DENIED)
+ROOT_RENEW = _row(5, "root.renew", root.RenewCertificate, root.EnrolReply, _ANY, _SHARED)
 ROOT_HEARTBEAT = _row(6, "root.heartbeat", root.Heartbeat, root.HeartbeatReply, _NODES)
-ROOT_STATUS = _row(7, "root.status", root.GetStatus, root.Status, _ANY)
-ROOT_SPACE = _row(175, "root.space", _E, root.FreeSpace, _ANY)
+ROOT_STATUS = _row(7, "root.status", root.GetStatus, root.Status, _ANY, _OWN)
+ROOT_SPACE = _row(175, "root.space", _E, root.FreeSpace, _ANY, _OWN)
 ROOT_ADMIN = _row(8, "root.admin", root.Admin, root.AdminReply, _admins, idempotent=False)
 ROOT_AUDIT = _row(115, "root.audit", audit.Action, audit.Recorded, _NODES | {_ADMIN})
 ROOT_FINDINGS = _row(10, "root.findings", scrub.ReportFindings, _E, _NODES)
-ROOT_ROLLOUT = _row(215, "root.rollout", rollout.Report, rollout.Order, _NODES | _USERS)
+ROOT_ROLLOUT = _row(215, "root.rollout", rollout.Report, rollout.Order, _NODES | _USERS, _DENIED)
 ROOT_SNAPSHOTS = _row(
-    9, "root.snapshots", snapshots.GetSnapshots, snapshots.GetSnapshotsReply, _ANY
+    9, "root.snapshots", snapshots.GetSnapshots, snapshots.GetSnapshotsReply, _ANY, _OWN
 )
-ROOT_TAKE = _row(11, "root.take", trees.CloneTree, root.AdminReply, _USERS)
-ROOT_JOB = _row(12, "root.job", trees.GetJob, root.AdminReply, _USERS)
-ROOT_JOB_CONTROL = _row(13, "root.job_control", trees.ControlJob, root.AdminReply, _USERS)
+ROOT_TAKE = _row(11, "root.take", trees.CloneTree, root.AdminReply, _USERS, _OWN)
+ROOT_JOB = _row(12, "root.job", trees.GetJob, root.AdminReply, _USERS, _OWN)
+ROOT_JOB_CONTROL = _row(13, "root.job_control", trees.ControlJob, root.AdminReply, _USERS, _OWN)
 ROOT_WEB = _row(
-    14, "root.web", root.MakeWebCertificate, root.WebCertificate, HTTPS_CERTIFICATES.receivers
+    14,
+    "root.web",
+    root.MakeWebCertificate,
+    root.WebCertificate,
+    HTTPS_CERTIFICATES.receivers,
+    _DENIED,
 )
 ROOT_VOLUMES = _row(250, "root.volumes", _E, volumes.Volumes, _NODES | {_ADMIN, Role.SITE})
 RAFT_DISCARD = _row(195, "raft.discard", DiscardReplica, _E, _metas)
@@ -230,25 +261,25 @@ ROOT_MASTER = _row(
 )
 
 # metadata
-META_MUTATE = _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _READERS)
-META_LOOKUP = _row(21, "meta.lookup", meta.Lookup, meta.LookupReply, _READERS)
-META_GETATTR = _row(22, "meta.getattr", meta.GetAttr, meta.GetAttrReply, _READERS)
-META_READDIR = _row(23, "meta.readdir", meta.ReadDir, meta.ReadDirReply, _READERS)
-META_LAYOUT = _row(24, "meta.layout", meta.Layout, meta.LayoutReply, _READERS)
-META_LAYOUTS = _row(33, "meta.layouts", layout.Layouts, layout.LayoutsReply, _READERS)
-META_ACCESSED = _row(34, "meta.accessed", access_times.Accessed, _E, _USERS)
-META_GETXATTR = _row(25, "meta.getxattr", meta.GetXattr, meta.XattrReply, _READERS)
-META_LISTXATTR = _row(26, "meta.listxattr", meta.ListXattr, meta.XattrReply, _READERS)
-META_STATFS = _row(27, "meta.statfs", meta.StatFs, meta.StatFsReply, _READERS)
-META_GETLOCK = _row(28, "meta.getlock", meta.GetLock, meta.GetLockReply, _READERS)
-META_LOCKWAIT = _row(29, "meta.lockwait", meta.LockWait, meta.LockWaitReply, _READERS)
-META_SESSION = _row(30, "meta.session", meta.OpenSession, meta.OpenSessionReply, _READERS)
-META_RENEW = _row(31, "meta.renew", meta.Renew, meta.RenewReply, _READERS)
+META_MUTATE = _row(20, "meta.mutate", meta.Mutate, meta.MutateReply, _READERS, _OWN)
+META_LOOKUP = _row(21, "meta.lookup", meta.Lookup, meta.LookupReply, _READERS, _OWN)
+META_GETATTR = _row(22, "meta.getattr", meta.GetAttr, meta.GetAttrReply, _READERS, _OWN)
+META_READDIR = _row(23, "meta.readdir", meta.ReadDir, meta.ReadDirReply, _READERS, _OWN)
+META_LAYOUT = _row(24, "meta.layout", meta.Layout, meta.LayoutReply, _READERS, _OWN)
+META_LAYOUTS = _row(33, "meta.layouts", layout.Layouts, layout.LayoutsReply, _READERS, _OWN)
+META_ACCESSED = _row(34, "meta.accessed", access_times.Accessed, _E, _USERS, _OWN)
+META_GETXATTR = _row(25, "meta.getxattr", meta.GetXattr, meta.XattrReply, _READERS, _OWN)
+META_LISTXATTR = _row(26, "meta.listxattr", meta.ListXattr, meta.XattrReply, _READERS, _OWN)
+META_STATFS = _row(27, "meta.statfs", meta.StatFs, meta.StatFsReply, _READERS, _OWN)
+META_GETLOCK = _row(28, "meta.getlock", meta.GetLock, meta.GetLockReply, _READERS, _OWN)
+META_LOCKWAIT = _row(29, "meta.lockwait", meta.LockWait, meta.LockWaitReply, _READERS, _OWN)
+META_SESSION = _row(30, "meta.session", meta.OpenSession, meta.OpenSessionReply, _READERS, _OWN)
+META_RENEW = _row(31, "meta.renew", meta.Renew, meta.RenewReply, _READERS, _OWN)
 META_HOLDERS = _row(
     32, "meta.holders", insight.GetHolders, insight.GetHoldersReply, _metas | _admins
 )
 META_CONTENDED = _row(228, "meta.contended", insight.GetContended, insight.Contended, _metas)
-META_JOURNAL = _row(35, "meta.journal", journal.JournalRecord, journal.RecordKept, _writers)
+META_JOURNAL = _row(35, "meta.journal", journal.JournalRecord, journal.RecordKept, _writers, _OWN)
 
 # between meta nodes
 RAFT_MESSAGES = _row(40, "raft.messages", RaftMessages, _E, _metas)
@@ -262,30 +293,47 @@ META_EXPORT = _row(46, "meta.export", insight.ExportState, insight.ExportStateRe
 META_COLLECT = _row(47, "meta.collect", journal.Collect, journal.Collected, _metas)
 META_REPLAY = _row(48, "meta.replay", journal.ReplayAll, _E, _metas)
 META_SNAPSHOT = _row(52, "meta.snapshot", snapshots.RunStage, _E, _metas)
-META_CHANGED = _row(168, "meta.changed", snapshots.GetChanged, snapshots.Changed, _READERS)
-META_NAMES = _row(169, "meta.names", snapshots.FindNames, snapshots.FoundNames, _READERS)
+META_CHANGED = _row(168, "meta.changed", snapshots.GetChanged, snapshots.Changed, _READERS, _OWN)
+META_NAMES = _row(169, "meta.names", snapshots.FindNames, snapshots.FoundNames, _READERS, _OWN)
 META_CHECK_ENTRIES = _row(
-    187, "meta.check_entries", entry_checks.CheckEntries, entry_checks.OutdatedEntries, _READERS
+    187,
+    "meta.check_entries",
+    entry_checks.CheckEntries,
+    entry_checks.OutdatedEntries,
+    _READERS,
+    _OWN,
 )
 META_ENTRY_CHANGES = _row(
-    227, "meta.entry_changes", entry_changes.GetEntryChanges, entry_changes.EntryChanges, _READERS
+    227,
+    "meta.entry_changes",
+    entry_changes.GetEntryChanges,
+    entry_changes.EntryChanges,
+    _READERS,
+    _OWN,
 )
 META_COMPARE_ENTRIES = _row(
-    170, "meta.compare_entries", snapshots.CompareEntries, snapshots.ChangedEntries, _READERS
+    170, "meta.compare_entries", snapshots.CompareEntries, snapshots.ChangedEntries, _READERS, _OWN
 )
-META_TRASH = _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS)
-META_PURGE = _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS)
-META_FIND_TRASH = _row(131, "meta.find_trash", trash.FindTrash, trash.FindTrashReply, _READERS)
+META_TRASH = _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS, _OWN)
+META_PURGE = _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS, _OWN)
+META_FIND_TRASH = _row(
+    131, "meta.find_trash", trash.FindTrash, trash.FindTrashReply, _READERS, _OWN
+)
 META_SORTED_NAMES = _row(
-    132, "meta.sorted_names", sorted_names.SortedNames, sorted_names.SortedNamesReply, _READERS
+    132,
+    "meta.sorted_names",
+    sorted_names.SortedNames,
+    sorted_names.SortedNamesReply,
+    _READERS,
+    _OWN,
 )
-META_LIMITS = _row(55, "meta.limits", quota.GetLimits, quota.GetLimitsReply, _READERS)
+META_LIMITS = _row(55, "meta.limits", quota.GetLimits, quota.GetLimitsReply, _READERS, _OWN)
 ROOT_ROOM = _row(56, "root.room", quota.RequestQuota, quota.RequestQuotaReply, _metas)
-ROOT_QUOTA = _row(57, "root.quota", quota.GetQuota, quota.GetQuotaReply, _READERS)
+ROOT_QUOTA = _row(57, "root.quota", quota.GetQuota, quota.GetQuotaReply, _READERS, _OWN)
 
 # storage
-STORE_PUT = _row(60, "store.put", store.PutFragment, _E, _writers | {_STORAGE})
-STORE_GET = _row(61, "store.get", store.GetFragment, store.FragmentInfo, _ANY)
+STORE_PUT = _row(60, "store.put", store.PutFragment, _E, _writers | {_STORAGE}, _OWN)
+STORE_GET = _row(61, "store.get", store.GetFragment, store.FragmentInfo, _ANY, _OWN)
 STORE_DELETE = _row(62, "store.delete", store.DeleteSegments, _E, _metas)
 STORE_LIST = _row(
     63,
@@ -294,9 +342,9 @@ STORE_LIST = _row(
     store.ListFragmentsReply,
     frozenset({_META, _STORAGE, _ADMIN}),
 )
-STORE_FIND = _row(64, "store.find", store.FindChunks, store.FindChunksReply, _writers)
-STORE_PUBLISH = _row(65, "store.publish", store.PublishChunks, _E, _writers)
-STORE_STAT = _row(66, "store.stat", meta.Empty, store.StoreStat, _ANY)
+STORE_FIND = _row(64, "store.find", store.FindChunks, store.FindChunksReply, _writers, _OWN)
+STORE_PUBLISH = _row(65, "store.publish", store.PublishChunks, _E, _writers, _OWN)
+STORE_STAT = _row(66, "store.stat", meta.Empty, store.StoreStat, _ANY, _DENIED)
 STORE_VERIFY = _row(67, "store.verify", scrub.VerifyFragments, scrub.VerifyReply, _scrubbers)
 STORE_PROVE = _row(68, "store.prove", scrub.VerifyStripes, scrub.VerifyStripesReply, _scrubbers)
 STORE_ENTRIES = _row(69, "store.entries", scrub.ListEntries, scrub.ListEntriesReply, _scrubbers)
@@ -313,7 +361,7 @@ NODE_CRASH = _row(225, "node.crash", drills.Crash, _E, _admins)
 
 # tiering
 ROOT_TIER = _row(145, "root.tier", _E, tier.TierConfig, TIER_KEY.receivers)
-STORE_TIER_READ = _row(146, "store.tier_read", tier.ReadTiered, _E, _ANY)
+STORE_TIER_READ = _row(146, "store.tier_read", tier.ReadTiered, _E, _ANY, _OWN)
 STORE_TIER_POLL = _row(147, "store.tier_poll", tier.AtRevision, tier.Polled, _metas)
 STORE_TIER_FENCE = _row(148, "store.tier_fence", tier.AtRevision, _E, _metas)
 STORE_TIER_PROBE = _row(149, "store.tier_probe", tier.AtRevision, _E, _metas)
@@ -329,8 +377,10 @@ STORE_TIER_RECALL = _row(158, "store.tier_recall", tier.Transfer, _E, _metas)
 STORE_TIER_RESTORE = _row(159, "store.tier_restore", tier.Restore, _E, frozenset({_STORAGE}))
 
 # gateways
-ROOT_GATEWAY = _row(200, "root.gateway", gateways.GatewayHeartbeat, gateways.GatewayOrders, _USERS)
-META_RECEIPT = _row(201, "meta.receipt", gateways.GetReceipt, gateways.Receipt, _USERS)
+ROOT_GATEWAY = _row(
+    200, "root.gateway", gateways.GatewayHeartbeat, gateways.GatewayOrders, _USERS, _DENIED
+)
+META_RECEIPT = _row(201, "meta.receipt", gateways.GetReceipt, gateways.Receipt, _USERS, _DENIED)
 
 # full backups
 META_RECORDS = _row(160, "meta.records", backup.ReadRecords, backup.RecordPage, _metas | _admins)
