@@ -26,7 +26,7 @@ from cfs.core import levels
 from cfs.core.api.meta import Attr, Caller, Protect
 from cfs.core.api.protection import PROTECTION_LEVEL, UNPROTECTED, Protection, Retention
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ALL_VOLUMES, ROOT_INO
 from cfs.core.meta import protection
 from cfs.fs.client.client import Client
 from cfs.fs.client.names import Names
@@ -105,6 +105,8 @@ class Protections:
         """
         while directory != ROOT_INO:
             attr = await self._names.getattr(directory)
+            if attr.volume == ALL_VOLUMES:
+                return
             if attr.protection is None or not attr.protection.anchored:
                 attr = await self._send(Protect(ino=directory, anchor=True), "Object Lock")
             if directory == top:

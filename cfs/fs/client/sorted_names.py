@@ -5,7 +5,8 @@ from __future__ import annotations
 from cfs.core import levels
 from cfs.core.api.methods import META_SORTED_NAMES
 from cfs.core.api.sorted_names import SortedNames, SortedNamesReply
-from cfs.core.ids import Ino, shard_of
+from cfs.core.api.volumes import DIRECTORY as VOLUMES_DIRECTORY
+from cfs.core.ids import ROOT_INO, Ino, shard_of
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.numbers import SNAPSHOT_BIT
@@ -32,4 +33,7 @@ async def sorted_page(
     )
     if reply.entries is None:
         return None
-    return [Listed(*entry, cookie=0, attr=None) for entry in reply.entries], reply.next
+    page = [Listed(*entry, cookie=0, attr=None) for entry in reply.entries]
+    if ino == ROOT_INO and client.router.has_volumes():
+        page = [listed for listed in page if listed.name != VOLUMES_DIRECTORY]
+    return page, reply.next

@@ -253,6 +253,7 @@ async def serve_s3(
     async def groups(key: Key) -> tuple[int, ...] | None:
         return await process.threads.run(current_groups, key.user, key.uid)
 
+    files.client.reaches_volumes = False  # no key or bucket path leads from one volume to another
     access = AccessTable(fetch, groups)
     gateway = Gateway(
         files=files,

@@ -19,6 +19,7 @@ from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT, identity
+from cfs.fs.client.trash import TRASH
 from cfs.fs.gateway.nfs import handles
 from cfs.fs.gateway.nfs.groups import Groups
 from cfs.fs.gateway.read_only import refuse_change
@@ -152,6 +153,9 @@ class ExportTable:
                 raise
             raise FsError(errno.ESTALE) from None
         if not attr.nlink or handles.generation_of(attr) != handle.generation:
+            raise FsError(errno.ESTALE)
+        # Members of the default volume have its key, and can sign a handle for any inode.
+        if attr.volume or handle.ino == TRASH:
             raise FsError(errno.ESTALE)
         return Target(attr, export, fsid, caller)
 

@@ -14,7 +14,9 @@ from collections.abc import Awaitable
 from typing import TypeVar
 
 from cfs.core.api.meta import Attr, Caller
+from cfs.core.api.volumes import DIRECTORY as VOLUMES_DIRECTORY
 from cfs.core.errors import FsError
+from cfs.core.ids import ROOT_INO
 from cfs.core.meta import access
 from cfs.core.meta.entries import DOTS
 from cfs.fs.client.files import Files
@@ -58,7 +60,8 @@ class Names:
         try:
             return await self._make(call.fingerprint(), parent, name, stat.S_IFREG, new)
         except FsError as error:
-            if how == _GUARDED or error.errno != errno.EEXIST:
+            is_hidden = (parent.attr.ino, name) == (ROOT_INO, VOLUMES_DIRECTORY)
+            if how == _GUARDED or error.errno != errno.EEXIST or is_hidden:
                 raise
         try:
             attr = await child(self._files, parent.export.ino, parent.attr, name, parent.caller)

@@ -55,6 +55,7 @@ class NfsService:
     ) -> None:
         assert not files.client.limits.delegate
         files.client.ownership.losses.are_final = False
+        files.client.reaches_volumes = False  # no name leads from one volume to another
         self.meter: RequestMeter[str] = RequestMeter()
         self.serving = False
         self._worker = Worker("nfs", has_problem=True)

@@ -96,6 +96,7 @@ class SmbService:
         self._address_in_cluster = ""
         self._start_error = ""
         self._resigns_until = -math.inf
+        files.client.reaches_volumes = False  # no name or link leads from one volume to another
         files.restrict_links(check_target)
         files.name_snapshots(
             lambda snapshots: names_by_time(
