@@ -26,6 +26,7 @@ bucket_settings what copies and restores do with a bucket's S3 settings
 trees           starts and controls cluster jobs on whole trees
 tree_copy       clones or restores a tree by reference
 tree_undo       removes the work of an unfinished `tree_copy`
+tree_removal    deletes everything below a directory
 source_check    keeps a restore from replacing a file with unreadable data
 put_back        decides what an aborted restore puts back from its undo snapshot
 entry_copier    copies and removes single entries for `tree_copy`
