@@ -168,7 +168,10 @@ def needed(message: Any) -> int:
         for name, default, since in additions.later:
             if getattr(message, name) != default:
                 level = max(level, since)
-        return max(level, needed(msgspec.structs.astuple(message))) if additions.inside else level
+        if not additions.inside:
+            return level
+        fields = msgspec.structs.astuple(message)
+        return max(level, needed(fields[: len(fields) - additions.trailing_defaults(message)]))
     if isinstance(message, dict):
         message = tuple(message.values())
     if isinstance(message, (tuple, list)):

@@ -81,7 +81,7 @@ def test_a_client_of_all_volumes_writes_with_each_volume_s_key(cluster, mounts):
     def stored():
         return sum(n["heartbeat"]["store"]["sealed_bytes"] for n in storage(cluster))
 
-    # One copy for each volume: the twin is deduplicated, whoever wrote the first.
+    # One copy for each volume: the twin is deduplicated against the other client's file.
     until(lambda: stored() // MIB == 6, seconds=20, what=lambda: f"{stored()} bytes are stored")
     (mounts["blue"] / "large").unlink()
 

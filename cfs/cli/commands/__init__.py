@@ -60,6 +60,7 @@ trash             trash, undelete
 umount            umount
 up                up
 upgrade           admin upgrade
+volume            volume
 warmup            warmup
 webhook           admin webhook
 """

@@ -28,6 +28,8 @@ _NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?")
 class Scope(msgspec.Struct, frozen=True, array_like=True):
     """The volumes that a member may reach."""
 
+    LEVEL: ClassVar[int] = levels.VOLUMES
+
     volume: int = DEFAULT_VOLUME
     """The number of one volume, or `ALL_VOLUMES`."""
     tenant: bool = False
@@ -55,6 +57,8 @@ class Phase(enum.StrEnum):
 
 class Limits(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The load that a volume's tenants may cause together; 0 means unlimited."""
+
+    LEVEL: ClassVar[int] = levels.VOLUMES
 
     operations_per_s: int = 0
     bytes_per_s: int = 0

@@ -1,4 +1,4 @@
-"""The rules that keep every link and every extent within one volume, whoever the caller is."""
+"""The rules that keep every link and every extent within one volume, for any caller."""
 
 from __future__ import annotations
 

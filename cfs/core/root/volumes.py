@@ -78,7 +78,7 @@ def put(kv: Writer, volume: Volume) -> None:
 
 
 def announce(kv: Writer) -> None:
-    """Tell all members, through the cluster map, that volumes or their keys have changed."""
+    """Record in the cluster map that volumes or their keys have changed."""
     records.bump(kv, volume_epoch=get_counters(kv).volume_epoch + 1)
 
 

@@ -182,7 +182,7 @@ def _end_active(
 class _Reader:
     """Reads one of a disk's append-only data files during recovery.
 
-    With `stored`, it reads the volume log in large windows that bypass the page cache.
+    With `stored`, it reads the fragment log in large windows that bypass the page cache.
 
     With `tolerant` an unreadable block reads as 0xff: no record, no hole.
     """

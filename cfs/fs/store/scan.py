@@ -31,7 +31,7 @@ _ZEROES = bytes(_CHUNK_BYTES)
 Read = Callable[[int, int], bytes]
 """A function that reads `(offset, length)` from a disk's append-only data file.
 
-A read is short only at the end of the volume log.
+A read is short only at the end of the fragment log.
 """
 
 

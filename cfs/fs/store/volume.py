@@ -1,4 +1,6 @@
-"""The fragment log of one disk: numbered append-only files (volume logs) of records.
+"""The fragment log of one disk: numbered append-only files of records.
+
+This package calls such a file a volume. It is unrelated to the volumes of tenants.
 
 Owns the files `NNNNNNNN.volume` of a directory: which one takes appends (always the highest
 number), when the next begins, and how a failed append is undone. What a record means is the
@@ -67,7 +69,7 @@ class _Run:
 
 
 class VolumeLog:
-    """The append-only files (volume logs) in which one disk stores its fragments."""
+    """The append-only files in which one disk stores its fragments."""
 
     def __init__(
         self, directory: Directory, disk_id: bytes, *, volume_bytes_max: int = VOLUME_BYTES_MAX

@@ -129,7 +129,9 @@ def test_the_feature_level_only_rises_and_is_not_stored_at_its_default() -> None
     first = root.kv.get(records.COUNTERS_KEY)
     assert root.map.level == 1
     assert first is not None
-    assert len(msgspec.msgpack.decode(first[1:])) == len(records.Counters.__struct_fields__) - 1
+    assert len(msgspec.msgpack.decode(first[1:])) == records.Counters.__struct_fields__.index(
+        "level"
+    )
     epoch = root.map.epoch
     assert [root.do(c.SetLevel(level=2)), root.do(c.SetLevel(level=1))] == [2, 2]
     assert (root.map.level, root.map.epoch) == (2, epoch + 2)
