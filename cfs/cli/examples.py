@@ -521,13 +521,15 @@ cfs site throttle none
 cfs snapshot create nightly
 # Snapshot one directory tree
 cfs snapshot create before-upgrade /cfs/home
+# Snapshot a volume
+cfs snapshot create monday --volume physics
 # Delete one snapshot
 cfs snapshot delete before-upgrade
 # Compare a snapshot with the live tree
 cfs snapshot diff /cfs/home before-upgrade
 # Compare two snapshots
 cfs snapshot diff /cfs/home monday tuesday
-# List all snapshots and schedules
+# List the snapshots and schedules of the default volume
 cfs snapshot list
 # List those that cover any part of /cfs/home
 cfs snapshot list /cfs/home

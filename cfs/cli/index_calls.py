@@ -17,6 +17,7 @@ from cfs.cli.mounted import path_inside
 from cfs.cli.output.report import json_requested
 from cfs.core.api import admin
 from cfs.core.api.reports import BUILDING, QUERY_S_MAX, ROWS_MAX, Consumers, Rows
+from cfs.core.api.volumes import check_name, path_of
 from cfs.core.errors import Refused
 from cfs.fs.display.escaping import stored_path
 from cfs.fs.node.quantity import ConfigurationError, parse_age, parse_duration
@@ -60,8 +61,10 @@ def pages(directory: Path, first: Rows) -> Iterator[tuple[tuple[Any, ...], ...]]
         yield call_admin(directory, admin.QueryPage(result_id=first.result_id, page=page)).rows
 
 
-def tree_path(path: Path) -> str:
-    """Return a directory argument as the index spells it."""
+def tree_path(path: Path, volume: str | None = None) -> str:
+    """Return a directory argument as the index spells it. With a volume, `/` is its root."""
+    if volume is not None and path == ROOT:
+        return path_of(check_name(volume))
     return stored_path(path_inside(path))
 
 

@@ -17,11 +17,12 @@ from cfs.fs.trash.undelete import wait_for_job
 def place_of(path: Path) -> Place:
     """Return the place of a path on a mount; the path need not exist. Raises Refused."""
     mounted = locate(path)
-    return Place(MountCalls(mounted.root), mounted.inside)
+    root, inside = mounted.in_volume()
+    return Place(MountCalls(root), inside)
 
 
 class MountCalls:
-    """The file system as this process sees it through one mount."""
+    """The file system as this process sees it through one mount, from the root of one volume."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -71,7 +72,7 @@ class MountCalls:
         mount = MountControl(target.parent if name else target, parent)
         request = ControlRequest(
             handle=handle_of(source),
-            source=os.fsencode(source.relative_to(self.root)),
+            source=os.fsencode(locate(source).served),
             name=os.fsencode(name),
             path=stored_path(destination),
             restore=True,

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cfs.core.api.snapshots import PATH_XATTR, ROOT_PREFIX
+from cfs.core.api.volumes import DEFAULT_NAME, path_of, split_path
 from cfs.core.errors import Refused
 from cfs.fs.client.numbers import inode_of
 from cfs.fs.display.escaping import stored_path
@@ -29,7 +30,7 @@ class MountedPath:
     bind_root: str = "/"
     """For a bind mount, the directory of the original mount that it exposes."""
     subdirectory: str = ""
-    """The CFS subdirectory mounted with `cfs mount --subdir`, disregarding any bind mount."""
+    """The mounted volume or `--subdir`, as a CFS path, disregarding any bind mount."""
 
     @property
     def inside(self) -> str:
@@ -44,6 +45,17 @@ class MountedPath:
     def at(self, inside: str) -> Path:
         """Return the local path at which this mount exposes a CFS path."""
         return self.root / os.path.relpath(inside, _path(self.subdirectory, self.bind_root))
+
+    def in_volume(self) -> tuple[Path, str]:
+        """Return the local path of the root of this path's volume, and the path from there.
+
+        If the mount shows only a part of the volume, they are its own root and `inside`.
+        """
+        name, below = split_path(self.inside)
+        top = self.at(path_of(name))
+        if name != DEFAULT_NAME and ".." not in top.parts and os.path.lexists(top / TRASH):
+            return top, below
+        return self.root, self.inside
 
 
 def _path(*parts: str) -> str:
@@ -67,6 +79,13 @@ def locate(path: Path) -> MountedPath:
         )
     subdirectory = mount.source.partition("/")[2]
     return MountedPath(path=inside, root=root, bind_root=mount.root, subdirectory=subdirectory)
+
+
+def is_mounted(path: Path) -> bool:
+    """Return whether a path is on a CFS mount."""
+    with contextlib.suppress(Refused):
+        return bool(locate(path))
+    return False
 
 
 def path_inside(path: Path) -> str:
@@ -114,7 +133,7 @@ def in_snapshot(place: MountedPath, name: str) -> Path:
 
     Raises Refused.
     """
-    ancestor = place.path
+    ancestor, (root, inside) = place.path, place.in_volume()
     while True:
         if ancestor.is_dir() and not ancestor.is_symlink():
             snapshot = ancestor / SNAPSHOTS / name
@@ -122,13 +141,15 @@ def in_snapshot(place: MountedPath, name: str) -> Path:
                 candidate = snapshot / place.path.relative_to(ancestor)
                 if os.path.lexists(candidate):
                     return candidate
+                if ancestor == root:  # one of the whole file system may have the same name
+                    break
         if ancestor == place.root:
             break
         ancestor = ancestor.parent
-    trash = place.root / TRASH
-    candidate = trash / f"{ROOT_PREFIX}{name}{place.inside}"
+    trash = root / TRASH
+    candidate = trash / f"{ROOT_PREFIX}{name}{inside}"
     with contextlib.suppress(OSError):
         top = os.getxattr(trash, PATH_XATTR + name).decode()
-        if Path(stored_path(place.inside)).is_relative_to(top) and os.path.lexists(candidate):
+        if Path(stored_path(inside)).is_relative_to(top) and os.path.lexists(candidate):
             return candidate
     raise Refused(f"the snapshot {name} does not contain {place.inside}; see 'cfs snapshot list'")

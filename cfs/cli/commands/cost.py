@@ -52,7 +52,7 @@ def cost(
     as_csv: Csv = False,
     as_json: Json = False,
 ) -> None:
-    """Show what the cluster costs, by user and directory.
+    """Show what the cluster costs, by volume, user and directory.
 
     The report also shows the budgets, and what deduplication and compression save. A path narrows
     the lists of users and directories.
@@ -190,6 +190,7 @@ def _toml(table: Prices | Budget) -> str:
 def _sections(result: CostReport) -> Iterator[tuple[str, tuple[CostRow, ...]]]:
     yield "component", result.components
     yield "saving", result.savings
+    yield "volume", result.volumes
     yield "user", tuple(replace(row, name=user_name(row.name)) for row in result.users)
     yield "directory", result.directories
 

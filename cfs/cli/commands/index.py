@@ -47,6 +47,7 @@ TYPES = {
     "c": "character",
 }
 User = Annotated[str | None, typer.Option(help="Only files of this user (name or uid).")]
+Volume = Annotated[str | None, typer.Option(help="Only files of this volume, such as default.")]
 Letter = Literal["f", "d", "l", "p", "s", "b", "c"]
 
 app = typer.Typer()
@@ -82,6 +83,7 @@ def query(
 def top_users(
     path: Tree = ROOT,
     *,
+    volume: Volume = None,
     limit: Limit = 20,
     timeout: Timeout = "1m",
     directory: Directory = ADMIN,
@@ -93,7 +95,12 @@ def top_users(
     The figures are those of du, before deduplication and compression, and come from the index.
     """
     one_format(csv=as_csv, json=as_json)
-    request = admin.TopUsers(path=tree_path(path), limit=limit, timeout_s=timeout_s(timeout))
+    request = admin.TopUsers(
+        path=tree_path(path, volume),
+        limit=limit,
+        where=Filter(volume=volume),
+        timeout_s=timeout_s(timeout),
+    )
     _print_ranking(ask(directory, request), "user", user_name, as_csv=as_csv, as_json=as_json)
 
 
@@ -105,6 +112,7 @@ def top_dirs(
         int, typer.Option(min=1, max=2048, help="Rank the directories this many levels down.")
     ] = 1,
     user: User = None,
+    volume: Volume = None,
     limit: Limit = 20,
     timeout: Timeout = "1m",
     directory: Directory = ADMIN,
@@ -117,10 +125,10 @@ def top_dirs(
     """
     one_format(csv=as_csv, json=as_json)
     request = admin.TopDirs(
-        path=tree_path(path),
+        path=tree_path(path, volume),
         depth=depth,
         limit=limit,
-        where=Filter(uid=account_id(user)),
+        where=Filter(uid=account_id(user), volume=volume),
         timeout_s=timeout_s(timeout),
     )
     _print_ranking(ask(directory, request), "directory", str, as_csv=as_csv, as_json=as_json)
@@ -134,6 +142,7 @@ def find(
     kind: Annotated[Letter | None, typer.Option("--type", help="A file type, as in find.")] = None,
     user: User = None,
     group: Annotated[str | None, typer.Option(help="Only files of this group.")] = None,
+    volume: Volume = None,
     larger: Annotated[str | None, typer.Option(help="Larger than this size.")] = None,
     smaller: Annotated[str | None, typer.Option(help="Smaller than this size.")] = None,
     older: Annotated[
@@ -164,13 +173,14 @@ def find(
         type=TYPES[kind] if kind else None,
         uid=account_id(user),
         gid=account_id(group, group=True),
+        volume=volume,
         larger=_number(larger, parse_size),
         smaller=_number(smaller, parse_size),
         older_s=age_s(older),
         newer_s=age_s(newer),
     )
     request = admin.Find(
-        path=tree_path(path),
+        path=tree_path(path, volume),
         where=where,
         limit=limit and min(limit, NUMBER_MAX),
         timeout_s=timeout_s(timeout),
@@ -194,6 +204,7 @@ def stale(
         str, typer.Option(help="Neither read nor modified for this long (6mo) or since a date.")
     ] = "1y",
     user: User = None,
+    volume: Volume = None,
     limit: Annotated[int, typer.Option(min=0, help="The number of files; 0 lists all.")] = 20,
     timeout: Timeout = "1m",
     directory: Directory = ADMIN,
@@ -206,8 +217,8 @@ def stale(
     delete anything.
     """
     one_format(csv=as_csv, json=as_json)
-    where = Filter(type="file", uid=account_id(user), unused_s=age_s(older))
-    top, seconds = tree_path(path), timeout_s(timeout)
+    where = Filter(type="file", uid=account_id(user), unused_s=age_s(older), volume=volume)
+    top, seconds = tree_path(path, volume), timeout_s(timeout)
     total = ask(directory, admin.TopUsers(path=top, where=where, timeout_s=seconds)).total
     request = admin.Find(
         path=top,

@@ -28,6 +28,7 @@ from cfs.cli.serving import announce, serve_to_the_end
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys
+from cfs.core.api.volumes import path_of
 from cfs.core.errors import DeadlineExceeded, FsError, Refused
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
@@ -63,7 +64,7 @@ Subdir = Annotated[
     str,
     typer.Option(
         "--subdir",
-        help="Mount only this path from the CFS root. Not a security boundary.",
+        help="Mount only this path from the root of the client's volume. Not a security boundary.",
     ),
 ]
 Exclusive = Annotated[
@@ -323,7 +324,7 @@ def _serve(
             root = taken[0].state.root
         else:
             root = await _root_of(files, view.subdir) if view.subdir else files.client.root
-        options = _options(view, startup, node.process.view.map.name, root, reader=reader)
+        options = _options(view, startup, _source(node, files), root, reader=reader)
         files.client.access_times.enabled = not (options.read_only or options.noatime)
         desk = UnstoredServer(
             directory, files.client, root, probe=functools.partial(_probe, node),
@@ -348,15 +349,21 @@ def _serve(
     run_until_signal(directory, run, name="client", claim=not inherits)
 
 
-def _options(
-    view: View, startup: Startup, cluster: str, root: int, *, reader: bool
-) -> MountOptions:
+def _source(node: ClientNode, files: Files) -> str:
+    """Return the cluster's name and the path of the client's volume, as the mount table has them.
+
+    Commands translate a path on the mount with it.
+    """
+    return f"cfs:{node.process.view.map.name}{path_of(files.client.volume_name).rstrip('/')}"
+
+
+def _options(view: View, startup: Startup, source: str, root: int, *, reader: bool) -> MountOptions:
     """Return the options for the kernel and the binding; `reader` clients may not write."""
     subdir = view.subdir.strip("/")
     return MountOptions(
         allow_other=others_allowed(),
         read_only=view.read_only or reader,
-        name=f"cfs:{cluster}" + (f"/{subdir}" if subdir else ""),
+        name=source + (f"/{subdir}" if subdir else ""),
         root=root,
         root_squash=view.root_squash,
         noatime=view.noatime,

@@ -22,7 +22,7 @@ from cfs.cli import calls, location
 from cfs.cli.calls import call_root
 from cfs.cli.commands.jobs import Detach
 from cfs.cli.copy_job import Rate, run_copy_job
-from cfs.cli.mounted import SNAPSHOTS, directory_of, in_snapshot, locate, related
+from cfs.cli.mounted import SNAPSHOTS, directory_of, in_snapshot, is_mounted, locate, related
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console
 from cfs.cli.recreated import recreate_parents
@@ -30,8 +30,9 @@ from cfs.cli.trees import Change, differences
 from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_SNAPSHOTS
 from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply, is_local
-from cfs.core.errors import NotFound
-from cfs.core.ids import ROOT_INO
+from cfs.core.api.volumes import DEFAULT_NAME, check_name, path_of, split_path
+from cfs.core.errors import NotFound, Refused
+from cfs.core.ids import DEFAULT_VOLUME, ROOT_INO
 from cfs.core.root.snapshots import PERIODS_S
 from cfs.fs.display.escaping import one_line, stored_path
 from cfs.fs.node.configuration import ConfigurationError, nearest
@@ -47,7 +48,13 @@ Directory = location.Administrator
 ADMIN = location.ADMIN
 Name = Annotated[str, typer.Argument(help="Name of the snapshot.")]
 Subtree = Annotated[
-    Path | None, typer.Argument(help="A directory on a mount. Default: the CFS root.", parser=Path)
+    Path | None,
+    typer.Argument(
+        help="A directory on a mount, or below /.volumes. Default: the CFS root.", parser=Path
+    ),
+]
+Volume = Annotated[
+    str, typer.Option("--volume", help="Act on this volume instead of the default one.")
 ]
 Local = Annotated[
     bool,
@@ -62,13 +69,14 @@ def create(
     local: Local = False,  # noqa: FBT002
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
+    volume: Volume = "",
 ) -> None:
-    """Take a snapshot of the file system or a directory tree.
+    """Take a snapshot of the file system, a volume or a directory tree.
 
     A snapshot is a read-only, point-in-time view that includes the completed writes of every
     client. Browse it in DIR/.snapshots/NAME. At a secondary site the snapshot is always local.
     """
-    scope, inside = _scope(path)
+    scope, inside = _scope(directory, path, volume)
     request = admin.SnapshotCreate(name=name, scope=scope, path=inside, local=local)
     local = call_admin(directory, request).local
     shown = one_line(name)
@@ -85,20 +93,24 @@ def list_snapshots(
     ] = None,
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
+    volume: Volume = "",
 ) -> None:
-    """List snapshots, oldest first, and snapshot schedules."""
-    inside = "/" if path is None else stored_path(locate(path).inside)
-    reply: GetSnapshotsReply = call_root(directory, ROOT_SNAPSHOTS, GetSnapshots())
+    """List the snapshots of one volume, oldest first, and its snapshot schedules."""
+    inside = stored_path(_full_path(path, volume))
+    volume, number = _volume_at(directory, inside)
+    reply: GetSnapshotsReply = call_root(directory, ROOT_SNAPSHOTS, GetSnapshots(volume=number))
     snapshots = [item for item in reply.snapshots if related(item.path, inside)]
     # local and replicated snapshots arrive separately
     if any(is_local(item.epoch) for item in snapshots):
         snapshots.sort(key=lambda item: item.created_ms)
     all_schedules = call_admin(directory, admin.ScheduleList()).schedules
-    schedules = [item for item in all_schedules if related(item.path, inside)]
+    schedules = [
+        item for item in all_schedules if item.volume == volume and related(item.path, inside)
+    ]
     if as_json:
         plain = [
             {"name": s.name, "path": s.path, "created_ms": s.created_ms, "schedule": s.schedule}
-            | {"local": is_local(s.epoch)}
+            | {"local": is_local(s.epoch), "volume": volume}
             for s in snapshots
         ]
         planned = [admin.plain(item) for item in schedules]
@@ -117,6 +129,8 @@ def list_snapshots(
         kept = ",".join(f"{period}={count}" for period, count in plan.keep.items())
         kind = "local schedule" if plan.local else "schedule"
         console.print(f"{kind} of {one_line(plan.path)}: {kept}", soft_wrap=True)
+    if path is None and not number and len(reply.epochs) > len(reply.snapshots):
+        console.print("other volumes have snapshots too: cfs snapshot list --volume NAME")
 
 
 @app.command()
@@ -124,10 +138,11 @@ def delete(
     names: Annotated[list[str], typer.Argument(help="Names of snapshots.")],
     directory: Directory = ADMIN,
     as_json: Events = False,  # noqa: FBT002
+    volume: Volume = "",
 ) -> None:
     """Delete snapshots; their space is freed in the background."""
     for name in names:
-        call_admin(directory, admin.SnapshotDelete(name=name))
+        call_admin(directory, admin.snapshot_deletion(name, volume or DEFAULT_NAME))
         report("deleted", f"deleted {one_line(name)}", as_json=as_json, name=name)
 
 
@@ -143,13 +158,14 @@ def schedule(
     local: Local = False,  # noqa: FBT002
     directory: Directory = ADMIN,
     as_json: Json = False,  # noqa: FBT002
+    volume: Volume = "",
 ) -> None:
     """Schedule automatic snapshots and their retention.
 
     At a secondary site the schedule is always local.
     """
     kept = parse_keep(keep)
-    scope, inside = _scope(path)
+    scope, inside = _scope(directory, path, volume)
     request = admin.SnapshotSchedule(scope=scope, path=inside, keep=kept, local=local)
     reply = call_admin(directory, request)
     kind = "local schedule" if reply.local else "schedule"
@@ -227,12 +243,39 @@ def _show(changes: Iterable[Change], *, as_json: bool) -> None:
         typer.echo(json.dumps(line) if as_json else f"{change.kind} {one_line(change.path)}")
 
 
-def _scope(path: Path | None) -> tuple[int, str]:
-    """Return the inode and CFS path of the directory to snapshot; None selects `/`."""
+def _full_path(path: Path | None, volume: str) -> str:
+    """Return the CFS path that a path argument or --volume selects; without either, `/`."""
     if path is None:
+        return path_of(check_name(volume or DEFAULT_NAME))
+    if volume:
+        raise ConfigurationError(f"{path} decides the volume: omit it, or omit --volume")
+    try:
+        return locate(path).inside
+    except Refused:
+        if not path.is_absolute() or split_path(str(path))[0] == DEFAULT_NAME:
+            raise
+        return str(path)
+
+
+def _volume_at(directory: Path, inside: str) -> tuple[str, int]:
+    """Return the name and number of a CFS path's volume. Raises NotFound."""
+    name = split_path(inside)[0]
+    if name == DEFAULT_NAME:
+        return name, DEFAULT_VOLUME
+    return name, call_admin(directory, admin.VolumeList(name=name)).volumes[0].number
+
+
+def _scope(directory: Path, path: Path | None, volume: str) -> tuple[int, str]:
+    """Return the inode and CFS path of the directory to snapshot."""
+    inside = _full_path(path, volume)
+    if path is not None and is_mounted(path):
+        return directory_of(path)[0], stored_path(inside)
+    if not _volume_at(directory, inside)[1]:
         return ROOT_INO, "/"
-    ino, inside = directory_of(path)
-    return ino, stored_path(inside)
+    found = call_admin(directory, admin.Resolve(path=stored_path(inside)))
+    if not found.directory:
+        raise Refused(f"{inside} is not a directory; snapshots apply to directory trees")
+    return found.ino, stored_path(inside)
 
 
 def call_admin(directory: Path, request: admin.Request[admin.A]) -> admin.A:

@@ -1,4 +1,4 @@
-"""`cfs admin top`: the current load by client, directory, user and RPC method."""
+"""`cfs admin top`: the current load by volume, client, directory, user and RPC method."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def top(
     ] = False,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """Show the busiest clients, directories, users and methods.
+    """Show the busiest volumes, clients, directories, users and methods.
 
     Use this to find the source of load. It shows operations, throughput and latency over the last
     few seconds.
@@ -79,6 +79,7 @@ def _render_contended(shared: admin.SharedFiles) -> Group:
 def _render(usage: admin.Usage) -> Group:
     parts: list[Any] = []
     for dimension, rows in (
+        *([("volume", usage.volume)] if usage.volume else []),
         ("client", usage.client),
         ("directory", usage.directory),
         ("user", usage.user),

@@ -394,7 +394,8 @@ def _create(
 
 
 def _join(state: Path, role: str, name: str) -> None:
-    token = node.make_token(state / "admin", role)
+    everywhere = role == "client" and fetch(state / "admin").map.level >= levels.VOLUMES
+    token = node.make_token(state / "admin", role, all_volumes=everywhere)
     listens = role in {"meta", "storage"}
     node.enrol_here(
         directory=state / name,

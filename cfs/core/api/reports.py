@@ -63,7 +63,9 @@ class IndexState(msgspec.Struct, frozen=True, kw_only=True):
     error: str
 
 
-class Filter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Filter(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True
+):
     """Conditions that a file must all meet; None matches every file."""
 
     name: str | None = None
@@ -77,6 +79,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     newer_s: int | None = None
     unused_s: int | None = None
     """The minimum time since the file was last read or modified."""
+    volume: str | None = None
 
 
 class Rows(msgspec.Struct, frozen=True, kw_only=True):
@@ -94,7 +97,7 @@ class Consumer(msgspec.Struct, frozen=True, kw_only=True):
     """The usage of a directory tree or a user, counting a hard-linked file once."""
 
     name: str
-    """An absolute path or a decimal uid."""
+    """An absolute path, a decimal uid or the name of a volume."""
     used: int = 0
     """The space that `du` reports: without holes, and before data reduction."""
     size: int = 0
@@ -174,6 +177,8 @@ class CostReport(msgspec.Struct, frozen=True, kw_only=True):
     directories: tuple[CostRow, ...] = ()
     budgets: tuple[BudgetStatus, ...] = ()
     warnings: tuple[str, ...] = ()
+    volumes: tuple[CostRow, ...] = ()
+    """Empty unless the path covers several volumes."""
 
 
 class Sample(msgspec.Struct, frozen=True, kw_only=True):

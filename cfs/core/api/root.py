@@ -17,6 +17,7 @@ from cfs.core.api.s3 import Access
 from cfs.core.api.smb import Table as SmbTable
 from cfs.core.api.store import StoreStat
 from cfs.core.api.tier import TierSummary
+from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.api.workers import WorkerStatus
 
 NOT_REPORTED = -1
@@ -100,6 +101,8 @@ class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=T
     """The root inode of the caller's volume."""
     all_volumes: bool = False
     """Whether the caller reaches all volumes."""
+    name: str = DEFAULT_NAME
+    """The name of the caller's volume."""
 
 
 class Enrol(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

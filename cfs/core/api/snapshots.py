@@ -12,6 +12,9 @@ from typing import Annotated
 
 import msgspec
 
+from cfs.core.ids import DEFAULT_VOLUME
+from cfs.core.levels import VOLUMES, Since
+
 FAILBACK_PREFIX = "failback-"
 """The name prefix of the snapshots that a failback takes.
 
@@ -81,21 +84,31 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     scope: int
     """The inode number of the directory whose subtree the snapshot shows."""
     path: str
-    """The path of the snapshot's directory, as given when the snapshot was taken."""
+    """The path of the snapshot's directory when the snapshot was taken.
+
+    It starts at the volume's root, except in replies to members that reach all volumes.
+    """
     created_ms: int
     """The wall-clock time at which the snapshot was taken."""
     schedule: str = ""
     """The schedule that took the snapshot, as `PERIOD of PATH`; empty if taken manually."""
+    volume: Annotated[int, Since(VOLUMES)] = DEFAULT_VOLUME
+    """Names and epochs are unique within a volume."""
 
 
 class GetSnapshots(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Ask the cluster leader for every snapshot."""
+    """Ask the cluster leader for the snapshots of a volume, or of `ALL_VOLUMES`."""
+
+    volume: int = DEFAULT_VOLUME
+    """A member that reaches only one volume gets the snapshots of that one."""
 
 
 class GetSnapshotsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """All readable snapshots, oldest first."""
+    """Readable snapshots, oldest first."""
 
     snapshots: tuple[Snapshot, ...]
+    epochs: tuple[int, ...] = ()
+    """For a member that reaches all volumes: the epochs of the snapshots of all of them."""
 
 
 DIFF_LEVEL = 4

@@ -97,6 +97,19 @@ def path_of(name: str) -> str:
     return "/" if name == DEFAULT_NAME else f"/{DIRECTORY.decode()}/{name}"
 
 
+def split_path(path: str) -> tuple[str, str]:
+    """Return the name of the volume that a full path lies in, and the path within that volume."""
+    names = [name for name in path.split("/") if name not in ("", ".")]
+    if len(names) < 2 or names[0] != DIRECTORY.decode() or names[1] == DEFAULT_NAME:
+        return DEFAULT_NAME, path
+    return names[1], "/" + "/".join(names[2:])
+
+
+def name_in(path: str, volume: int) -> str:
+    """Return the name of a volume, given its number and a full path in it."""
+    return split_path(path)[0] if volume else DEFAULT_NAME
+
+
 def check_name(name: str) -> str:
     """Return the name of a volume. Raises Malformed."""
     if not _NAME.fullmatch(name):

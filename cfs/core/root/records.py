@@ -33,7 +33,7 @@ with a default). Keys, all big endian:
 from __future__ import annotations
 
 import enum
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, ClassVar, TypeVar
 
 import msgspec
 
@@ -300,11 +300,26 @@ class SnapshotPhase(enum.IntEnum):
     """The snapshot is hidden from users, but shards still have to drop it."""
 
 
+class Share(msgspec.Struct, frozen=True, array_like=True):
+    """A scheduled snapshot of a volume's directory, in an epoch that other volumes share."""
+
+    LEVEL: ClassVar[int] = levels.VOLUMES
+
+    volume: int
+    scope: int
+    path: str
+
+
 class SnapshotRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The cluster-control Raft group's stored record of a snapshot and its lifecycle phase."""
 
     snapshot: Snapshot
     phase: SnapshotPhase
+    shares: Annotated[tuple[Share, ...], Since(levels.VOLUMES)] = ()
+    """The snapshots that the record stands for, if `snapshot` has the volume `ALL_VOLUMES`.
+
+    Its name is then their time stamp, and its schedule is their period.
+    """
 
 
 class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -313,6 +328,7 @@ class ScheduleRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     scope: int
     path: str
     keep: dict[str, int]
+    volume: Annotated[int, Since(levels.VOLUMES)] = 0
 
 
 class TrashRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

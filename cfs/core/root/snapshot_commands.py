@@ -5,11 +5,13 @@ They belong to the root group, and the `snapshots` module applies them.
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 import msgspec
 
-from cfs.core.levels import SITE_CONTROLS
+from cfs.core.ids import DEFAULT_VOLUME
+from cfs.core.levels import SITE_CONTROLS, VOLUMES, Since
+from cfs.core.root.records import Share
 
 
 class BeginSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="snapshot"):
@@ -20,6 +22,9 @@ class BeginSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, 
     path: str
     now_ms: int
     schedule: str = ""
+    volume: Annotated[int, Since(VOLUMES)] = DEFAULT_VOLUME
+    shares: Annotated[tuple[Share, ...], Since(VOLUMES)] = ()
+    """With `ALL_VOLUMES`: the volumes that share the epoch; see `SnapshotRecord.shares`."""
 
 
 class BeginLocalSnapshot(BeginSnapshot, frozen=True, kw_only=True, tag="local_snapshot"):
@@ -44,6 +49,8 @@ class DeleteSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True,
     """Hide a snapshot and start deleting it."""
 
     epoch: int
+    volumes: Annotated[tuple[int, ...], Since(VOLUMES)] = ()
+    """The volumes that give up a shared epoch, which is deleted when none is left."""
 
 
 class ForgetSnapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="forget"):
@@ -58,6 +65,7 @@ class SetSchedule(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     scope: int
     path: str
     keep: dict[str, int]
+    volume: Annotated[int, Since(VOLUMES)] = DEFAULT_VOLUME
 
 
 class SetLocalSchedule(SetSchedule, frozen=True, kw_only=True, tag="local_schedule"):

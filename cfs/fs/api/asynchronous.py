@@ -24,6 +24,7 @@ from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.methods import ROOT_ADMIN, ROOT_SNAPSHOTS
 from cfs.core.api.snapshots import GetSnapshots
+from cfs.core.api.volumes import name_in
 from cfs.core.errors import FsError, Refused
 from cfs.core.meta import access
 from cfs.core.meta.entries import DOTS
@@ -252,9 +253,11 @@ class AsyncClient:
         with os_errors():
             await self.files.sync()
 
-    async def list_snapshots(self) -> list[Snapshot]:
-        """Return all snapshots, oldest first."""
-        reply = await self._process.leader.call(ROOT_SNAPSHOTS, GetSnapshots())
+    async def list_snapshots(self, path: AnyPath = "/") -> list[Snapshot]:
+        """Return all snapshots of the volume that contains a path, oldest first."""
+        with os_errors(path):
+            request = GetSnapshots(volume=(await self._attr(path)).volume)
+        reply = await self._process.leader.call(ROOT_SNAPSHOTS, request)
         return [
             Snapshot(record.name, record.path, datetime.fromtimestamp(record.created_ms / 1e3, UTC))
             for record in sorted(reply.snapshots, key=lambda record: record.created_ms)
@@ -269,9 +272,14 @@ class AsyncClient:
             label = (await self.files.path_of(attr.ino)).decode(errors="backslashreplace")
         await self._administer(admin.SnapshotCreate(name=name, scope=attr.ino, path=label))
 
-    async def delete_snapshot(self, name: str) -> None:
-        """Delete a snapshot. This needs an administrator's identity."""
-        await self._administer(admin.SnapshotDelete(name=name))
+    async def delete_snapshot(self, name: str, path: AnyPath = "/") -> None:
+        """Delete a snapshot of the volume that contains a path, as an administrator."""
+        with os_errors(path):
+            attr = await self._attr(path)
+            if not S_ISDIR(attr.mode):
+                raise FsError(errno.ENOTDIR)
+            volume = name_in(os.fsdecode(await self.files.path_of(attr.ino)), attr.volume)
+        await self._administer(admin.snapshot_deletion(name, volume))
 
     async def _administer(self, command: admin.Request[Any]) -> None:
         process = self._process

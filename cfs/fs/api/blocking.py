@@ -158,17 +158,17 @@ class Client:
         """Make the writes to all files that are still open durable."""
         self._call(lambda client: client.sync())
 
-    def list_snapshots(self) -> list[Snapshot]:
-        """Return all snapshots, oldest first."""
-        return self._call(lambda client: client.list_snapshots())
+    def list_snapshots(self, path: AnyPath = "/") -> list[Snapshot]:
+        """Return all snapshots of the volume that contains a path, oldest first."""
+        return self._call(lambda client: client.list_snapshots(path))
 
     def create_snapshot(self, name: str, path: AnyPath = "/") -> None:
         """Take a snapshot of a directory. This needs an administrator's identity."""
         self._call(lambda client: client.create_snapshot(name, path))
 
-    def delete_snapshot(self, name: str) -> None:
-        """Delete a snapshot. This needs an administrator's identity."""
-        self._call(lambda client: client.delete_snapshot(name))
+    def delete_snapshot(self, name: str, path: AnyPath = "/") -> None:
+        """Delete a snapshot of the volume that contains a path, as an administrator."""
+        self._call(lambda client: client.delete_snapshot(name, path))
 
     def _call(self, operation: Callable[[AsyncClient], Awaitable[_T]]) -> _T:
         thread = self._connection.thread()

@@ -35,7 +35,7 @@ from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
 from cfs.fs.client.retention import Protections
 from cfs.fs.client.shards.lane import PiggybackedSetAttr
 from cfs.fs.client.snapshots import Snapshots
-from cfs.fs.client.trash import TRASH
+from cfs.fs.client.trash import is_trash
 
 
 class Attributes:
@@ -389,7 +389,7 @@ class Attributes:
         return self.client.local.try_setattr(op) is not None
 
     async def _change_xattr(self, op: meta.SetXattr | meta.RemoveXattr) -> None:
-        if op.ino == TRASH and isinstance(op, meta.SetXattr):
+        if is_trash(op.ino) and isinstance(op, meta.SetXattr):
             await self._snapshots.run_command(op)
             return
         check_not_snapshot(op.ino)

@@ -45,7 +45,7 @@ async def compare(client: Client, top: int, other: int, caller: meta.Caller | No
     At least one of the two is in a snapshot. Raises Refused if the shards cannot tell, and EACCES
     if the result would describe directories that the caller may not enter.
     """
-    view = SnapshotView(client.router, client.deadline)
+    view = SnapshotView(client)
     epochs = sorted([await view.epoch(number) for number in (top, other) if number >= SNAPSHOT_BIT])
     if client.router.level() < snapshots.DIFF_LEVEL or len({*map(snapshots.is_local, epochs)}) != 1:
         raise Refused("the shards cannot compare these snapshots")
@@ -164,7 +164,7 @@ class Comparison:
             before = await self._search(shard, before, SEARCHED_ENTRIES)
 
     async def _add_ancestors(self, top: int, caller: meta.Caller | None) -> None:
-        is_below = {ROOT_INO: False, top: True}
+        is_below = {ROOT_INO: False, self._client.root: False, top: True}
         for start in self._modified.union(self._files):
             chain: dict[int, meta.Attr] = {}
             ino = start

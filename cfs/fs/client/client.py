@@ -22,6 +22,7 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
 from cfs.core.api.methods import META_GETATTR
 from cfs.core.api.session import LossReport
+from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Retryable, Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.buffers.buffer import Buffer
@@ -82,6 +83,7 @@ class Client:
     recalls_received = 0
     root: int = ROOT_INO
     """The directory at which paths start: the root of this client's volume."""
+    volume_name = DEFAULT_NAME
     reaches_volumes = False
     """Whether the directory of all volumes can be looked up. No listing shows it."""
 

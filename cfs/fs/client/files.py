@@ -90,7 +90,7 @@ class Files:
         """
         handles = self._handles = Handles(client.recovery_log)
         snapshots = self._snapshots = Snapshots(client)
-        self.trash = snapshots.trash
+        self.trash_of = snapshots.trash_of
         self.annexes = Annexes(client)
         names = self._names = Names(client, snapshots, self.annexes)
         names.publisher.give_up_lease = self._recalls.finish

@@ -38,7 +38,7 @@ from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
 from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
 from cfs.fs.client.publishing import Publisher
 from cfs.fs.client.snapshots import Snapshots
-from cfs.fs.client.trash import TRASH
+from cfs.fs.client.trash import is_trash
 from cfs.net.log import LOG
 
 EXACT_REMOVAL_ATTEMPTS = 8
@@ -588,8 +588,8 @@ class Names:
         request_id: bytes = b"",
     ) -> None:
         """Unlink a non-directory; an open file survives until its last close."""
-        if parent == TRASH:
-            await self._snapshots.trash.purge(name)
+        if is_trash(parent):
+            await self._snapshots.trash_at(parent).purge(name)
             return
         check_not_snapshot(parent)
         op = meta.Unlink(
@@ -693,8 +693,8 @@ class Names:
     async def _rmdir(
         self, parent: int, name: bytes, caller: Caller | None, request_id: bytes = b""
     ) -> None:
-        if parent == TRASH:
-            await self._snapshots.trash.purge(name)
+        if is_trash(parent):
+            await self._snapshots.trash_at(parent).purge(name)
             return
         check_not_snapshot(parent)
         op = meta.Rmdir(parent=parent, name=name, caller=caller, request_id=request_id)
@@ -751,11 +751,11 @@ class Names:
 
         `flags`: RENAME_NOREPLACE, RENAME_EXCHANGE.
         """
-        if parent == TRASH and new_parent < SNAPSHOT_BIT:
-            ino, note = await self._snapshots.find_restorable(name)
+        if is_trash(parent) and new_parent < SNAPSHOT_BIT:
+            ino, note = await self._snapshots.find_restorable(parent, name)
             await self.link(ino, new_parent, new_name)
             if note:
-                await self._snapshots.trash.purge(name)
+                await self._snapshots.trash_at(parent).purge(name)
             return
         check_not_snapshot(parent, new_parent)
         op = meta.Rename(

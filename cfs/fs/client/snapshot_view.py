@@ -1,9 +1,9 @@
 """Read-only access to the directory entries, attributes and extents in snapshots.
 
-Every directory has an unlisted `.snapshots` entry that contains, by name, each snapshot that
-includes the directory. Snapshots are immutable, so their metadata is cached without leases, up to a
-limit. The list of snapshots is fetched from the root leader on each access to `.snapshots`. Access
-to a deleted snapshot fails with ESTALE.
+Every directory has an unlisted `.snapshots` entry that contains, by name, each snapshot of
+its volume that includes it. Snapshots are immutable, so their metadata is cached without leases, up
+to a limit. The list of snapshots is fetched from the root leader on each access to `.snapshots`.
+Access to a deleted snapshot fails with ESTALE.
 """
 
 from __future__ import annotations
@@ -31,12 +31,13 @@ from cfs.core.api.methods import (
     ReplyT,
 )
 from cfs.core.api.snapshots import FAILBACK_PREFIX, GetSnapshots, GetSnapshotsReply, Snapshot
+from cfs.core.api.volumes import DIRECTORY, split_path
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_GROUP, ROOT_INO, Ino, group_of, shard_of
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_GROUP, ROOT_INO, Ino, group_of, shard_of
+from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.listing import Listed
-from cfs.fs.client.numbers import live_ino, slot_of, slot_of_epoch, snapshot_ino
-from cfs.fs.client.shards.router import Router
+from cfs.fs.client.numbers import identity, live_ino, slot_of, slot_of_epoch, snapshot_ino
 
 ATTRS_MAX = 32_768
 NAMES_MAX = 65_536
@@ -77,11 +78,12 @@ _Request = TypeVar("_Request", bound=msgspec.Struct)
 class SnapshotView:
     """Reads and caches snapshot metadata for one client."""
 
-    def __init__(self, router: Router, deadline: Callable[[], float]) -> None:
+    def __init__(self, client: Client) -> None:
         self.naming: Naming = lambda snapshots: [snapshot.name for snapshot in snapshots]
-        self._router = router
-        self._deadline = deadline
-        self._site = router.site
+        self._client = client
+        self._router = client.router
+        self._deadline = client.deadline
+        self._site = client.router.site
         self._epochs: dict[int, int] = {}
         self._attrs: OrderedDict[int, Attr] = OrderedDict()
         self._names: OrderedDict[tuple[int, bytes], int] = OrderedDict()
@@ -89,12 +91,13 @@ class SnapshotView:
 
     # --- snapshots
 
-    async def snapshots(self) -> tuple[Snapshot, ...]:
-        """Fetch the current list of snapshots."""
+    async def snapshots(self, volume: int = DEFAULT_VOLUME) -> tuple[Snapshot, ...]:
+        """Fetch the current list of a volume's snapshots."""
         reply: GetSnapshotsReply = await self._router.call(
-            ROOT_GROUP, ROOT_SNAPSHOTS, GetSnapshots(), deadline=self._deadline()
+            ROOT_GROUP, ROOT_SNAPSHOTS, GetSnapshots(volume=volume), deadline=self._deadline()
         )
-        epochs = {slot_of_epoch(s.epoch): s.epoch for s in reply.snapshots}
+        readable = (*reply.epochs, *(snapshot.epoch for snapshot in reply.snapshots))
+        epochs = {slot_of_epoch(epoch): epoch for epoch in readable}
         if any(epochs.get(slot) != epoch for slot, epoch in self._epochs.items()):
             self._attrs.clear()  # a slot was reused, or is free for reuse
             self._names.clear()
@@ -114,12 +117,38 @@ class SnapshotView:
             raise FsError(errno.ESTALE, "the snapshot has been deleted")
         return self._epochs[slot]
 
-    async def of_subdirectory(self, name: bytes) -> Snapshot:
-        """Find a snapshot of a directory other than the root. Raises ENOENT."""
-        for entry, snapshot in await self._named_snapshots():
-            if entry.encode() == name and snapshot.path != "/":
-                return snapshot
+    async def of_subdirectory(self, volume: int, name: bytes) -> Snapshot:
+        """Find a snapshot of a directory other than a volume's root. Raises ENOENT.
+
+        Its path starts at that root.
+        """
+        for entry, snapshot in await self._named_snapshots(volume):
+            is_full = volume and self._client.reaches_volumes
+            path = split_path(snapshot.path)[1] if is_full else snapshot.path
+            if entry.encode() == name and path != "/":
+                return msgspec.structs.replace(snapshot, path=path)
         raise FsError(errno.ENOENT)
+
+    async def lookup_snapshot(self, snapdir: Attr, name: bytes) -> Attr:
+        """Find a snapshot in a `.snapshots` directory. Raises ENOENT."""
+        for entry, snapshot in await self._named_snapshots(snapdir.volume):
+            if entry.encode() == name:
+                attr = await self._directory_in(snapdir.ino, snapshot)
+                if attr is not None:
+                    return attr
+        raise FsError(errno.ENOENT)
+
+    async def list_snapshots(self, snapdir: Attr, cookie: int, limit: int) -> list[Listed]:
+        """List a `.snapshots` directory."""
+        page: list[Listed] = []
+        for entry, snapshot in await self._named_snapshots(snapdir.volume):
+            at = snapshot.epoch + 2  # above the cookies of `.` and `..`
+            if at <= cookie or len(page) >= limit:
+                continue
+            attr = await self._directory_in(snapdir.ino, snapshot)
+            if attr is not None:
+                page.append(Listed(entry.encode(), attr.ino, stat.S_IFDIR, at, attr))
+        return page
 
     # --- names and attributes
 
@@ -145,9 +174,10 @@ class SnapshotView:
         return self._cache_attr(slot_of(number), reply.attr)
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
-        """Find a name in a snapshot, or a snapshot in `.snapshots`. Raises ENOENT."""
-        if not slot_of(parent):
-            return await self._lookup_snapshot(parent, name)
+        """Find a name in a snapshot. Raises ENOENT."""
+        is_hidden = name == DIRECTORY and not self._client.reaches_volumes
+        if is_hidden and identity(parent) == identity(ROOT_INO) and self._router.has_volumes():
+            raise FsError(errno.ENOENT)
         number = self._names.get((parent, name))
         if number is None:
             request = Lookup(shard=0, session=0, parent=0, name=name, lease=False)
@@ -162,9 +192,7 @@ class SnapshotView:
         return await self.attr(number)
 
     async def listing(self, number: int, cookie: int, limit: int) -> list[Listed]:
-        """List a directory of a snapshot, or the snapshots in `.snapshots`."""
-        if not slot_of(number):
-            return await self._list_snapshots(number, cookie, limit)
+        """List a directory of a snapshot."""
         request = meta.ReadDir(shard=0, session=0, ino=0, cookie=cookie, limit=limit, lease=False)
         reply: meta.ReadDirReply = await self._call(META_READDIR, number, request)
         slot = slot_of(number)
@@ -241,28 +269,9 @@ class SnapshotView:
         request = msgspec.structs.replace(request, **fields)
         return await self._router.call(group_of(shard), method, request, deadline=self._deadline())
 
-    async def _named_snapshots(self) -> Iterable[tuple[str, Snapshot]]:
-        snapshots = await self.snapshots()
+    async def _named_snapshots(self, volume: int) -> Iterable[tuple[str, Snapshot]]:
+        snapshots = () if volume == ALL_VOLUMES else await self.snapshots(volume)
         return zip(self.naming(snapshots), snapshots, strict=True)
-
-    async def _lookup_snapshot(self, snapdir: int, name: bytes) -> Attr:
-        for entry, snapshot in await self._named_snapshots():
-            if entry.encode() == name:
-                attr = await self._directory_in(snapdir, snapshot)
-                if attr is not None:
-                    return attr
-        raise FsError(errno.ENOENT)
-
-    async def _list_snapshots(self, snapdir: int, cookie: int, limit: int) -> list[Listed]:
-        page: list[Listed] = []
-        for entry, snapshot in await self._named_snapshots():
-            at = snapshot.epoch + 2  # above the cookies of `.` and `..`
-            if at <= cookie or len(page) >= limit:
-                continue
-            attr = await self._directory_in(snapdir, snapshot)
-            if attr is not None:
-                page.append(Listed(entry.encode(), attr.ino, stat.S_IFDIR, at, attr))
-        return page
 
     async def _directory_in(self, snapdir: int, snapshot: Snapshot) -> Attr | None:
         """Return the directory that `DIR/.snapshots/NAME` shows, if that snapshot contains DIR."""
@@ -282,7 +291,8 @@ class SnapshotView:
 
     async def _within(self, number: int, scope: int) -> bool:
         """Return whether a directory is below a given ancestor directory in its snapshot."""
-        if scope == ROOT_INO:
+        tops = ROOT_INO, self._client.root
+        if scope in tops:
             return True
         cached = self._inside.get((number, scope))
         if cached is not None:
@@ -291,7 +301,7 @@ class SnapshotView:
         for _ in range(DEPTH_MAX):
             ino = live_ino(at, self._site())
             inside = ino == scope
-            if inside or ino == ROOT_INO:
+            if inside or ino in tops:
                 break
             at = (await self.attr(at)).parent
         if len(self._inside) >= NAMES_MAX:

@@ -16,7 +16,7 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.snapshots import PATH_XATTR, ROOT_PREFIX
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ALL_VOLUMES, ROOT_INO
 from cfs.core.meta import access, link_notes
 from cfs.core.meta import acl as lists
 from cfs.core.meta.entries import SNAPSHOTS
@@ -26,10 +26,12 @@ from cfs.fs.client.inodes.xattr_names import acl_xattr
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of, slot_of_epoch, snapshot_ino
 from cfs.fs.client.snapshot_view import SnapshotView
-from cfs.fs.client.trash import TRASH, Trash
+from cfs.fs.client.trash import Trash, is_trash
 
 KERNEL_CACHE_S = 86_400.0
 """How long the kernel may cache snapshot attributes; a new lookup refreshes them."""
+TRASHES_MAX = 16
+"""The most volumes whose trash listings and paths a client caches."""
 
 
 class LiveNames(Protocol):
@@ -59,8 +61,15 @@ class Snapshots:
     directories: LiveDirectories
 
     def __init__(self, client: Client) -> None:
-        self.snapshot_view = SnapshotView(client.router, client.deadline)
-        self.trash = Trash(
+        self.snapshot_view = SnapshotView(client)
+        self._client = client
+        self._trashes: dict[int, Trash] = {}
+
+    def trash_of(self, root: int) -> Trash:
+        """Return the trash of the volume with this root."""
+        client = self._client
+        self._trashes[root] = found = self._trashes.pop(root, None) or Trash(
+            root,
             client.router,
             client.deadline,
             self._live_attr,
@@ -68,6 +77,21 @@ class Snapshots:
             client.queue.drained,
             client.expiry_clock,
         )
+        if len(self._trashes) > TRASHES_MAX:
+            del self._trashes[next(iter(self._trashes))]
+        return found
+
+    def trash_at(self, ino: int) -> Trash:
+        """Return the trash that has this inode number."""
+        return self.trash_of(trash.root_of(ino, self._client.router.site()))
+
+    async def _is_volume_root(self, ino: int) -> bool:
+        if ino in (ROOT_INO, self._client.root):
+            return True
+        if not self._client.reaches_volumes:
+            return False
+        attr = await self.names.getattr(ino)
+        return bool(attr.volume) and (await self.names.getattr(attr.parent)).volume == ALL_VOLUMES
 
     async def _live_attr(self, ino: int) -> Attr:
         return await self.names.getattr(ino)
@@ -106,21 +130,27 @@ class Snapshots:
             return directory
         if name == b"..":
             return await self.names.getattr(directory.parent)
-        if parent == TRASH and name.startswith(ROOT_PREFIX.encode()):
-            snapshot = await self.snapshot_view.of_subdirectory(name[len(ROOT_PREFIX) :])
-            return await self.getattr(snapshot_ino(slot_of_epoch(snapshot.epoch), ROOT_INO))
-        if parent == TRASH:
-            return await self.trash.entry_attr(await self.trash.find(name))
-        if parent == snapshot_ino(0, ROOT_INO) and name == trash.NAME:
-            return self.trash.attr()
-        return await self.snapshot_view.lookup(parent, name)
+        if slot_of(parent):
+            return await self.snapshot_view.lookup(parent, name)
+        if is_trash(parent):
+            return await self._lookup_in_trash(self.trash_at(parent), name)
+        if name == trash.NAME and await self._is_volume_root(directory.parent):
+            return self.trash_of(directory.parent).attr()
+        return await self.snapshot_view.lookup_snapshot(directory, name)
+
+    async def _lookup_in_trash(self, deleted: Trash, name: bytes) -> Attr:
+        if not name.startswith(ROOT_PREFIX.encode()):
+            return await deleted.entry_attr(await deleted.find(name))
+        volume, name = await deleted.volume(), name[len(ROOT_PREFIX) :]
+        snapshot = await self.snapshot_view.of_subdirectory(volume, name)
+        return await self.getattr(snapshot_ino(slot_of_epoch(snapshot.epoch), deleted.root))
 
     async def getattr(self, ino: int) -> Attr:
         """Return the attributes of a snapshot inode, `.snapshots` or the trash directory."""
         if slot_of(ino):
             return await self.snapshot_view.attr(ino)
-        if ino == TRASH:
-            return self.trash.attr()
+        if is_trash(ino):
+            return self.trash_at(ino).attr()
         return self.snapshot_view.snapdir_attr(
             await self.names.getattr(self.snapshot_view.live_ino(ino))
         )
@@ -129,10 +159,11 @@ class Snapshots:
         """Return an extended attribute of a snapshot inode or the trash directory."""
         attr = await self.getattr(ino)
         access.may_get_xattr(attr, name, caller)
-        if ino == TRASH and name.startswith(PATH_XATTR.encode()):
-            return (await self.snapshot_view.of_subdirectory(name[len(PATH_XATTR) :])).path.encode()
-        if ino == TRASH:
-            return await self.trash.getxattr(name)
+        if is_trash(ino) and name.startswith(PATH_XATTR.encode()):
+            volume, name = await self.trash_at(ino).volume(), name[len(PATH_XATTR) :]
+            return (await self.snapshot_view.of_subdirectory(volume, name)).path.encode()
+        if is_trash(ino):
+            return await self.trash_at(ino).getxattr(name)
         return (
             acl_xattr(attr, name)
             if name in lists.NAMES
@@ -141,18 +172,20 @@ class Snapshots:
 
     async def list_page(self, ino: int, cookie: int, limit: int) -> list[Listed]:
         """List one batch of entries from a snapshot directory or the trash."""
-        if ino == TRASH:
-            return await self.trash.listing(cookie, limit)
+        if is_trash(ino):
+            return await self.trash_at(ino).listing(cookie, limit)
+        if not slot_of(ino):
+            return await self.snapshot_view.list_snapshots(await self.getattr(ino), cookie, limit)
         return await self.snapshot_view.listing(ino, cookie, limit)
 
     # --- trash commands
 
-    async def find_restorable(self, name: bytes) -> tuple[int, bool]:
+    async def find_restorable(self, ino: int, name: bytes) -> tuple[int, bool]:
         """Return the inode to restore for a trash entry, and whether it is a removed hard link.
 
         Raises ENOENT, EXDEV for a directory.
         """
-        attr = (await self.trash.find(name)).attr
+        attr = (await self.trash_at(ino).find(name)).attr
         if (link := link_notes.read(attr)) is not None:
             return link.ino, True
         if stat.S_ISDIR(attr.mode):
@@ -167,13 +200,14 @@ class Snapshots:
 
     async def run_command(self, op: meta.SetXattr) -> None:
         """Run a command on the trash (deleted files) that was sent as a setxattr(2) call."""
-        access.may_set_xattr(self.trash.attr(), op)
+        deleted = self.trash_at(op.ino)
+        access.may_set_xattr(deleted.attr(), op)
         if op.name != trash.NOTE:
-            await self.trash.run_command(op.name, op.value)
+            await deleted.run_command(op.name, op.value)
             return
         directory, _, entry = op.value.partition(b" ")
         if not directory.isdigit() or len(directory) > len(str(SNAPSHOT_BIT)):
             raise FsError(errno.EINVAL)
-        record = await self.trash.find(entry)
+        record = await deleted.find(entry)
         link = link_notes.RemovedLink(record.attr.ino, record.parent, record.stamp, record.name)
         await self.names.note_removed_link(int(directory), link)

@@ -1,4 +1,4 @@
-"""Presents the trash as the root-only directory `/.snapshots/.trash`.
+"""Presents a volume's trash as the root-only directory `.snapshots/.trash` of the volume's root.
 
 It lists recently deleted inodes, newest last. Each is named `STAMP.INO.NAME`: the removal time (by
 its shard's clock, in ns), the inode number and the former name. Moving an entry out restores it,
@@ -8,8 +8,8 @@ removing it deletes it permanently, and reading it reads the file. The note of a
 The directory's extended attributes describe entries in JSON and accept commands:
 
     user.cfs.entry.NAME             the entry NAME: removed_ns, ino, mode, size, parent, name,
-                                    directory (its former path), file (the file's inode, also for
-                                    a note), quota (a directory that had a quota)
+                                    directory (its path in the volume), file (the file's inode,
+                                    also for a note), quota (a directory that had a quota)
     user.cfs.entries.POSITION       a page: `entries` (as above, plus `entry`, the NAME) and
                                     `next`, the position of the next page, empty at the end
     user.cfs.now                    the time in ns that the cluster has certainly reached
@@ -54,21 +54,20 @@ from cfs.core.api.trash import (
     TrashEntry,
 )
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
+from cfs.core.ids import DEFAULT_VOLUME, ROOT_INO, Ino, ShardId, group_of, shard_of
 from cfs.core.meta import keys, link_notes
 from cfs.core.meta.quota import is_top
 from cfs.fs.client.listing import Listed
-from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.client.numbers import SNAPSHOT_BIT, live_ino, slot_of, snapshot_ino
 from cfs.fs.client.shards.router import Router
 from cfs.net.ports import WallClock
 from cfs.net.tasks import run_all
 
 NAME = b".trash"
 TRASH = SNAPSHOT_BIT
-"""The inode number of the virtual trash directory.
-
-It is encoded as snapshot slot 0 with no directory.
-"""
+"""The inode number of the default volume's trash: snapshot slot 0 with no directory."""
+_OF_VOLUME = 1 << 50
+"""A bit that no shard has. It turns the `.snapshots` of another volume's root into its trash."""
 PAGE = 1024
 MERGED = 256
 """Trash entries buffered per shard while the metadata shards' listings are merged."""
@@ -102,11 +101,27 @@ _Location = tuple[int, bytes]
 """The former parent inode and name of a directory in the trash."""
 
 
+def trash_ino(root: int) -> int:
+    """Return the inode number of the trash of the volume with this root."""
+    return TRASH if root == ROOT_INO else snapshot_ino(0, root) | _OF_VOLUME
+
+
+def is_trash(ino: int) -> bool:
+    """Return whether an inode number is that of a volume's trash."""
+    return ino == TRASH or (ino > TRASH and not slot_of(ino) and bool(ino & _OF_VOLUME))
+
+
+def root_of(trash: int, site: int) -> int:
+    """Return the root of a trash's volume: the inverse of `trash_ino`."""
+    return ROOT_INO if trash == TRASH else live_ino(trash & ~_OF_VOLUME, site)
+
+
 class Trash:
-    """Lists, describes and purges trash entries for one client."""
+    """Lists, describes and purges the trash entries of one volume."""
 
     def __init__(
         self,
+        root: int,
         router: Router,
         deadline: Callable[[], float],
         attr_of: Callable[[int], Awaitable[Attr]],
@@ -120,6 +135,9 @@ class Trash:
 
         `removed` waits, up to a deadline, for this client's queued removals to reach the shards.
         """
+        self.root = root
+        self.ino = trash_ino(root)
+        self._volume = DEFAULT_VOLUME if root == ROOT_INO else None
         self._router = router
         self._expiry_clock = expiry_clock
         self._deadline = deadline
@@ -129,7 +147,7 @@ class Trash:
         self._walks: deque[_Walk] = deque(maxlen=WALKS_MAX)
         self._removed: dict[int, _Location] | None = None
         """Parent and name of the directories in the trash."""
-        self._paths: dict[int, bytes] = {int(ROOT_INO): b"/"}
+        self._paths: dict[int, bytes] = {root: b"/"}
         self._last_xattr = b"", b"", 0.0
         """A short-lived cache of the trash directory's last read xattr: name, value and expiry.
 
@@ -139,7 +157,7 @@ class Trash:
     def attr(self) -> Attr:
         """Return the attributes of the trash directory."""
         return Attr(
-            ino=TRASH,
+            ino=self.ino,
             mode=stat.S_IFDIR | 0o700,
             nlink=2,
             uid=0,
@@ -154,8 +172,14 @@ class Trash:
             generation=0,
             version=1,
             data_version=1,
-            parent=int(ROOT_INO),
+            parent=self.root,
         )
+
+    async def volume(self) -> int:
+        """Return the number of the volume."""
+        if self._volume is None:
+            self._volume = (await self._attr_of(self.root)).volume
+        return self._volume
 
     # --- as a directory
 
@@ -187,11 +211,13 @@ class Trash:
     async def entry_attr(self, record: TrashEntry) -> Attr:
         """Return a trash entry's attributes.
 
-        A removed hard link has the attributes of its file while that exists.
+        A removed hard link has the attributes of its file while that exists. Clients write the
+        notes, so one that names a file of another volume is only a symbolic link.
         """
         if (link := link_notes.read(record.attr)) is not None:
             with contextlib.suppress(FsError):
-                return await self._attr_of(link.ino)
+                if (attr := await self._attr_of(link.ino)).volume == record.attr.volume:
+                    return attr
         return record.attr
 
     async def purge(self, name: bytes) -> None:
@@ -368,7 +394,7 @@ class Trash:
 
     def _forget(self) -> None:
         self._removed = None
-        self._paths = {int(ROOT_INO): b"/"}
+        self._paths = {self.root: b"/"}
 
     async def _directory_path(self, ino: int) -> bytes:
         """Return a directory's path, or its former path if it is in the trash."""
@@ -407,12 +433,12 @@ class Trash:
                 attr = await self._attr_of(above)
             except FsError:
                 return b"?"
-            if not attr.nlink or above in ancestors:
+            if not attr.nlink or above in ancestors or attr.volume != await self.volume():
                 return b"?"
             ancestors.append(above)
             above = attr.parent
         if len(self._paths) > PATHS_MAX:
-            self._paths = {int(ROOT_INO): b"/", above: self._paths[above]}
+            self._paths = {self.root: b"/", above: self._paths[above]}
         for wanted in reversed(ancestors):
             path = self._paths[above].rstrip(b"/") + b"/"
             async for listed in self._subdirectories(above):

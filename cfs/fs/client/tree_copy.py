@@ -41,7 +41,6 @@ import trio
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError, Refused
-from cfs.core.ids import ROOT_INO
 from cfs.fs.client import bucket_settings
 from cfs.fs.client.entry_copier import EntryCopier, alike, flagged, untouched
 from cfs.fs.client.files import Files
@@ -762,7 +761,7 @@ class TreeCopy:
         """Raise Refused if the target is inside the source, as the copy would never end."""
         above = parent
         while above != source:
-            if above == ROOT_INO:
+            if above == self._files.client.root:
                 return
             above = (await self._files.getattr(above)).parent
         raise Refused("a tree cannot be cloned into itself: choose a destination outside it")

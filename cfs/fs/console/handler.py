@@ -22,7 +22,7 @@ import msgspec
 from cfs.core.api import admin, audit
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, NotFound, Refused, Retryable
 from cfs.fs.console import manual_site, openapi
-from cfs.fs.console.api import access, classes, data, files, health, operations
+from cfs.fs.console.api import access, classes, data, files, health, operations, volumes
 from cfs.fs.console.cluster import QUICK_S, Cluster
 from cfs.fs.console.local_tokens import LocalTokens
 from cfs.fs.console.routing import Call, Explanation, Failure, Route
@@ -35,6 +35,7 @@ ROUTES = (
     *files.routes,
     *data.routes,
     *classes.routes,
+    *volumes.routes,
     *access.routes,
 )
 STATIC = Path(__file__).with_name("static")

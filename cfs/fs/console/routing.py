@@ -29,6 +29,7 @@ FilePath = Annotated[
         max_length=4096, pattern=r"^/[^\x00]*$", description="A path from the root of CFS."
     ),
 ]
+VolumeName = Annotated[str, msgspec.Meta(pattern="^[a-z0-9][a-z0-9_-]*$", max_length=63)]
 Number = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
 _Function = TypeVar("_Function", bound=Callable[..., Awaitable[Any]])
 

@@ -14,11 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from cfs.core.errors import FsError, Refused
-from cfs.core.ids import ROOT_INO
 from cfs.core.meta.entries import RESERVED
 from cfs.core.meta.keys import name_hash
 from cfs.fs.client.files import Files
-from cfs.fs.client.trash import CHILDREN, ENTRIES, INDEX, TRASH
+from cfs.fs.client.trash import CHILDREN, ENTRIES, INDEX, trash_ino
 from cfs.fs.console.trash import DeletedTrees
 from cfs.fs.trash.entries import Entry, parse_entry
 from cfs.fs.trash.search import BUDGET_MIN, QUERY_COST
@@ -28,15 +27,15 @@ ENTRIES_MAX = 100_000
 """The most entries that a request reads, since it holds them in memory."""
 
 
-async def read_latest(files: Files, count: int, text: str) -> DeletedTrees:
+async def read_latest(files: Files, root: int, count: int, text: str) -> DeletedTrees:
     """Read at least the `count` latest trees, or the trees to search for a text. Raises Refused.
 
-    No index finds part of a name. In a large trash, a search therefore covers the latest trees, and
-    the tree whose path is the text.
+    Paths start at `root`, the root of a volume. No index finds part of a name. In a large trash, a
+    search therefore covers the latest trees, and the tree whose path is the text.
     """
-    search = await _Search.open(files)
+    search = await _Search.open(files, root)
     if search is None or (text and search.total <= ENTRIES_MAX):
-        return await _read_all(files)
+        return await _read_all(files, root)
     await search.add_path(text)
     await search.add_latest(ENTRIES_MAX if text else count)
     return await search.result()
@@ -45,9 +44,10 @@ async def read_latest(files: Files, count: int, text: str) -> DeletedTrees:
 class _Search:
     """Collects deleted trees until its budget, counted in entries, is used up."""
 
-    def __init__(self, files: Files, *, total: int, shards: int) -> None:
+    def __init__(self, files: Files, root: int, *, total: int, shards: int) -> None:
         self.total = total
         self._files = files
+        self._root = root
         self._budget = min(max(BUDGET_MIN, total), ENTRIES_MAX)
         self._query_cost = QUERY_COST * shards
         self._entries: dict[int, Entry] = {}
@@ -55,24 +55,26 @@ class _Search:
         self._cut = ""
 
     @classmethod
-    async def open(cls, files: Files) -> _Search | None:
+    async def open(cls, files: Files, root: int) -> _Search | None:
         try:
-            totals = await _query(files, INDEX)
+            totals = await _query(files, root, INDEX)
         except FsError as error:
             if error.errno != errno.ENODATA:
                 raise
             return None
-        return cls(files, total=totals["entries"], shards=totals["shards"])
+        return cls(files, root, total=totals["entries"], shards=totals["shards"])
 
     async def result(self) -> DeletedTrees:
         if self._budget < 0 and self.total <= ENTRIES_MAX:
             self._entries.clear()
-            return await _read_all(self._files)
+            return await _read_all(self._files, self._root)
         return DeletedTrees(self._entries.values(), complete=self._budget >= 0, cut=self._cut)
 
     async def add_path(self, path: str) -> None:
         directory, _, name = path.rpartition("/")
-        if path.startswith("/") and (parent := await _live_inode(self._files, directory)):
+        if path.startswith("/") and (
+            parent := await _live_inode(self._files, self._root, directory)
+        ):
             found = await self._children(f"{parent}.{name_hash(os.fsencode(name))}", directory)
             if versions := [
                 entry for entry in found if entry.path == path and entry.parent == parent
@@ -80,7 +82,7 @@ class _Search:
                 await self._add_tree(max(versions, key=lambda entry: entry.removed_ns))
 
     async def add_latest(self, count: int) -> None:
-        async with aclosing(self._files.trash.latest()) as latest:
+        async with aclosing(self._files.trash_of(self._root).latest()) as latest:
             async for fields in latest:
                 self._budget -= 1
                 if self._budget < 0 or len(self._tops) >= count:
@@ -105,18 +107,18 @@ class _Search:
         position = f"0.0.0.{owner}"
         self._budget -= self._query_cost
         while position and self._budget >= 0:
-            page = await _query(self._files, CHILDREN + position.encode())
+            page = await _query(self._files, self._root, CHILDREN + position.encode())
             entries += [_entry(fields | {"directory": directory}) for fields in page["entries"]]
             self._budget -= len(page["entries"])
             position = page["next"]
         return entries
 
 
-async def _read_all(files: Files) -> DeletedTrees:
+async def _read_all(files: Files, root: int) -> DeletedTrees:
     entries: list[Entry] = []
     position = "0.0.0"
     while position:
-        page = await _query(files, ENTRIES + position.encode())
+        page = await _query(files, root, ENTRIES + position.encode())
         entries += map(_entry, page["entries"])
         position = page["next"]
         if len(entries) > ENTRIES_MAX:
@@ -124,9 +126,9 @@ async def _read_all(files: Files) -> DeletedTrees:
     return DeletedTrees(entries)
 
 
-async def _live_inode(files: Files, path: str) -> int:
+async def _live_inode(files: Files, root: int, path: str) -> int:
     """Return the inode at a plain path without symbolic links, or 0. The root's path is empty."""
-    ino: int = ROOT_INO
+    ino = root
     for name in os.fsencode(path).split(b"/")[1:]:
         if not name or name in RESERVED or b"\0" in name:
             return 0
@@ -139,8 +141,8 @@ async def _live_inode(files: Files, path: str) -> int:
     return ino
 
 
-async def _query(files: Files, attribute: bytes) -> Any:
-    return json.loads(await files.getxattr(TRASH, attribute))
+async def _query(files: Files, root: int, attribute: bytes) -> Any:
+    return json.loads(await files.getxattr(trash_ino(root), attribute))
 
 
 def _entry(fields: dict[str, Any]) -> Entry:

@@ -41,6 +41,7 @@ _CONDITIONS = {
     "type": "type = $type",
     "uid": "uid = $uid",
     "gid": "gid = $gid",
+    "volume": "volume = $volume",
     "larger": "size > $larger",
     "smaller": "size < $smaller",
     "older_s": "epoch(mtime) < $older_s",
@@ -49,7 +50,7 @@ _CONDITIONS = {
 }
 _PATTERN_TOKEN = re.compile(r"\[([!^]?+)(\]?+(?:\[:[a-z]+:\]|[^\]])*+)\]|\\([][*?\\])|.", re.DOTALL)
 """A bracket expression with its negation, an escaped wildcard, or any other character."""
-_GROUPS = {"user": "uid::VARCHAR", "directory": "subtree"}
+_GROUPS = {"user": "uid::VARCHAR", "directory": "subtree", "volume": "volume"}
 _SCOPE = """
     CREATE TEMP TABLE scope AS
     SELECT ino, prefix, raw_prefix, CASE WHEN depth >= $depth
@@ -107,8 +108,8 @@ def run(manifest: Manifest, query: Query, spill: str) -> Consumers | Rows:
 
 
 def _rank(connection: Connection, query: Ranking) -> Consumers:
+    where, parameters = _conditions(connection, query.where)
     path = _enter(connection, query.path, query.depth)
-    where, parameters = _conditions(query.where)
     sql = _RANKING.format(group=_GROUPS[query.by], where=where)
     rows = connection.execute(sql, parameters | {"limit": query.limit}).fetchall()
     if sum(len(row[0].encode()) for row in rows) > results.ROW_BYTES_MAX:
@@ -127,8 +128,8 @@ def _rank(connection: Connection, query: Ranking) -> Consumers:
 
 
 def _search(connection: Connection, query: Search) -> Rows:
+    where, parameters = _conditions(connection, query.where)
     _enter(connection, query.path)
-    where, parameters = _conditions(query.where)
     sql = _SEARCH.format(where=where, order="used DESC, path" if query.largest_first else "path")
     connection.execute(sql, parameters | {"limit": query.limit})
     return _store([column[0] for column in connection.description], _fetch(connection))
@@ -160,12 +161,15 @@ def _enter(connection: Connection, path: str, depth: int = 0) -> str:
     return "/" + "/".join(names)
 
 
-def _conditions(where: Filter) -> tuple[str, dict[str, Any]]:
+def _conditions(connection: Connection, where: Filter) -> tuple[str, dict[str, Any]]:
     """Return a filter as an SQL condition and its parameters; ages become Unix timestamps."""
     if where.type not in (None, *schema.TYPES.values()):
         raise Malformed(
             f"{where.type!r} is not a file type: use {', '.join(schema.TYPES.values())}"
         )
+    known = "FROM volumes WHERE volume = ?"
+    if where.volume is not None and not connection.execute(known, [where.volume]).fetchall():
+        raise NotFound(f"there is no volume {where.volume!r}; see cfs volume list")
     parameters = {
         name: time.time() - value if name.endswith("_s") else value
         for name in _CONDITIONS

@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from cfs.core.api.annex import ANNEX
-from cfs.core.ids import ROOT_INO
+from cfs.core.api.volumes import DEFAULT_NAME
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO
 from cfs.core.meta import keys, records
 from cfs.fs.index.tasks import Manifest
 
@@ -80,6 +81,7 @@ def _inode_rows(key: bytes, value: bytes | None) -> Iterator[Row]:
         "btime": attr.btime_ns // 1000,
         "parent": attr.parent,
         "trashed": bool(inode.trashed),
+        "volume_number": attr.volume,
     }
 
 
@@ -104,7 +106,7 @@ _NUMBERS = ("mode", "nlink", "uid", "gid", "size", "used", "atime", "mtime", "ct
 INODES = Table(
     "ino",
     {"live": "BOOLEAN", "type": "VARCHAR", "trashed": "BOOLEAN"}
-    | dict.fromkeys(("ino", "parent", *_NUMBERS), "BIGINT"),
+    | dict.fromkeys(("ino", "parent", "volume_number", *_NUMBERS), "BIGINT"),
     _inode_rows,
 )
 ENTRIES = Table(
@@ -116,17 +118,24 @@ ENTRIES = Table(
 
 
 def views(manifest: Manifest) -> str:
-    """Return the statements that define `inodes`, `entries`, `directories` and `files`."""
+    """Return the statements that define the views, such as `inodes` and `files`."""
     inodes = INODES.current(manifest.inodes.base, manifest.inodes.delta)
     entries = ENTRIES.current(manifest.entries.base, manifest.entries.delta)
     # Shards are read at different times, so a directory that is being moved may have two entries.
     # Following only the one that matches its inode's parent rules out duplicates and cycles.
     return f"""
+        CREATE VIEW volumes AS
+        SELECT {DEFAULT_VOLUME}::BIGINT AS volume_number, '{DEFAULT_NAME}' AS volume
+        UNION ALL SELECT volume_number, name
+        FROM ({inodes} AND type = 'directory' AND volume_number != {DEFAULT_VOLUME})
+        JOIN ({entries}) USING (parent, ino)
+        WHERE parent IN (SELECT ino FROM ({inodes} AND volume_number = {ALL_VOLUMES}));
+
         CREATE VIEW inodes AS
         SELECT ino, type, mode, nlink, uid, gid, size, used,
             make_timestamp(atime) AS atime, make_timestamp(mtime) AS mtime,
-            make_timestamp(ctime) AS ctime, make_timestamp(btime) AS btime, trashed
-        FROM ({inodes});
+            make_timestamp(ctime) AS ctime, make_timestamp(btime) AS btime, trashed, volume
+        FROM ({inodes}) LEFT JOIN volumes USING (volume_number);
 
         CREATE VIEW entries AS
         SELECT parent, name, ino, coalesce(unhex(hex_name), encode(name)) AS raw_name
@@ -144,7 +153,7 @@ def views(manifest: Manifest) -> str:
         FROM tree;
 
         CREATE VIEW files AS
-        SELECT path, name, inodes.* EXCLUDE (trashed), parent, depth, raw_path
+        SELECT path, name, inodes.* EXCLUDE (trashed, volume), parent, depth, raw_path, volume
         FROM (
             SELECT prefix || name AS path, name, entries.ino, parent, depth + 1 AS depth,
                 raw_prefix || raw_name AS raw_path

@@ -51,7 +51,7 @@ class Commit(msgspec.Struct, frozen=True, tag=True):
 class Ranking(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     """Sum the usage below a directory, and return `Consumers`."""
 
-    by: Literal["user", "directory"]
+    by: Literal["user", "directory", "volume"]
     path: str = "/"
     depth: int = 1
     limit: int = 0

@@ -222,7 +222,7 @@ async def connect(
     )
     # Calling a method that the role may not use closes the connection.
     files.client.access_times.enabled = process.member.role in META_ACCESSED.callers
-    files.client.root = keys.root
+    files.client.root, files.client.volume_name = keys.root, keys.name
     files.client.reaches_volumes = keys.all_volumes and not exclusive
     nursery.start_soon(keys.follow, uploader, fetcher)
     register(files)

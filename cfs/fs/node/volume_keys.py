@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cfs.core.api import root
 from cfs.core.api.methods import ROOT_KEYS
+from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError
 from cfs.core.ids import ROOT_INO, volume_of_key
@@ -28,6 +29,7 @@ class VolumeKeys:
         self.root: int = ROOT_INO
         """The root of this member's volume; known once the keys were fetched."""
         self.all_volumes = False
+        self.name = DEFAULT_NAME
 
     async def fetch(self) -> dict[int, bytes]:
         """Return the encryption keys of this member's volumes, by version."""
@@ -40,6 +42,7 @@ class VolumeKeys:
         home = volume_of_key(min(reply.keys))
         version = max(version for version in reply.keys if volume_of_key(version) == home)
         self._epochs, self.root, self.all_volumes = epochs, reply.root, reply.all_volumes
+        self.name = reply.name
         return ChunkCipher(reply.keys, version, cuts=reply.cuts, engine=native.volume_key)
 
     async def follow(self, uploader: Uploader, fetcher: Fetcher) -> None:

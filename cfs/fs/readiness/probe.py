@@ -18,7 +18,6 @@ import trio
 from blake3 import blake3
 
 from cfs.core.errors import CfsError, FsError, Refused
-from cfs.core.ids import ROOT_INO
 from cfs.fs.api.asynchronous import connect_async
 from cfs.fs.client.files import Files
 from cfs.fs.readiness.drill import Announce
@@ -91,7 +90,7 @@ async def open_probe(directory: Path, announce: Announce) -> AsyncIterator[Probe
 
 async def _create(files: Files) -> None:
     try:
-        await files.mkdir(ROOT_INO, NAME.encode(), 0o700)
+        await files.mkdir(files.client.root, NAME.encode(), 0o700)
     except FsError as error:
         if error.errno != errno.EEXIST:
             raise
@@ -107,4 +106,4 @@ async def _remove(directory: Path) -> None:
         for entry in await client.files.list_directory(f"/{NAME}"):
             if entry.name.isdigit():
                 await client.files.unlink(parent.ino, entry.name)
-        await client.files.rmdir(ROOT_INO, NAME.encode())
+        await client.files.rmdir(client.files.client.root, NAME.encode())

@@ -223,5 +223,5 @@ async def _discard(files: Files, parent: int, name: bytes, *, only: int = 0) -> 
     await files.sync_names()
     for start in range(0, len(inos), PURGED_AT_ONCE):
         batch = b" ".join(b"%d" % ino for ino in inos[start : start + PURGED_AT_ONCE])
-        await files.trash.run_command(PURGE, batch)
+        await files.trash_of(files.client.root).run_command(PURGE, batch)
     return True

@@ -30,20 +30,18 @@ from cfs.core.api.methods import (
     ROOT_MAP,
     ROOT_RENEW,
     ROOT_SESSION,
-    ROOT_SNAPSHOTS,
     ROOT_SPACE,
     ROOT_STATUS,
     ROOT_WEB,
 )
 from cfs.core.api.secret_holders import S3_KEYS, SMB_SECRETS
-from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply
 from cfs.core.api.volumes import Scope
 from cfs.core.data.chunking import volume_seed
 from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO
 from cfs.core.levels import GATEWAY_DOMAINS
 from cfs.core.place import domains
-from cfs.core.root import commands, records, snapshots, volumes
+from cfs.core.root import commands, records, volumes
 from cfs.core.root.machine import check_token
 from cfs.core.root.records import TokenRecord
 from cfs.core.root.settings import read_settings
@@ -143,7 +141,6 @@ class RootService:
             **handles(ROOT_STATUS, self._status),
             **handles(ROOT_SPACE, self._space),
             **handles(ROOT_FINDINGS, self._findings),
-            **handles(ROOT_SNAPSHOTS, self._snapshots),
         }
 
     def _map(self, _context: Context, request: root.GetMap, _payload: Any) -> root.GetMapReply:
@@ -183,7 +180,7 @@ class RootService:
             if volume is None or not keys:
                 raise Refused(f"the volume of {context.peer.name} was removed")
             cuts = volume_seed(cuts, volume.number)
-            return root.GetVolumeKeysReply(keys=keys, cuts=cuts, root=volume.root)
+            return root.GetVolumeKeysReply(keys=keys, cuts=cuts, root=volume.root, name=volume.name)
         if scope.tenant:
             return root.GetVolumeKeysReply(keys=keys, cuts=cuts, root=ROOT_INO)
         wants_access = request.access and S3_KEYS.is_held_by(context.peer.role)
@@ -453,11 +450,6 @@ class RootService:
             commands.NoteFindings(findings=request.findings, now_ms=self._replica.now_ms())
         )
         return meta.Empty()
-
-    async def _snapshots(
-        self, _context: Context, _request: GetSnapshots, _payload: Any
-    ) -> GetSnapshotsReply:
-        return GetSnapshotsReply(snapshots=snapshots.visible(await self._replica.read()))
 
     # --- certificates
 

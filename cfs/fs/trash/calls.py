@@ -13,17 +13,17 @@ from pathlib import Path
 from typing import Protocol
 
 TRASH = Path(".snapshots", ".trash")
-"""The trash directory, relative to the root of the file system."""
+"""The trash directory, relative to the root of its volume."""
 
 Node = int | Path
 """An open directory, or a path below `FileCalls.root`."""
 
 
 class FileCalls(Protocol):
-    """Access to the whole file system."""
+    """Access to a whole volume."""
 
     root: Path
-    """The path at which the root of the file system appears."""
+    """The path at which the root of the volume appears."""
     uid: int
     """The user who makes the calls."""
 
@@ -75,11 +75,11 @@ class FileCalls(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A path in the file system, and the means to reach it."""
+    """A path in a volume, and the means to reach it."""
 
     calls: FileCalls
     inside: str
-    """The path from the root of the file system."""
+    """The path from the root of the volume."""
 
     @property
     def path(self) -> Path:

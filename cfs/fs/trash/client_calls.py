@@ -20,7 +20,6 @@ import trio
 from cfs.core.api.meta import Attr
 from cfs.core.api.trees import CloneTree, ControlJob
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.client.tree_copy import copy_file
 from cfs.fs.display.escaping import stored_path
@@ -32,9 +31,11 @@ _T = TypeVar("_T")
 
 
 class ClientCalls:
-    """The file system as an administrator's client sees it."""
+    """A volume as an administrator's client sees it."""
 
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: Files, root: int) -> None:
+        """`root` is the inode of the volume's root."""
+        self._top = root
         self.root = Path("/")
         self.uid = 0
         self._files = files
@@ -134,7 +135,7 @@ class ClientCalls:
 
     def _attr(self, node: Node, parent: int | None = None) -> Attr:
         async def find(path: Path) -> Attr:
-            attr = await self._files.getattr(ROOT_INO if parent is None else parent)
+            attr = await self._files.getattr(self._top if parent is None else parent)
             for name in path.parts[path.is_absolute() :]:
                 attr = await self._files.lookup(attr.ino, os.fsencode(name))
             return attr

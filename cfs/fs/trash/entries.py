@@ -27,7 +27,7 @@ class Entry:
     """A deleted file's or directory's path inside the trash directory."""
     ino: int
     path: str
-    """The path that a trash entry had before its deletion, from the root of the file system."""
+    """The path that a trash entry had before its deletion, from the root of its volume."""
     removed_ns: int
     mode: int
     size: int
@@ -69,7 +69,7 @@ def scan(calls: FileCalls) -> Iterator[Entry]:
         raise Refused("only root may read the trash; use sudo") from error
     except FileNotFoundError as error:
         raise Refused(
-            f"{calls.root} shows a subdirectory; use a mount of the whole file system for the trash"
+            f"{calls.root} shows a subdirectory; use a mount of the whole volume for the trash"
         ) from error
     except OSError as error:
         if error.errno != errno.ENODATA:

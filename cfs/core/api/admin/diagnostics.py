@@ -85,6 +85,8 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
     directory: tuple[UsageRow, ...]
     user: tuple[UsageRow, ...]
     method: tuple[UsageRow, ...]
+    volume: tuple[UsageRow, ...] = ()
+    """The requests of each volume's tenants."""
 
 
 class Top(Request[Usage], frozen=True, kw_only=True):

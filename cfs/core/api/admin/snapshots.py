@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.api.admin.request import Done, Request, Rules
+from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.ids import ROOT_INO
 
 
@@ -23,8 +25,9 @@ class SnapshotCreate(Request[SnapshotCreated], frozen=True, kw_only=True):
 
     name: str
     scope: int = ROOT_INO
-    """The inode number of the directory to snapshot."""
+    """The inode number of the directory to snapshot, which decides the snapshot's volume."""
     path: str = "/"
+    """The directory's path from the root of the file system."""
     local: bool = False
     """Whether the snapshot stays at this site instead of being replicated.
 
@@ -38,6 +41,25 @@ class SnapshotDelete(Request[Done], frozen=True, kw_only=True):
     RULES = Rules("snapshot_delete")
 
     name: str
+
+
+class VolumeSnapshotDelete(Request[Done], frozen=True, kw_only=True):
+    """Like `SnapshotDelete`, for a volume other than the default one.
+
+    An older leader would ignore a new field, and delete the default volume's snapshot.
+    """
+
+    RULES = Rules("volume_snapshot_delete", level=levels.VOLUMES, feature="a volume")
+
+    volume: str
+    name: str
+
+
+def snapshot_deletion(name: str, volume: str) -> Request[Done]:
+    """Return the request that deletes a snapshot of any volume."""
+    if volume == DEFAULT_NAME:
+        return SnapshotDelete(name=name)
+    return VolumeSnapshotDelete(volume=volume, name=name)
 
 
 class ScheduleReply(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,6 +94,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     keep: dict[str, int]
     local: bool = False
+    volume: str = DEFAULT_NAME
 
 
 class Schedules(msgspec.Struct, frozen=True, kw_only=True):

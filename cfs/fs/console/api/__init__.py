@@ -5,8 +5,9 @@ free text through `Call.private`.
 
 health      status, performance and events
 operations  jobs, nodes, sites, gateways and settings
-files       snapshots and the trash
+files       directories, snapshots and the trash
 data        top consumers, contention, cost, forecast and backups
 classes     storage classes
+volumes     volumes and their limits
 access      sessions, tokens and the audit log
 """

@@ -1,4 +1,4 @@
-"""Routes for snapshots and the trash. Paths never follow symbolic links."""
+"""Routes for directories, snapshots and the trash. Paths never follow symbolic links."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from cfs.core.api.meta import Attr
 from cfs.core.api.methods import ROOT_SNAPSHOTS
 from cfs.core.api.snapshots import PATH_XATTR, ROOT_PREFIX, GetSnapshots, is_local
 from cfs.core.api.trees import CloneTree
+from cfs.core.api.volumes import DEFAULT_NAME, name_in, path_of, split_path
 from cfs.core.errors import FsError, Malformed, NotFound, Refused
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import DEFAULT_VOLUME, ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.client.trash import NAME as TRASH_NAME
-from cfs.fs.client.trash import TRASH
-from cfs.fs.console.routing import Call, FilePath, Input, Name, Routes, duration, shell
+from cfs.fs.client.trash import trash_ino
+from cfs.fs.console.routing import Call, FilePath, Input, Name, Routes, VolumeName, duration, shell
 from cfs.fs.console.trash_reader import ENTRIES_MAX, read_latest
 from cfs.fs.display.accounts import user_names
 from cfs.fs.display.escaping import stored_path
@@ -47,6 +48,25 @@ class SnapshotName(Input, frozen=True, kw_only=True):
     name: Name
 
 
+class InVolume(Input, frozen=True, kw_only=True):
+    """A volume."""
+
+    volume: VolumeName = DEFAULT_NAME
+
+
+class VolumeSnapshot(InVolume, frozen=True, kw_only=True):
+    """A snapshot of a volume."""
+
+    name: Name
+
+
+class LiveDirectory(Input, frozen=True, kw_only=True):
+    """A directory."""
+
+    path: FilePath = "/"
+    search: Search = ""
+
+
 class NewSnapshot(SnapshotName, frozen=True, kw_only=True):
     """The name and directory of a new snapshot."""
 
@@ -67,8 +87,8 @@ class Rollback(SnapshotName, frozen=True, kw_only=True):
     keep_new: bool = True
 
 
-class TrashSearch(Input, frozen=True, kw_only=True):
-    """A filter for the trash."""
+class TrashSearch(InVolume, frozen=True, kw_only=True):
+    """A filter for a volume's trash."""
 
     search: Search = ""
 
@@ -93,6 +113,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     created_ms: int
     schedule: str
     local: bool
+    volume: str
 
 
 class Snapshots(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,9 +168,12 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @routes.query("/snapshots", "operator")
-async def list_snapshots(call: Call, _request: Input) -> Snapshots:
-    """List the snapshots and their schedules."""
-    reply = await call.cluster.process.leader.call(ROOT_SNAPSHOTS, GetSnapshots())
+async def list_snapshots(call: Call, request: InVolume) -> Snapshots:
+    """List the snapshots of a volume, and their schedules."""
+    number = DEFAULT_VOLUME
+    if request.volume != DEFAULT_NAME:
+        number = (await call.command(admin.VolumeList(name=request.volume))).volumes[0].number
+    reply = await call.cluster.process.leader.call(ROOT_SNAPSHOTS, GetSnapshots(volume=number))
     snapshots = [
         Snapshot(
             name=s.name,
@@ -157,11 +181,13 @@ async def list_snapshots(call: Call, _request: Input) -> Snapshots:
             created_ms=s.created_ms,
             schedule=s.schedule.split("/")[0],
             local=is_local(s.epoch),
+            volume=name_in(s.path, s.volume),
         )
         for s in sorted(reply.snapshots, key=lambda s: -s.created_ms)
     ]
     schedules = (await call.command(admin.ScheduleList())).schedules
-    return Snapshots(snapshots=snapshots, schedules=schedules)
+    own = tuple(schedule for schedule in schedules if schedule.volume == request.volume)
+    return Snapshots(snapshots=snapshots, schedules=own)
 
 
 @routes.action(
@@ -176,31 +202,51 @@ async def create_snapshot(call: Call, request: NewSnapshot) -> admin.SnapshotCre
     return await call.command(admin.SnapshotCreate(name=request.name, scope=scope.ino, path=path))
 
 
-@routes.action("/snapshots/delete", "administrator", lambda r: shell("snapshot delete", r.name))
-async def delete_snapshot(call: Call, request: SnapshotName) -> admin.Done:
+def _delete_command(request: VolumeSnapshot) -> str:
+    option = "" if request.volume == DEFAULT_NAME else f" --volume {request.volume}"
+    return shell(f"snapshot delete{option}", request.name)
+
+
+@routes.action("/snapshots/delete", "administrator", _delete_command)
+async def delete_snapshot(call: Call, request: VolumeSnapshot) -> admin.Done:
     """Delete a snapshot."""
-    return await call.command(admin.SnapshotDelete(name=request.name))
+    return await call.command(admin.snapshot_deletion(request.name, request.volume))
+
+
+@routes.query("/files", "operator")
+async def browse(call: Call, request: LiveDirectory) -> Listing:
+    """List up to 500 entries of a directory."""
+    async with call.cluster.files() as files:
+        directory = await _walk(files, _components(request.path))
+        if directory is None:
+            raise NotFound(f"{request.path} does not exist; list its parent")
+        return await _listing(files, directory, request)
 
 
 @routes.query("/snapshots/files", "operator")
 async def browse_snapshot(call: Call, request: SnapshotDirectory) -> Listing:
     """List up to 500 entries of a directory in a snapshot."""
+    async with call.cluster.files() as files:
+        return await _listing(files, await _in_snapshot(files, request.name, request.path), request)
+
+
+async def _listing(
+    files: Files, directory: Attr, request: LiveDirectory | SnapshotDirectory
+) -> Listing:
+    if not stat.S_ISDIR(directory.mode):
+        raise Refused(f"{request.path} is not a directory; list its parent")
     entries: list[File] = []
     scanned, search = 0, request.search.casefold()
-    async with call.cluster.files() as files:
-        directory = await _in_snapshot(files, request.name, request.path)
-        if not stat.S_ISDIR(directory.mode):
-            raise Refused(f"{request.path} is not a directory; list its parent")
-        async with aclosing(files.pages(directory.ino)) as pages:
-            async for page in pages:
-                entries += [
-                    _file(name, listed.attr or await files.getattr(listed.ino))
-                    for listed in page
-                    if search in (name := os.fsdecode(listed.name)).casefold()
-                ]
-                scanned += len(page)
-                if len(entries) > ROWS_MAX or scanned > SCAN_MAX:
-                    break
+    async with aclosing(files.pages(directory.ino)) as pages:
+        async for page in pages:
+            entries += [
+                _file(name, listed.attr or await files.getattr(listed.ino))
+                for listed in page
+                if search in (name := os.fsdecode(listed.name)).casefold()
+            ]
+            scanned += len(page)
+            if len(entries) > ROWS_MAX or scanned > SCAN_MAX:
+                break
     entries.sort(key=lambda entry: (entry.type != "directory", entry.name))
     truncated = len(entries) > ROWS_MAX or scanned > SCAN_MAX
     names = await trio.to_thread.run_sync(user_names, [e.uid for e in entries[:ROWS_MAX]])
@@ -238,18 +284,20 @@ async def restore_from_snapshot(call: Call, request: Rollback) -> admin.JobId:
 
 @routes.query("/trash", "operator")
 async def list_trash(call: Call, request: TrashSearch) -> Trash:
-    """List the 500 most recently deleted files and trees.
+    """List the 500 most recently deleted files and trees of a volume.
 
     A deleted directory stands for everything below it, which the search also covers.
     """
     _require_primary(call)
     keep_s = (await call.command(admin.TrashKeep())).keep_s
+    top = path_of(request.volume).rstrip("/")
+    text = request.search.removeprefix(top)
     async with call.cluster.files() as files:
-        trash = await read_latest(files, ROWS_MAX + 1, request.search)
-    search = request.search.casefold()
+        trash = await read_latest(files, await _root_of(files, request.volume), ROWS_MAX + 1, text)
+    search = text.casefold()
     matches = [
         Deleted(
-            path=tree[0].path,
+            path=top + tree[0].path,
             type=_type(tree[0].mode),
             entries=len(tree),
             size=sum(entry.size for entry in tree if not entry.is_directory),
@@ -274,7 +322,8 @@ async def undelete(call: Call, request: DeletedPath) -> Restored:
             raise NotFound(f"{request.path} is not in the trash; use a path from its listing")
         if await _walk(files, names) is not None:
             raise Refused(f"{request.path}: File exists; move it away, or run cfs undelete")
-        place = Place(ClientCalls(files), request.path)
+        volume, inside = _split(files, request.path)
+        place = Place(ClientCalls(files, await _root_of(files, volume)), inside)
         outcome = await trio.to_thread.run_sync(
             partial(undelete_at, place, entries_max=ENTRIES_MAX)
         )
@@ -316,16 +365,35 @@ async def _walk(files: Files, names: list[bytes]) -> Attr | None:
     return attr
 
 
+def _split(files: Files, path: str) -> tuple[str, str]:
+    """Return the name of a path's volume, and the path within that volume."""
+    return split_path(path) if files.client.router.has_volumes() else (DEFAULT_NAME, path)
+
+
+async def _root_of(files: Files, volume: str) -> int:
+    """Return the root of a volume. Raises NotFound."""
+    attr = await _walk(files, _components(path_of(volume)))
+    if attr is None or not (attr.volume or volume == DEFAULT_NAME):
+        raise NotFound(f"there is no volume {volume!r}; see the list of volumes")
+    return attr.ino
+
+
 async def _in_snapshot(files: Files, snapshot: str, path: str) -> Attr:
     """Find a path in a snapshot as `cfs.cli.mounted.in_snapshot` does."""
     names, name = _components(path), os.fsencode(snapshot)
+    volume, inside = _split(files, path)
+    above, below = _components(path_of(volume)), _components(inside)
     if name not in {TRASH_NAME, b".", b"..", _SNAPSHOTS}:
         for depth in reversed(range(len(names) + 1)):
             if attr := await _walk(files, [*names[:depth], _SNAPSHOTS, name, *names[depth:]]):
                 return attr
-    if attr := await _walk(files, [_SNAPSHOTS, TRASH_NAME, ROOT_PREFIX.encode() + name, *names]):
-        top = await files.getxattr(TRASH, PATH_XATTR.encode() + name)
-        if PurePath("/", stored_path(path)).is_relative_to(top.decode()):
+            if depth == len(above) and await _walk(files, [*above, _SNAPSHOTS, name]):
+                break
+    hidden = [*above, _SNAPSHOTS, TRASH_NAME, ROOT_PREFIX.encode() + name, *below]
+    if attr := await _walk(files, hidden):
+        trash = trash_ino(await _root_of(files, volume))
+        top = await files.getxattr(trash, PATH_XATTR.encode() + name)
+        if PurePath("/", stored_path(inside)).is_relative_to(top.decode()):
             return attr
     raise NotFound(f"the snapshot {snapshot} does not contain {path}; see the list of snapshots")
 

@@ -22,10 +22,11 @@ import * as snapshots from "./views/snapshots.js";
 import * as tokens from "./views/tokens.js";
 import * as trash from "./views/trash.js";
 import * as usage from "./views/usage.js";
+import * as volumes from "./views/volumes.js";
 
 const SECTIONS = {
   Cluster: { overview, nodes, jobs, sites, gateways },
-  Data: { usage, contention, reduction, classes, snapshots, trash },
+  Data: { volumes, usage, contention, reduction, classes, snapshots, trash },
   Access: { audit, tokens },
 };
 const VIEWS = new Map(Object.values(SECTIONS).flatMap(Object.entries));

@@ -1,7 +1,7 @@
 // The parts that views are made of.
 
 import { h } from "./dom.js";
-import { ago, dateTime, percent, sentence } from "./format.js";
+import { ago, dateTime, percent, sentence, size } from "./format.js";
 import { link } from "./location.js";
 
 const CIRCLE = "M3 12a9 9 0 1 0 18 0a9 9 0 1 0-18 0";
@@ -15,6 +15,7 @@ const ICONS = {
   trash: "M4 7h16M9 7V4h6v3M6 7l1 13h10l1-13M10 11v5M14 11v5",
   reduction: "M4 6h16M7 12h10M10 18h4",
   classes: "M12 4l9 4-9 4-9-4zM3 12l9 4 9-4M3 16l9 4 9-4",
+  volumes: "M12 3l8 4v10l-8 4-8-4V7zM4 7l8 4 8-4M12 11v10",
   sites: `${CIRCLE}M3 12h18M12 3c-5 5-5 13 0 18c5-5 5-13 0-18`,
   gateways: "M4 8h15l-4-4M20 16H5l4 4",
   audit: "M12 3l8 3v6c0 4-3 7-8 9c-5-2-8-5-8-9V6zM9 12l2 2 4-4",
@@ -30,9 +31,9 @@ const ICONS = {
   leave: "M10 4H5v16h5M10 12h10M16 8l4 4-4 4",
 };
 const TONES = {
-  good: ["ok", "in", "up", "done", "valid", "primary", "active", "current"],
-  info: ["running", "joining", "started", "secondary", "recalling"],
-  warning: ["draining", "paused", "denied", "diverged", "stale"],
+  good: ["ok", "in", "up", "done", "valid", "primary", "active", "current", "ready"],
+  info: ["running", "joining", "started", "secondary", "recalling", "creating"],
+  warning: ["draining", "paused", "denied", "diverged", "stale", "removing"],
   critical: ["down", "out", "failed", "failing", "full", "unserved", "exceeded"],
 };
 
@@ -95,6 +96,21 @@ export function breadcrumbs(label, top, path, hrefOf) {
   const pathTo = (at) => [top.replace(/\/$/, ""), ...names.slice(0, at + 1)].join("/");
   return h("span.crumbs", h("a", { href: hrefOf(top) }, label),
     names.map((name, at) => [h("span", "/"), h("a", { href: hrefOf(pathTo(at)) }, name)]));
+}
+
+/** A directory listing of the admin API. `actions` returns the buttons of an entry at a path. */
+export function listing({ entries, truncated, user_names }, path, hrefOf, actions) {
+  const pathOf = (entry) => `${path.replace(/\/$/, "")}/${entry.name}`;
+  return [
+    table(entries, {
+      Name: (e) => fileName(e.type, e.name, e.type === "directory" && hrefOf(pathOf(e))),
+      Owner: ({ uid }) => user_names[uid] ?? `uid ${uid}`,
+      Modified: (entry) => dateTime(entry.modified_ms),
+      ">Size": (entry) => entry.type === "file" && size(entry.size),
+      ...(actions && { Actions: (entry) => actions(pathOf(entry), entry.type) }),
+    }, empty("directory", "No entries")),
+    truncated && note("This is only part of the directory. Search for a name."),
+  ];
 }
 
 export function searchBox(view, parameters) {

@@ -15,7 +15,9 @@ import trio
 
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Caller
+from cfs.core.api.volumes import DIRECTORY
 from cfs.core.errors import FsError, Refused
+from cfs.core.ids import ROOT_INO
 from cfs.core.meta import access
 from cfs.fs.client.changed_directories import Comparison, compare
 from cfs.fs.client.files import Files
@@ -68,8 +70,10 @@ async def page(
         else:
             present.append(name)
 
+    has_volumes = ino == ROOT_INO and files.client.router.has_volumes()
+    hidden = {ANNEX, DIRECTORY} if has_volumes else {ANNEX}
     for at in range(bisect_right(names, after), len(names), PAGE_NAMES):
-        await run_all(look_up, {*names[at : at + PAGE_NAMES]} - {ANNEX}, at_once=PAGE_NAMES)
+        await run_all(look_up, {*names[at : at + PAGE_NAMES]} - hidden, at_once=PAGE_NAMES)
         if present and at + PAGE_NAMES < len(names):
             return present, max(present)
     return present, b""

@@ -211,10 +211,10 @@ class ControlService:
                 attr = await self._files.getattr(ino)
             except FsError:
                 break
-            if ino == ROOT_INO or not attr.nlink:
+            if ino == self._files.client.root or not attr.nlink:
                 break
             ino = attr.parent
-        return ROOT_INO in tops
+        return self._files.client.root in tops
 
     async def _check_uncovered(
         self, sender: _Sender, *, trees: Collection[int] = (), names: Collection[bytes] = ()

@@ -20,7 +20,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.meta import access
 from cfs.core.meta.entries import DOTS
 from cfs.fs.client.files import Files
-from cfs.fs.client.trash import TRASH
+from cfs.fs.client.trash import is_trash
 from cfs.fs.gateway import subtree
 from cfs.fs.gateway.nfs import encoding
 from cfs.fs.gateway.nfs.attributes import current_attributes, set_attributes
@@ -225,7 +225,7 @@ async def child(files: Files, root: int, parent: Attr, name: bytes, caller: Call
     if name == b"..":
         return await subtree.parent_in(files, root, parent)
     attr = await files.lookup(parent.ino, name)
-    if attr.ino == TRASH:  # its operations leave permission checks to a mount's kernel
+    if is_trash(attr.ino):  # its operations leave permission checks to a mount's kernel
         raise FsError(errno.ENOENT)
     return attr
 

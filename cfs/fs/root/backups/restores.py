@@ -228,7 +228,9 @@ class Restores:
             elif key.startswith(records.SCHEDULE_PREFIX):
                 plan = records.decode(records.ScheduleRecord, value)
                 await propose(
-                    commands.SetSchedule(scope=plan.scope, path=plan.path, keep=plan.keep)
+                    commands.SetSchedule(
+                        scope=plan.scope, path=plan.path, keep=plan.keep, volume=plan.volume
+                    )
                 )
             elif key == records.TRASH_KEY:
                 trash = records.decode(records.TrashRecord, value)

@@ -10,6 +10,7 @@ from cfs.core.api import admin
 from cfs.core.api.scrub import Finding
 from cfs.core.errors import Unavailable
 from cfs.core.root import audit, commands, findings, sites, snapshots
+from cfs.core.root.records import SnapshotPhase
 from cfs.core.times import is_future
 from cfs.fs.membership.trusted_clock import TrustedClock
 from cfs.fs.root.cluster.health import kinds
@@ -40,7 +41,9 @@ class ClusterClock:
         if self._time.leap_ms:
             yield _leaped(self._time)
         state, now_ms = self._replica.state, self._time.latest_ms()
-        if newest := max(snapshots.visible(state), key=lambda s: s.created_ms, default=None):
+        records = (*snapshots.read_snapshots(state), *snapshots.read_snapshots(state, local=True))
+        ready = (r.snapshot for r in records if r.phase == SnapshotPhase.READY)
+        if newest := max(ready, key=lambda s: s.created_ms, default=None):
             yield from future_time(f"snapshot {newest.name}", newest.created_ms, now_ms)
         head = audit.read_head(state)
         for number in sorted({head.first, head.last} - {0}):  # the first one delays expiry

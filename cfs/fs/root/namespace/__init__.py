@@ -9,6 +9,7 @@ quota_job          the job that enables or removes a quota
 quota_commands     the commands for quotas
 volumes            the commands that create, change and list volumes
 tree_jobs          the jobs that clone and restore directory trees
+tree_admission     confines those jobs to their caller's volume
 undo_snapshots     keeps what a snapshot restore replaces
 shard_growth       the job that adds metadata shards
 shard_commands     the commands that list and add shards

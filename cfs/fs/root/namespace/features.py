@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from cfs.core.api.snapshots import Snapshot
 from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.namespace.quota_commands import QuotaCommands
 from cfs.fs.root.namespace.quota_job import QuotaJob
@@ -13,10 +14,12 @@ from cfs.fs.root.namespace.shard_commands import ShardCommands
 from cfs.fs.root.namespace.shard_growth import Lock, ShardGrowth
 from cfs.fs.root.namespace.snapshot_commands import SnapshotCommands
 from cfs.fs.root.namespace.snapshots import Snapshots
+from cfs.fs.root.namespace.tree_admission import TreeAdmission
 from cfs.fs.root.namespace.tree_jobs import Connect, TreeJobs
 from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
 from cfs.fs.root.namespace.volumes import VolumeCommands
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
+from cfs.fs.root.runtime.paths import Paths
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.net.workers import Worker
 
@@ -65,9 +68,12 @@ class Namespace:
         shard_commands = ShardCommands(
             replica=replica, view=view, shards=shards, jobs=jobs, nodes=status.nodes
         )
+        committed = Paths(view=view, shards=shards, committed=True)
+        snapshot_commands = SnapshotCommands(replica, snapshots, runtime.paths)
         self.features = [
             Feature(
-                commands=SnapshotCommands(replica, snapshots).table,
+                commands=snapshot_commands.table,
+                handlers=snapshot_commands.handlers,
                 workers=[Duty(taker, snapshots.run, Scope.EITHER_SITE)],
                 notes=snapshots.binding.problems,
             ),
@@ -83,7 +89,12 @@ class Namespace:
         if connect is not None:
             undo = UndoSnapshots(replica, snapshots)
             self.trees = trees = TreeJobs(
-                replica=replica, jobs=jobs, connect=connect, undo=undo, quotas=self.quota_commands
+                replica=replica,
+                jobs=jobs,
+                connect=connect,
+                undo=undo,
+                admission=TreeAdmission(replica, view, committed),
+                quotas=self.quota_commands,
             )
             clients = Duty(Worker("job-clients"), trees.host_clients, Scope.NODE)
             self.features.append(
@@ -92,5 +103,5 @@ class Namespace:
             volumes = VolumeCommands(runtime, trees.client, quotas, self.quota_commands)
             self.features.append(Feature(commands=volumes.table, handlers=volumes.handlers))
 
-    def _read_by(self, epoch: int) -> int:
-        return 0 if self.trees is None else self.trees.reads(epoch)
+    def _read_by(self, snapshot: Snapshot) -> int:
+        return 0 if self.trees is None else self.trees.reads(snapshot)

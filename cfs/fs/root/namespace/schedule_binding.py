@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import errno
 import stat
+from functools import partial
 
 import trio
 
+from cfs.core.api.volumes import split_path
 from cfs.core.errors import FsError, Malformed, NotFound
-from cfs.core.ids import ROOT_INO
-from cfs.core.root import commands, snapshots
+from cfs.core.ids import ALL_VOLUMES, ROOT_INO
+from cfs.core.root import commands, snapshots, volumes
 from cfs.core.root.records import ScheduleRecord
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.paths import Paths
@@ -47,29 +49,31 @@ class ScheduleBinding:
             deleted = await self._rebind(local=local)
         state = self._replica.state
         plans = snapshots.read_schedules(state, local=local)
-        paths = {plan.path for plan in plans}
-        earlier = {
-            s.scope for s in snapshots.ready(state, local=local) if s.schedule and s.path in paths
-        }
+        paths = {(plan.volume, plan.path) for plan in plans}
+        ready = snapshots.ready(state, local=local, volume=ALL_VOLUMES)
+        earlier = {s.scope for s in ready if s.schedule and (s.volume, s.path) in paths}
         earlier -= {plan.scope for plan in plans}
         return deleted | {ino for ino in sorted(earlier) if not await self._exists(ino)}
 
     def problems(self) -> tuple[Problem, ...]:
         """Report the schedules whose directory is deleted."""
-        return tuple(
-            _waiting(plan)
+        state = self._replica.state
+        waiting = [
+            plan
             for local, deleted in self._deleted.items()
             if deleted
-            for plan in snapshots.read_schedules(self._replica.state, local=local)
+            for plan in snapshots.read_schedules(state, local=local)
             if plan.scope in deleted
-        )
+        ]
+        return tuple(map(_waiting, snapshots.with_full_paths(state, waiting)))
 
     async def _rebind(self, *, local: bool) -> set[int]:
         plans = snapshots.read_schedules(self._replica.state, local=local)
-        command = commands.SetLocalSchedule if local else commands.SetSchedule
+        kind = commands.SetLocalSchedule if local else commands.SetSchedule
         deleted = set()
         for plan in plans:
-            if plan.scope == ROOT_INO or (found := await self._at(plan.path)) == plan.scope:
+            top, command = self._root_of(plan), partial(kind, volume=plan.volume)
+            if plan.scope == top or (found := await self._at(top, plan.path)) == plan.scope:
                 continue
             if await self._exists(plan.scope):
                 if path := await self._new_path(plan):
@@ -87,15 +91,26 @@ class ScheduleBinding:
         self._deleted[local] = deleted
         return deleted
 
+    def _root_of(self, plan: ScheduleRecord) -> int:
+        """Return the root of a schedule's volume, or 0 if that was removed."""
+        if not plan.volume:
+            return ROOT_INO
+        volume = volumes.find(self._replica.state, plan.volume)
+        return 0 if volume is None else volume.root
+
     async def _new_path(self, plan: ScheduleRecord) -> str:
         """Return the path of a renamed directory, or "" if it has no other valid one."""
         path = await self._paths.path_of(plan.scope)
-        return path if path != plan.path and await self._at(path) == plan.scope else ""
+        path = split_path(path)[1] if plan.volume else path
+        is_valid = path != plan.path and await self._at(self._root_of(plan), path) == plan.scope
+        return path if is_valid else ""
 
-    async def _at(self, path: str) -> int:
-        """Return the directory at a path, or 0."""
+    async def _at(self, top: int, path: str) -> int:
+        """Return the directory at a path below a volume's root, or 0."""
+        if not top:
+            return 0
         try:
-            ino = await self._paths.resolve(path)
+            ino = await self._paths.resolve(path, top=top)
         except (NotFound, Malformed, FsError):
             return 0
         return ino if await self._exists(ino) else 0

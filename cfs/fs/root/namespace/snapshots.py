@@ -12,8 +12,8 @@ between two switches of the recovery point, and the worker does nothing else.
 
 from __future__ import annotations
 
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 
 import structlog
@@ -22,10 +22,11 @@ import trio
 from cfs.core import levels
 from cfs.core.api.snapshots import Snapshot, Stage, is_local
 from cfs.core.errors import CfsError, NotFound, Refused, Retryable, Unavailable
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO
+from cfs.core.kv import Reader
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import commands, restore_hold, sites, snapshots
-from cfs.core.root.records import ScheduleRecord, SnapshotPhase
+from cfs.core.root.records import ScheduleRecord, Share, SnapshotPhase
 from cfs.fs.root.namespace.schedule_binding import ScheduleBinding
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
@@ -42,6 +43,8 @@ It is longer than a shard's freeze, whose own error is clearer.
 THAW_S = 3.0
 DROP_S = 15.0
 POLL_S = 5.0
+POLLED_MAX = 32
+"""With more schedules of volumes, the worker looks at them only when a minute begins."""
 RETRY_S = 1.0
 SWITCH_S = 60.0
 """How long taking a snapshot at a secondary site waits for replicated changes to be applied."""
@@ -61,7 +64,7 @@ class Snapshots:
         shards: AllShards,
         worker: Worker,
         binding: ScheduleBinding,
-        read_by: Callable[[int], int] = lambda _epoch: 0,
+        read_by: Callable[[Snapshot], int] = lambda _snapshot: 0,
     ) -> None:
         """`read_by` returns the job that reads a snapshot and so blocks its deletion, or 0."""
         self.binding = binding
@@ -74,7 +77,15 @@ class Snapshots:
         self._read_by = read_by
 
     async def take(
-        self, name: str, *, scope: int, path: str, schedule: str = "", local: bool = False
+        self,
+        name: str,
+        *,
+        scope: int,
+        path: str,
+        schedule: str = "",
+        local: bool = False,
+        volume: int = DEFAULT_VOLUME,
+        shares: tuple[Share, ...] = (),
     ) -> Snapshot:
         """Take a snapshot, which is readable on return. Raises Refused, Retryable."""
         snapshots.check_name(name)
@@ -88,6 +99,8 @@ class Snapshots:
                     path=path,
                     schedule=schedule,
                     now_ms=self._replica.now_ms(),
+                    volume=volume,
+                    shares=shares,
                 )
                 epoch = await self._replica.propose(begin)
                 self._in_progress.add(epoch)
@@ -105,7 +118,7 @@ class Snapshots:
                 else:
                     stalled_ms = round((trio.current_time() - started) * 1000)
                     _LOG.info("snapshot_taken", name=name, epoch=epoch, stalled_ms=stalled_ms)
-                    return self.find(name, local=local)
+                    return snapshots.require(self._replica.state, epoch).snapshot
                 finally:
                     self._in_progress.discard(epoch)
                 await trio.sleep(RETRY_S)
@@ -141,16 +154,25 @@ class Snapshots:
             await trio.sleep(REMEMBER_PAUSE_S)
         raise Unavailable("this site is switching to a new recovery point; see cfs site status")
 
-    async def delete(self, name: str, *, local: bool = False) -> None:
+    async def delete(self, name: str, *, local: bool = False, volume: int = DEFAULT_VOLUME) -> None:
         """Delete a snapshot, which is hidden on return. Raises NotFound, Refused."""
-        snapshot = self.find(name, local=local)
-        job = self._read_by(snapshot.epoch)
+        snapshot = self.find(name, local=local, volume=volume)
+        job = self._read_by(snapshot)
         if job:
             raise Refused(
                 f"job {job} reads {name}: wait, or end it with cfs admin job cancel {job}"
             )
-        await self._replica.propose(commands.DeleteSnapshot(epoch=snapshot.epoch))
+        await self._hide([snapshot])
         self._wake.set()
+
+    async def _hide(self, unwanted: Iterable[Snapshot]) -> None:
+        """Start deleting snapshots, with one command for all that share an epoch."""
+        by_epoch: dict[int, list[int]] = defaultdict(list)
+        for snapshot in unwanted:
+            by_epoch[snapshot.epoch].append(snapshot.volume)
+        for epoch, numbers in by_epoch.items():
+            sharing = tuple(filter(None, numbers))
+            await self._replica.propose(commands.DeleteSnapshot(epoch=epoch, volumes=sharing))
 
     async def propagate_trash(self) -> None:
         """Send the trash retention period to every metadata shard, unless all have it already."""
@@ -160,9 +182,9 @@ class Snapshots:
         await self._all.command(shard_commands.SetTrash(keep_s=record.keep_s), timeout_s=DROP_S)
         await self._replica.propose(commands.KeepTrash(keep_s=record.keep_s, told=True))
 
-    def find(self, name: str, *, local: bool = False) -> Snapshot:
-        """Return the snapshot with this name. Raises NotFound."""
-        for snapshot in snapshots.ready(self._replica.state, local=local):
+    def find(self, name: str, *, local: bool = False, volume: int = DEFAULT_VOLUME) -> Snapshot:
+        """Return a volume's snapshot with this name. Raises NotFound."""
+        for snapshot in snapshots.ready(self._replica.state, local=local, volume=volume):
             if snapshot.name == name:
                 return snapshot
         raise NotFound(f"there is no snapshot {name!r}; see cfs snapshot list")
@@ -171,9 +193,10 @@ class Snapshots:
         """Take scheduled snapshots and delete expired ones, until cancelled."""
         while True:
             self._wake = trio.Event()
-            pause_s = POLL_S
+            began_ms = self._replica.now_ms()
             try:
                 await self._pass()
+                pause_s = self._pause_s(began_ms)
                 self._worker.last_error = ""
             except CfsError as error:
                 self._worker.last_error = str(error)
@@ -183,6 +206,15 @@ class Snapshots:
             self._worker.state = "idle"
             with trio.move_on_after(pause_s):
                 await self._wake.wait()
+
+    def _pause_s(self, began_ms: int) -> float:
+        """Return the time until the next pass, given when the last one began."""
+        state = self._replica.state
+        plans = (*snapshots.read_schedules(state), *snapshots.read_schedules(state, local=True))
+        if sum(bool(plan.volume) for plan in plans) <= POLLED_MAX:
+            return POLL_S
+        left_ms = began_ms - began_ms % 60_000 + 60_000 - self._replica.now_ms()
+        return min(60.0, max(RETRY_S, left_ms / 1000))
 
     async def _pass(self) -> None:
         try:
@@ -206,12 +238,9 @@ class Snapshots:
                 await self._replica.propose(commands.SettleSnapshot(epoch=epoch, ready=False))
         deleted = await self.binding.deleted(local=local)
         expired = snapshots.expired(state, local=local, deleted=deleted)
-        ready = snapshots.ready(state, local=local)
-        expired += [snapshot for snapshot in ready if snapshot.schedule.startswith(UNDO_TAG)]
-        for old in () if restore_hold.is_held(state) else expired:
-            if self._read_by(old.epoch):
-                continue
-            await self._replica.propose(commands.DeleteSnapshot(epoch=old.epoch))
+        expired += undo_snapshots(state) if local else []
+        if not restore_hold.is_held(state):
+            await self._hide(old for old in expired if not self._read_by(old))
         for record in snapshots.read_snapshots(state, local=local):
             if record.phase == SnapshotPhase.DELETING:
                 self._worker.state = "deleting"
@@ -220,18 +249,29 @@ class Snapshots:
         site = sites.read_site(state)
         if site is not None and _awaits_full_copy(site):
             return
-        for schedule, period in snapshots.due(state, self._replica.now_ms(), local=local):
-            if schedule.scope in deleted:
-                continue
+        due = snapshots.due(state, self._replica.now_ms(), local=local)
+        for plans, period in snapshots.rounds(one for one in due if one[0].scope not in deleted):
             self._worker.state = "taking"
-            await self._take_due(schedule, period, local=local)
+            await self._take_due(plans, period, local=local)
 
-    async def _take_due(self, schedule: ScheduleRecord, period: str, *, local: bool) -> None:
-        stamp = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self._replica.now_ms() // 1000))
-        suffix = "" if schedule.scope == ROOT_INO else f"-{schedule.scope:x}"
-        self._worker.progress = name = f"{'local-' if local else ''}{period}{suffix}-{stamp}"
-        tag = snapshots.tag(period, schedule.scope)
-        await self.take(name, scope=schedule.scope, path=schedule.path, schedule=tag, local=local)
+    async def _take_due(self, plans: Sequence[ScheduleRecord], period: str, *, local: bool) -> None:
+        stamp, plan = snapshots.stamp(self._replica.now_ms()), plans[0]
+        if plan.volume:
+            self._worker.progress = f"{period} snapshots of volumes"
+            await self.take(
+                stamp,
+                scope=ROOT_INO,
+                path="/",
+                schedule=period,
+                local=local,
+                volume=ALL_VOLUMES,
+                shares=tuple(Share(one.volume, one.scope, one.path) for one in plans),
+            )
+            return
+        subdirectory = 0 if plan.scope == ROOT_INO else plan.scope
+        name = snapshots.scheduled_name(period, subdirectory, stamp, local=local)
+        self._worker.progress, tag = name, snapshots.tag(period, plan.scope)
+        await self.take(name, scope=plan.scope, path=plan.path, schedule=tag, local=local)
 
     async def _drop(self, epoch: int) -> None:
         if is_local(epoch):
@@ -300,6 +340,15 @@ class Snapshots:
                 await self._all.stage(epoch, Stage.THAW, timeout_s=THAW_S)
             except CfsError as error:  # the shards also thaw on a timeout
                 _LOG.info("thaw_failed", epoch=epoch, error=str(error))
+
+
+def undo_snapshots(state: Reader) -> list[Snapshot]:
+    """Return the readable undo snapshots of all volumes."""
+    return [
+        record.snapshot
+        for record in snapshots.read_snapshots(state, local=True)
+        if record.phase == SnapshotPhase.READY and record.snapshot.schedule.startswith(UNDO_TAG)
+    ]
 
 
 def _awaits_full_copy(site: sites.SiteRecord) -> bool:

@@ -1,6 +1,7 @@
 """The `clone` and `restore` jobs, which copy a live or snapshot tree by reference.
 
-    spec    source, parent, name, path, restore, remove, caller (uid, gid, groups; none: root)
+    spec    source, parent, name, path, restore, remove, caller (uid, gid, groups; none: root),
+            volume
     cursor  `cfs.fs.client.tree_copy.Cursor`
     result  files, bytes, directories, removed, unchanged; locked and unreadable, if there are such
             files
@@ -11,8 +12,9 @@ what it has replaced (`undo_snapshots`, `cfs.fs.client.put_back`). Its spec adds
 
 The root leader does the work as a client of its own cluster, with the permissions of the requesting
 user. Any user can start such a job through a mount (`cfs.fs.gateway.fuse.kernel.controls`) and
-inspect their own jobs. The client exists only while a job runs. It closes its sessions when the job
-is interrupted, so that other clients do not wait for its leases.
+inspect their own jobs in their own volume (`tree_admission`). The client exists only while a job
+runs. It closes its sessions when the job is interrupted, so that other clients do not wait for its
+leases.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ import gc
 import os
 import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Protocol
 
 import msgspec
@@ -35,18 +37,22 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.methods import ROOT_JOB, ROOT_JOB_CONTROL, ROOT_TAKE
 from cfs.core.api.snapshots import Snapshot
 from cfs.core.api.trees import CloneTree, ControlJob, GetJob
+from cfs.core.api.volumes import Scope
 from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused, Unavailable
-from cfs.core.root.jobs import is_over
+from cfs.core.ids import DEFAULT_VOLUME
+from cfs.core.meta.entries import RESERVED
+from cfs.core.root.jobs import is_over, read_jobs
 from cfs.core.root.records import JobRecord, JobState
 from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT, slot_of, slot_of_epoch, snapshot_ino
 from cfs.fs.client.put_back import PutBack
 from cfs.fs.client.source_check import SourceCheck
-from cfs.fs.client.trash import TRASH
+from cfs.fs.client.trash import is_trash
 from cfs.fs.client.tree_copy import Guard, TreeCopy, count
 from cfs.fs.client.tree_undo import TreeUndo
 from cfs.fs.display.escaping import stored_path
+from cfs.fs.root.namespace.tree_admission import RATE, TreeAdmission
 from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
 from cfs.fs.root.runtime.jobs.commands import control
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
@@ -62,11 +68,6 @@ KINDS = ("clone", "restore", ABORT)
 STOPPING_S = 0.5
 STOP_S = 60
 """How long after its last report a job may still have created entries."""
-RATE = 8 << 20
-"""The default rate limit of clone and restore jobs, in bytes of metadata per second.
-
-That is about 2,000 files, more than a client creates.
-"""
 CHECKPOINT_S = 1.0
 """Interval at which a clone or restore job syncs its copy and saves its resume point."""
 CLOSE_TIMEOUT_S = 10.0
@@ -99,6 +100,7 @@ class TreeSpec(msgspec.Struct, frozen=True, kw_only=True):
     restore: bool
     remove: bool
     caller: tuple[int, int, tuple[int, ...]] | None
+    volume: int = DEFAULT_VOLUME
 
 
 class AbortSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,8 +121,11 @@ class TreeJobs:
         jobs: Jobs,
         connect: Connect,
         undo: UndoSnapshots,
+        admission: TreeAdmission,
         quotas: FormerQuotas | None = None,
     ) -> None:
+        self._admission = admission
+        self._starting = trio.Lock()
         self._undo_snapshots = undo
         self._quotas = quotas
         self._replica = replica
@@ -150,17 +155,23 @@ class TreeJobs:
         async with open_tasks() as self._nursery:
             await trio.sleep_forever()
 
-    def reads(self, epoch: int) -> int:
+    def reads(self, snapshot: Snapshot) -> int:
         """Return the number of an unfinished job that needs a snapshot, or 0."""
-        for job in (job for kind in KINDS for job in self._jobs.active(kind)):
+        epoch = snapshot.epoch
+        for job in self._unfinished():
+            if snapshot.volume not in (DEFAULT_VOLUME, _volume_of(job)):
+                continue  # it may read its own volume's snapshot of the same epoch
             source, undo = job.spec["source"], self._undo_snapshots.of(_subject_of(job))
             is_source = source >= SNAPSHOT_BIT and slot_of(source) == slot_of_epoch(epoch)
             if is_source or (undo is not None and undo.epoch == epoch):
                 return job.number
         return 0
 
+    def _unfinished(self) -> list[JobRecord]:
+        return [j for j in read_jobs(self._replica.state) if j.kind in KINDS and not is_over(j)]
+
     def _is_active(self, number: int) -> bool:
-        return any(job.number == number for kind in KINDS for job in self._jobs.active(kind))
+        return any(job.number == number for job in self._unfinished())
 
     def _abort_of(self, number: int) -> int:
         """Return the number of the unfinished abort of a job, or 0."""
@@ -211,12 +222,12 @@ class TreeJobs:
         if any(are_trees):
             scope = target.ino if all(are_trees) else spec.parent
             path = stored_path(os.fsdecode(await files.path_of(scope)))
-            await self._undo_snapshots.take(number, scope=scope, path=path)
+            await self._undo_snapshots.take(number, scope=scope, path=path, volume=spec.volume)
 
     async def _run(self, job: Job, spec: TreeSpec, context: JobContext) -> dict[str, Any]:
         caller = _caller_of(spec)
         is_rollback = spec.restore and spec.source >= SNAPSHOT_BIT
-        async with self.client() as files, open_tasks() as tasks:
+        async with self._client_in(spec.volume) as files, open_tasks() as tasks:
             context.message = spec.path
             quotas = self._quotas if spec.restore else None
             copy = self._new_copy(files, spec, context, SourceCheck(files) if is_rollback else None)
@@ -276,7 +287,7 @@ class TreeJobs:
             raise Unavailable(f"job {span.job} is stopping")
         context.message = spec.path
         snapshot = self._undo_snapshots.of(span.job)
-        async with self.client() as files:
+        async with self._client_in(spec.volume) as files:
             before = None if snapshot is None else await _target_in(files, snapshot, spec)
             undo = TreeUndo(
                 files,
@@ -318,6 +329,14 @@ class TreeJobs:
         entries = copy.cursor.done.entries
         await files.sync()
         context.advance(max(0, entries - context.done), cursor=cursor)
+
+    @asynccontextmanager
+    async def _client_in(self, volume: int) -> AsyncIterator[Files]:
+        """Open an internal client whose paths start at a volume's root, and cannot leave it."""
+        top = self._admission.root_of(volume)
+        async with self.client() as files:
+            files.client.root, files.client.reaches_volumes = top, False
+            yield files
 
     @asynccontextmanager
     async def client(self) -> AsyncIterator[Files]:
@@ -365,7 +384,14 @@ class TreeJobs:
 
     async def _take(self, context: Context, request: CloneTree, _payload: Any) -> root.AdminReply:
         self._replica.require()
-        caller = request.caller
+        _check_ends(request.source, request.parent, request.name)
+        request, volume = await self._admission.bind(request, context.peer.scope)
+        async with self._starting:
+            return root.AdminReply(value={"id": await self._start(context, request, volume)})
+
+    async def _start(self, context: Context, request: CloneTree, volume: int) -> int:
+        caller, scope = request.caller, context.peer.scope
+        rate = self._admission.rate(scope, request.rate)
         spec = TreeSpec(
             source=request.source,
             parent=request.parent,
@@ -374,46 +400,50 @@ class TreeJobs:
             restore=request.restore,
             remove=request.remove,
             caller=(caller.uid, caller.gid, caller.groups) if caller is not None else None,
+            volume=volume,
         )
         for job in self._jobs.active(ABORT):
             if (job.spec["parent"], job.spec["name"]) == (spec.parent, spec.name):
                 raise Refused(f"job {job.number} is aborting a copy to {spec.path}: wait for it")
         for job in self._jobs.active(_kind(spec)):
             if _spec(job.spec) == spec:  # a retry after a lost reply, or a request to reattach
-                return root.AdminReply(value={"id": job.number})
+                return job.number
             same_work = job.key == _key({"parent": spec.parent, "name": spec.name})
             if same_work and job.state == JobState.FAILED and _is_owned_by(job, caller):
                 await self._jobs.control(job.number, state=JobState.CANCELLED)
         by = context.peer.name + (f", user {caller.uid}" if caller is not None else "")
         if request.started_by and context.peer.role == Role.ADMIN:
             by = request.started_by
+        self._admission.check_room(scope, [(j.number, _volume_of(j)) for j in self._unfinished()])
         plain = msgspec.to_builtins(spec, builtin_types=(bytes,))
-        number = await self._jobs.start(_kind(spec), plain, started_by=by, rate=request.rate)
-        return root.AdminReply(value={"id": number})
+        return await self._jobs.start(_kind(spec), plain, started_by=by, rate=rate)
 
-    async def _job(self, _context: Context, request: GetJob, _payload: Any) -> root.AdminReply:
+    async def _job(self, context: Context, request: GetJob, _payload: Any) -> root.AdminReply:
         self._replica.require()
-        self._check_own(request.number, request.caller)
+        self._check_own(request.number, request.caller, context.peer.scope)
         return self._describe(request.number)
 
     async def _control(
-        self, _context: Context, request: ControlJob, _payload: Any
+        self, context: Context, request: ControlJob, _payload: Any
     ) -> root.AdminReply:
         self._replica.require()
-        self._check_own(request.number, request.caller)
+        self._check_own(request.number, request.caller, context.peer.scope)
+        self._admission.rate(context.peer.scope, request.rate)
         number = await control(self._jobs, request.number, request.action, request.rate)
         return self._describe(number)
 
-    def _check_own(self, number: int, caller: Caller | None) -> None:
+    def _check_own(self, number: int, caller: Caller | None, scope: Scope) -> None:
         """Raise NotFound unless the job is a clone or restore that the caller may access.
 
-        The caller must be its owner or root.
+        The caller must be its owner or root, on a member that reaches its volume.
         """
-        job = self._jobs.find(number)
-        if job.kind not in KINDS or not _is_owned_by(job, caller):
-            raise NotFound(
-                f"there is no job {number} of yours; an administrator sees all: cfs admin jobs"
-            )
+        with suppress(NotFound):
+            job = self._jobs.find(number)
+            if job.kind in KINDS and scope.covers(_volume_of(job)) and _is_owned_by(job, caller):
+                return
+        raise NotFound(
+            f"there is no job {number} of yours; an administrator sees all: cfs admin jobs"
+        )
 
     def _describe(self, number: int) -> root.AdminReply:
         job = next(j for j in self._jobs.describe() if j.id == number)
@@ -444,6 +474,10 @@ def _subject_of(job: JobRecord) -> int:
     return int(job.spec.get("job", job.number))
 
 
+def _volume_of(job: JobRecord) -> int:
+    return int(job.spec.get("volume", DEFAULT_VOLUME))
+
+
 def _caller_of(spec: TreeSpec) -> Caller | None:
     return Caller(*spec.caller) if spec.caller is not None else None
 
@@ -472,7 +506,13 @@ def _spec(spec: dict[str, Any]) -> TreeSpec:
 
 def _check(spec: dict[str, Any]) -> None:
     parsed = _spec(spec)
-    if parsed.parent >= SNAPSHOT_BIT:
+    _check_ends(parsed.source, parsed.parent, parsed.name)
+
+
+def _check_ends(source: int, parent: int, name: bytes) -> None:
+    if parent >= SNAPSHOT_BIT:
         raise Refused("snapshots are read-only")
-    if parsed.source == TRASH:  # which only clients may list
+    if name in RESERVED:
+        raise Refused(f"{os.fsdecode(name)} is a reserved name: choose another target")
+    if is_trash(source):  # which only clients may list
         raise Refused("the trash cannot be copied as a tree: restore files with cfs undelete")

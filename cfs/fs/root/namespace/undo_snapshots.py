@@ -14,7 +14,7 @@ from cfs.core import levels
 from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import Refused
 from cfs.core.root import commands, snapshots
-from cfs.fs.root.namespace.snapshots import UNDO_TAG, Snapshots
+from cfs.fs.root.namespace.snapshots import UNDO_TAG, Snapshots, undo_snapshots
 from cfs.fs.root.runtime.replica import RootReplica
 
 REST = 10
@@ -36,10 +36,10 @@ class UndoSnapshots:
 
     def of(self, job: int) -> Snapshot | None:
         """Return the undo snapshot of a restore job, if it has one."""
-        ready = snapshots.ready(self._replica.state, local=True)
+        ready = undo_snapshots(self._replica.state)
         return next((one for one in ready if one.schedule == f"{UNDO_TAG}{job}"), None)
 
-    async def take(self, job: int, *, scope: int, path: str) -> None:
+    async def take(self, job: int, *, scope: int, path: str, volume: int) -> None:
         """Take a job's undo snapshot, if the feature level has them. Raises Refused, Retryable."""
         if self._replica.require().level < levels.UNDO_SNAPSHOTS:
             return
@@ -47,7 +47,9 @@ class UndoSnapshots:
             await trio.sleep_until(self._rested_at)
             began, name, tag = trio.current_time(), self._free_name(job), f"{UNDO_TAG}{job}"
             try:
-                await self._taker.take(name, scope=scope, path=path, schedule=tag, local=True)
+                await self._taker.take(
+                    name, scope=scope, path=path, schedule=tag, local=True, volume=volume
+                )
             except Refused as error:
                 raise Refused(
                     f"{path} is unchanged, because no snapshot of its files can be taken: {error}"

@@ -20,6 +20,7 @@ from cfs.core.api.reports import (
     Prices,
 )
 from cfs.core.api.root import Status
+from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.index.service import Index
 from cfs.fs.index.tasks import Ranking
@@ -109,14 +110,17 @@ class Costs:
         pricing.check(prices)
         await self._index.use()
         rank = self._ranker(request.timeout_s)
-        users = await rank(Ranking(by="user", path=request.path, limit=request.limit))
+        where = _same_users(request.path)
+        users = await rank(Ranking(by="user", path=request.path, limit=request.limit, where=where))
+        volumes = await rank(Ranking(by="volume", path=request.path, limit=max(2, request.limit)))
         trees = await rank(Ranking(by="directory", path=request.path, limit=request.limit))
         report = await self._summarise(prices, rank)
 
         def priced(top: Consumers) -> tuple[CostRow, ...]:
             return tuple(pricing.row(c.name, c.used, report.data_per_tb_month) for c in top.rows)
 
-        return replace(report, users=priced(users), directories=priced(trees))
+        several = priced(volumes)[: request.limit] if len(volumes.rows) > 1 else ()
+        return replace(report, users=priced(users), directories=priced(trees), volumes=several)
 
     async def _set(self, request: admin.PricesSet, _by: str) -> admin.Done:
         if request.prices is not None:
@@ -150,11 +154,18 @@ class Costs:
         return replace(report, budgets=tuple(budgets))
 
 
+def _same_users(path: str) -> Filter:
+    """Select the files below a path whose uids name the same users: each volume has its own."""
+    return Filter() if path.strip("/.") else Filter(volume=DEFAULT_NAME)
+
+
 async def _assess(budget: Budget, report: CostReport, rank: Rank) -> BudgetStatus:
     result = partial(BudgetStatus, name=budget.name, limit=budget.month)
     if budget.uid is None and budget.directory is None:
         return result(per_month=report.per_month)
-    ranking = Ranking(by="user", path=budget.directory or "/", where=Filter(uid=budget.uid))
+    path = budget.directory or "/"
+    where = Filter() if budget.uid is None else replace(_same_users(path), uid=budget.uid)
+    ranking = Ranking(by="user", path=path, where=where)
     try:
         used = (await rank(ranking)).total.used
     except NotFound:

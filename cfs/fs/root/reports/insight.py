@@ -11,7 +11,7 @@ from cfs.core.errors import CfsError, NotFound
 from cfs.core.meta.entries import SNAPSHOTS
 from cfs.core.root import events, findings
 from cfs.core.root.findings import FindingRecord, FindingState
-from cfs.core.root.snapshots import read_snapshots
+from cfs.core.root.snapshots import ready
 from cfs.fs.root.reports.contention import ContentionReports, with_openers
 from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.reports.usage import ClusterUsage
@@ -99,9 +99,12 @@ class Insight:
         if not separator:
             return await self._explain_live(request.path)
         name, _, inside = after.partition("/")
-        for snapshot in (r.snapshot for r in read_snapshots(self._replica.state)):
+        top = await self._paths.resolve(before)
+        for snapshot in ready(
+            self._replica.state, volume=(await self._paths.attributes(top)).volume
+        ):
             if snapshot.name == name:
-                top, epoch = await self._paths.resolve(before), snapshot.epoch
+                epoch = snapshot.epoch
                 ino = await self._paths.resolve(inside, top=top, snapshot=epoch)
                 return await self._explainer.explain(ino, epoch)
         raise NotFound(f"there is no snapshot '{name}'; see cfs snapshot list")

@@ -67,7 +67,7 @@ class Reports:
             replica=replica,
             paths=paths,
             explainer=Explainer(view=view, calls=calls, shards=shards, paths=paths),
-            usage=ClusterUsage(view=view, calls=calls, paths=paths),
+            usage=ClusterUsage(view=view, calls=calls, paths=paths, replica=replica),
             contention=ContentionReports(view=view, shards=shards),
         )
         workers = [

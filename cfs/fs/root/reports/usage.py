@@ -8,9 +8,14 @@ from cfs.core.api.admin import Usage, UsageRow
 from cfs.core.api.cluster import NodeState
 from cfs.core.api.insight import GetUsage, UsageReply
 from cfs.core.api.methods import NODE_USAGE
+from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.errors import CfsError
+from cfs.core.ids import DEFAULT_VOLUME
+from cfs.core.root import records, volumes
+from cfs.core.root.records import CertificateRecord
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.paths import Paths
+from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks
 from cfs.net.usage import OTHERS
@@ -22,7 +27,10 @@ ROWS_MAX = 20
 class ClusterUsage:
     """Collects and sums the request statistics of all nodes."""
 
-    def __init__(self, *, view: ClusterView, calls: Calls, paths: Paths) -> None:
+    def __init__(
+        self, *, view: ClusterView, calls: Calls, paths: Paths, replica: RootReplica
+    ) -> None:
+        self._replica = replica
         self._view = view
         self._calls = calls
         self._paths = paths
@@ -47,7 +55,7 @@ class ClusterUsage:
             for node in self._view.map.nodes:
                 if node.state != NodeState.OUT:
                     nursery.start_soon(fetch, node.node_id, node.name)
-        sums = _sums(replies)
+        sums = _sums(replies, self._tenants())
 
         def busiest(dimension: str) -> tuple[UsageRow, ...]:
             rows = [row for (of, _), row in sums.items() if of == dimension]
@@ -60,7 +68,18 @@ class ClusterUsage:
             directory=tuple([await self._named(row) for row in busiest("directory")]),
             user=busiest("user"),
             method=busiest("method"),
+            volume=busiest("volume"),
         )
+
+    def _tenants(self) -> dict[str, str]:
+        """Return the name of each tenant's volume, by the tenant's name."""
+        state = self._replica.state
+        names = {DEFAULT_VOLUME: DEFAULT_NAME} | {v.number: v.name for v in volumes.read_all(state)}
+        return {
+            issued.name: names[issued.scope.volume]
+            for issued in records.get_all(state, CertificateRecord, records.CERTIFICATE_PREFIX)
+            if issued.scope.tenant and not issued.revoked and issued.scope.volume in names
+        }
 
     async def _named(self, row: UsageRow) -> UsageRow:
         if not row.key.isdecimal():
@@ -68,10 +87,17 @@ class ClusterUsage:
         return msgspec.structs.replace(row, key=await self._paths.path_of(int(row.key)))
 
 
-def _sums(replies: dict[str, UsageReply]) -> dict[tuple[str, str], UsageRow]:
+def _sums(
+    replies: dict[str, UsageReply], tenants: dict[str, str]
+) -> dict[tuple[str, str], UsageRow]:
     sums: dict[tuple[str, str], dict[str, float]] = {}
     for reply in replies.values():
-        for row in reply.rows:
+        by_volume = [
+            msgspec.structs.replace(row, dimension="volume", key=tenants[row.key])
+            for row in reply.rows
+            if row.dimension == "client" and row.key in tenants
+        ]
+        for row in (*reply.rows, *by_volume):
             total = sums.setdefault(
                 (row.dimension, row.key),
                 {"ops": 0.0, "bytes_in": 0.0, "bytes_out": 0.0, "seconds": 0.0, "count": 0.0},

@@ -22,6 +22,7 @@ from cfs.core.api.quota import NAMES, UNLIMITED
 from cfs.core.api.s3 import Access, Bucket
 from cfs.core.api.site import GetSettings, Site, SiteSettings
 from cfs.core.errors import NotFound
+from cfs.core.ids import ALL_VOLUMES
 from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, quotas, sites, snapshots
 from cfs.fs.root.access import s3
@@ -207,14 +208,15 @@ def _described(records: Records) -> dict[str, str]:
     for key, value in records:
         state.put(key, value)
     descriptions = {"trash:keep": f"{snapshots.trash(state).keep_s} s"}
-    for snapshot in snapshots.ready(state):
+    for snapshot in snapshots.ready(state, volume=ALL_VOLUMES):
         scheduled = _SCHEDULED if snapshot.schedule else ""
-        descriptions[f"snapshot:{snapshot.name}"] = (
+        descriptions[f"snapshot:{snapshot.name}{_in_volume(snapshot.volume)}"] = (
             f"number {snapshot.epoch}, of {snapshot.path}{scheduled}"
         )
     for schedule in snapshots.read_schedules(state):
         kept = sorted(schedule.keep.items())
-        descriptions[f"schedule:{schedule.path}"] = ", ".join(f"{n} {period}" for period, n in kept)
+        name = f"schedule:{schedule.path}{_in_volume(schedule.volume)}"
+        descriptions[name] = ", ".join(f"{n} {period}" for period, n in kept)
     for quota in quotas.read_all(state):
         limits = {
             "bytes": quota.bytes_hard,
@@ -227,6 +229,10 @@ def _described(records: Records) -> dict[str, str]:
             name = f"quota:{NAMES[quota.domain.kind]}:{quota.name}"
             descriptions[name] = f"{text}{quota.grace_s} s of grace"
     return descriptions
+
+
+def _in_volume(number: int) -> str:
+    return f" in volume {number}" if number else ""
 
 
 def _entry(name: str, state: str, command: str, verb: str = "had ") -> Entry:

@@ -17,6 +17,7 @@ from functools import partial
 from cfs.core import levels
 from cfs.core.api import root
 from cfs.core.api.methods import ROOT_STATUS
+from cfs.core.api.snapshots import is_local
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import pages
@@ -45,7 +46,7 @@ def may_evict(replica: RootReplica) -> bool:
 
     That depends on its feature level and local snapshots.
     """
-    keeps_history = bool(snapshots.ready(replica.state, local=True))
+    keeps_history = any(map(is_local, snapshots.epochs(replica.state)))
     return replica.require().level >= levels.SITE_CONTROLS and not keeps_history
 
 

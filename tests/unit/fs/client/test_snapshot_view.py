@@ -1,5 +1,7 @@
 """Tests concurrent layout reads of a file in a snapshot."""
 
+from types import SimpleNamespace
+
 import trio
 
 from cfs.core.api import meta
@@ -38,7 +40,7 @@ class Shards:
 
 def test_concurrent_readers_each_get_their_whole_range():
     shards = Shards()
-    view = SnapshotView(shards, lambda: trio.current_time() + 10)
+    view = SnapshotView(SimpleNamespace(router=shards, deadline=lambda: trio.current_time() + 10))
     file = SnapshotFile(snapshot_ino(1, 77))
     wrong = []
 

@@ -3,6 +3,7 @@
 import trio
 from msgspec.structs import replace
 
+from cfs.core.ids import ROOT_INO
 from cfs.fs.client import trash
 from cfs.fs.console import trash_reader
 from cfs.fs.console.trash_reader import read_latest
@@ -20,15 +21,15 @@ def test_the_index_gives_the_trees_of_a_full_read(monkeypatch):
     async def scenario(world):
         files = await world.client("a")
         await fill_trash(world, files, 200)
-        expected = trees(await read_latest(files, 1, ""))  # there is no index yet
+        expected = trees(await read_latest(files, ROOT_INO, 1, ""))  # there is no index yet
         world.map = replace(world.map, level=5)
         files = await world.client("b")
         await trio.sleep(20)
         monkeypatch.delattr(trash_reader, "_read_all")
-        assert trees(await read_latest(files, 500, "")) == expected
-        assert set(trees(await read_latest(files, 2, ""))) == {"/top/d9", "/top/d8/f19"}
+        assert trees(await read_latest(files, ROOT_INO, 500, "")) == expected
+        assert set(trees(await read_latest(files, ROOT_INO, 2, ""))) == {"/top/d9", "/top/d8/f19"}
         monkeypatch.setattr(trash_reader, "ENTRIES_MAX", 100)
-        found = await read_latest(files, 500, "/top/d0")
+        found = await read_latest(files, ROOT_INO, 500, "/top/d0")
         assert (trees(found)["/top/d0"], found.complete) == (expected["/top/d0"], False)
 
     run(scenario, seeds=1)

@@ -7,7 +7,7 @@ import { card, empty, fileName, note, searchBox, table, time } from "../widgets.
 
 export const title = "Trash";
 export const role = "operator";
-export const load = ({ search }) => get("/trash", { search });
+export const load = ({ search, volume }) => get("/trash", { search, volume });
 const DAY_S = 86_400;
 const atLeast = ({ partial }) => (partial ? "≥ " : "");
 
@@ -28,8 +28,13 @@ const retention = (keepS) =>
     body: ({ days }) => ({ keep_s: Math.round(days * DAY_S) }),
   });
 
+function heading(keepS, volume) {
+  if (!keepS) return "The trash is disabled";
+  return `Deleted files${volume ? ` of the volume ${volume}` : ""} are kept for ${duration(keepS)}`;
+}
+
 export const render = ({ data, parameters }) =>
-  card(data.keep_s ? `Deleted files are kept for ${duration(data.keep_s)}` : "The trash is disabled", [
+  card(heading(data.keep_s, parameters.volume), [
     table(data.entries, {
       Path: (entry) => fileName(entry.type, entry.path),
       Deleted: (entry) => time(entry.removed_ms),
@@ -38,4 +43,4 @@ export const render = ({ data, parameters }) =>
       Actions: restore,
     }, empty("trash", parameters.search || data.truncated ? "Nothing matches" : "The trash is empty")),
     data.truncated && note("These are the latest deletions. Search for a full path to find an older one."),
-  ], searchBox("trash", parameters), retention(data.keep_s));
+  ], searchBox("trash", parameters), !parameters.volume && retention(data.keep_s));

@@ -169,6 +169,11 @@ def entry(attr: Attr, entry_s: float, attr_s: float, *, renumber: bool = False) 
     )
 
 
+def root_entry(attr: Attr, *, renumber: bool = False) -> bytes:
+    """Encode an uncached entry for the mount's root, which is node 1 of generation 0."""
+    return _ENTRY.pack(1, 0, 0, 0, 0, 0, *_attr(attr, renumber=renumber))
+
+
 def negative_entry(entry_s: float) -> bytes:
     """Encode a negative directory entry; the cache timeout is in seconds."""
     whole = int(entry_s)

@@ -170,8 +170,9 @@ def build(
         table = restrictions.read_only(table)
     if options.root != ROOT_INO:
         operations.replies.root = operations.replies.control.root = options.root
-        table = restrictions.confined(table, options.root, inodes)
-        wanted &= ~Init.EXPORT_SUPPORT
+        is_subdirectory = options.root != files.client.root
+        table = restrictions.rooted(table, options.root, inodes if is_subdirectory else None)
+        wanted = wanted & ~Init.EXPORT_SUPPORT if is_subdirectory else wanted
     if adapter is not None:
         table, operations.replies.shown = adapter.wrap(table), adapter.shown
         operations.replies.overlay = adapter.overlay

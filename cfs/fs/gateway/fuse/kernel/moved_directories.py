@@ -22,8 +22,9 @@ import structlog
 import trio
 
 from cfs.core.api.meta import Attr
+from cfs.core.api.volumes import DIRECTORY
 from cfs.core.errors import CfsError, FsError
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ALL_VOLUMES, ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT, inode_of
 from cfs.fs.gateway.fuse.attachment import call_own_mount, device_of
@@ -132,12 +133,15 @@ class MovedDirectories:
         names: dict[int, bytes] = {}
         while ino != self._root:
             attr = await self._files.getattr(ino)
-            if ino == ROOT_INO or not attr.nlink or ino in names or len(names) >= DEPTH_MAX:
+            is_outside = ino == self._files.client.root
+            if is_outside or not attr.nlink or ino in names or len(names) >= DEPTH_MAX:
                 raise FsError(errno.ENOENT)
             names[ino], ino = await self._name_in(attr.parent, ino), attr.parent
         return names
 
     async def _name_in(self, parent: int, ino: int) -> bytes:
+        if parent == ROOT_INO and (await self._files.getattr(ino)).volume == ALL_VOLUMES:
+            return DIRECTORY  # no listing shows it
         if (cached := self._aliases.name_of(ino)) is not None:
             with contextlib.suppress(FsError):
                 if (await self._files.lookup(parent, cached[1])).ino == ino:

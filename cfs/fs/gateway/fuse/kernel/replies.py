@@ -63,7 +63,7 @@ class Replies:
         """Translates the names in listings; see `adapter`."""
         self.overlay: Overlay | None = None
         self.root = 0
-        """The root inode of a subdirectory mount; 0 if the whole file system is mounted."""
+        """The root inode of a subdirectory or a volume; 0 if the whole file system is mounted."""
 
     def attr_s(self, ino: int) -> float:
         """Return the cache timeout, in seconds, for attributes about to be sent to the kernel."""
@@ -113,6 +113,8 @@ class Replies:
         `thread` is the sender of a LOOKUP, which may be revalidating a cached entry.
         """
         ino = attr.ino
+        if ino == self.root:  # `..` of a directory that the kernel found by its file handle
+            return message.root_entry(self.visible(attr), renumber=self.renumber)
         raced = thread if thread is not None and self.inodes.is_cached(ino) else None
         self.record_entry(attr, parent, name)
         return message.entry(

@@ -3,7 +3,8 @@
 Both wrap the dispatch table of `operations`, so unrestricted mounts have no overhead.
 
 A subdirectory mount has that directory as its root, FUSE node 1; see `cfs.fs.gateway.subtree`.
-File handles (EXPORT_SUPPORT) are unsigned inode numbers and are therefore disabled.
+File handles (EXPORT_SUPPORT) are unsigned inode numbers and are therefore disabled. The mount of a
+volume also has another root, but keeps its file handles, because the shards confine it.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import errno
 
 from cfs.core.errors import FsError
 from cfs.core.meta.entries import DOTS
+from cfs.fs.gateway.fuse.callers import ROOT_NODE
 from cfs.fs.gateway.fuse.kernel.controls import ORDER
 from cfs.fs.gateway.fuse.kernel.file_flags import SETTERS
 from cfs.fs.gateway.fuse.kernel.message import Request
@@ -69,23 +71,25 @@ def read_only(table: dict[int, Handler]) -> dict[int, Handler]:
     }
 
 
-def confined(table: dict[int, Handler], root: int, inodes: Inodes) -> dict[int, Handler]:
-    """Wrap a dispatch table to expose only the subtree under the directory `root`."""
+def rooted(table: dict[int, Handler], root: int, inodes: Inodes | None) -> dict[int, Handler]:
+    """Wrap a dispatch table to make `root` node 1 and, with `inodes`, expose only its subtree."""
     return {
         opcode: handler if opcode in _FREE else _confine(opcode, handler, root, inodes)
         for opcode, handler in table.items()
     }
 
 
-def _confine(opcode: int, handler: Handler, root: int, inodes: Inodes) -> Handler:
+def _confine(opcode: int, handler: Handler, root: int, inodes: Inodes | None) -> Handler:
     def inner(node: int) -> int:
+        if inodes is None:
+            return root if node == ROOT_NODE else node
         return inode_in(root, node, inodes.is_cached)
 
     def confine(request: Request) -> HandlerResult:
         request.node = inner(request.node)
         if opcode in _WITH_NODE:
             request.fields = (inner(request.fields[0]), *request.fields[1:])
-        elif opcode == Opcode.LOOKUP and request.names[0] in DOTS:
+        elif opcode == Opcode.LOOKUP and inodes is not None and request.names[0] in DOTS:
             raise FsError(errno.ESTALE)
         return handler(request)
 

@@ -100,7 +100,7 @@ class FuseHandlers(pyfuse3.Operations):
         self.permissions = Permissions(files, self.inodes, Callers(squash=squash))
         self._caller, self._creator = self.permissions.caller, self.permissions.creator
         self.invalidator = Invalidator(self.inodes, with_root_node(root, self._invalidate))
-        self.supports_dot_lookup = root == pyfuse3.ROOT_INODE
+        self.supports_dot_lookup = root == files.client.root
         self._listings: dict[int, Listing] = {}
 
     # --- node ids
@@ -111,8 +111,8 @@ class FuseHandlers(pyfuse3.Operations):
     def _inode_of(self, node: int) -> int:
         """Map a FUSE node id to an inode. Subdirectory mounts accept only looked-up nodes."""
         node = inode_of(node)
-        if self.root == pyfuse3.ROOT_INODE:
-            return node
+        if self.supports_dot_lookup:
+            return self.root if node == pyfuse3.ROOT_INODE else node
         try:
             return inode_in(self.root, node, self.inodes.is_cached)
         except FsError as error:
@@ -156,7 +156,11 @@ class FuseHandlers(pyfuse3.Operations):
     @translate_errors
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes:
         parent = self._inode_of(parent_inode)
-        return await self._entry(await self.files.lookup(parent, name, caller=self._caller(ctx)))
+        attr = await self.files.lookup(parent, name, caller=self._caller(ctx))
+        entry = await self._entry(attr)
+        if attr.ino == self.root != pyfuse3.ROOT_INODE:  # `..`, for a file handle
+            entry.st_ino, entry.generation, entry.attr_timeout = pyfuse3.ROOT_INODE, 0, 0
+        return entry
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
         self.inodes.forget((inode_of(node), count) for node, count in inode_list)

@@ -328,7 +328,8 @@ def worker_failures(
     if error := errors.get("snapshots"):
         due = snapshots.due(kv, now_ms, local=True)
         due += [] if sites.follows(kv) else snapshots.due(kv, now_ms)
-        if late := sorted({schedule.path or "/" for schedule, _ in due}):
+        plans = snapshots.with_full_paths(kv, [schedule for schedule, _ in due])
+        if late := sorted({schedule.path or "/" for schedule in plans}):
             message = f"scheduled snapshots of {join_names(late)} are failing: {error}"
             result.append(Problem(kinds.SNAPSHOTS_LATE, message))
         if not snapshots.trash(kv).told and not sites.follows(kv):
