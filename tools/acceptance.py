@@ -27,7 +27,7 @@ PARTS = {
     "simulator": "sim/* crash/*",
     "upgrade": "upgrade/*",
     "sites": "system/*site* system/failover system/secondary",
-    "gateways": "system/s3* system/nfs* system/smb* system/native_gateways",
+    "gateways": "system/s3* system/nfs* system/smb* system/*_gateways",
     "backups": "system/*backup* system/restores system/snapshot* system/*trash system/tier",
     "programs": "system/containers system/databases system/programs system/suites system/workloads",
     "faults": "system/chaos system/crash system/damaged_meta system/full_disk system/lost_data "

@@ -40,6 +40,7 @@ Nodes
 
 Parts of `cfs up`
     mount_check     the smoke test of the new mount
+    gateway_volumes what the commands for S3, NFS and SMB share to serve volumes
     embedded_s3     the S3 gateway inside the mount daemon
     up_metrics      the Prometheus configuration
     up_gateway      the NFS and SMB gateway

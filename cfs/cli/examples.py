@@ -423,6 +423,8 @@ cfs s3 defaults --private
 cfs s3 key create --user ann
 # Create a key for one bucket only
 cfs s3 key create --user backup --write archive
+# Create a key for the buckets of one volume
+cfs s3 key create --volume physics --user 1001
 # Keep the key that an application used with MinIO
 cfs s3 key import photo-app --user ann --secret-file secret.txt
 # List the keys and their users
@@ -433,6 +435,8 @@ cfs s3 key remove CWX4ZK2QFN7LRJ3T5UYA
 cfs gateway list
 # Stop reporting a gateway whose machine is gone
 cfs gateway forget gateway2
+# Let a gateway that joined before feature level 7 serve volumes
+cfs gateway allow-volumes gateway1
 # Issue gateways' HTTPS certificates only for one domain and one network
 cfs gateway domains s3.example.com 192.0.2.0/24
 # Add a floating address for NFS and SMB clients
@@ -445,6 +449,8 @@ cfs gateway address remove 192.0.2.10
 cfs nfs export add /cfs/projects --to 192.0.2.0/24
 # Let a backup server read everything as root
 cfs nfs export add /cfs --to 192.0.2.7 --read-only --squash none
+# Export a whole volume, which clients mount as /.volumes/physics
+cfs nfs export add / --volume physics --to 192.0.2.0/24
 # List the exports and their options
 cfs nfs export list
 # Stop exporting a directory
@@ -473,6 +479,8 @@ cfs smb share add projects /cfs/projects
 cfs smb share add profiles /cfs/profiles --smb-only
 # Take the backups of Macs, up to 2 TiB in all
 cfs smb share add backups /cfs/backups --time-machine 2T
+# Share a directory of a volume with that volume's users
+cfs smb share add papers /papers --volume physics
 # List the shares and their directories
 cfs smb share list
 # Stop sharing a directory
@@ -481,6 +489,8 @@ cfs smb share remove projects
 cfs smb user add ann
 # Add a user without a local account, from a script
 cfs smb user add scanner --user 2001 --password-stdin
+# Add a user who can open only the shares of one volume
+cfs smb user add marie --user 3001 --volume physics
 # List the users and their ids
 cfs smb user list
 # Remove a user and end the user's sessions

@@ -77,11 +77,17 @@ class Rig:
     """A test cluster with NFS and SMB gateways on a private network.
 
     Starts everything below `base`, and ends it when `stack` closes. `prefix` is a command that
-    runs each gateway.
+    runs each gateway, and `token` has further options for their join tokens.
     """
 
     def __init__(
-        self, stack: contextlib.ExitStack, base: Path, protocols=tuple(PORTS), gateways=2, prefix=()
+        self,
+        stack: contextlib.ExitStack,
+        base: Path,
+        protocols=tuple(PORTS),
+        gateways=2,
+        prefix=(),
+        token=(),
     ):
         self.base, self.protocols = base, protocols
         self.hub = Host(stack, 1)
@@ -94,14 +100,18 @@ class Rig:
         self.data.chmod(0o777)
         make_accessible(self.cluster.mount)
         self._configure()
-        self.gateways = []
-        for number in range(2, 2 + gateways):
-            directory = self.cluster.join(f"gateway{number}", role="gateway")
-            stack.callback(remove_runtime, directory)
-            self.gateways.append(
-                Gateway(Host(stack, number, self.hub), directory, protocols, prefix)
-            )
+        self.gateways, self._stack = [], stack
+        for _ in range(gateways):
+            self.add_gateway(prefix, token)
         self.serving()
+
+    def add_gateway(self, prefix=(), token=()):
+        number = 2 + len(self.gateways)
+        directory = self.cluster.join(f"gateway{number}", role="gateway", options=token)
+        self._stack.callback(remove_runtime, directory)
+        host = Host(self._stack, number, self.hub)
+        self.gateways.append(Gateway(host, directory, self.protocols, prefix))
+        return self.gateways[-1]
 
     def start_guest(self):
         self.guest = KernelGuest(self.hub, self.base / "guest", 9)

@@ -216,6 +216,7 @@ UNRECORDED = {
     "cfs class remove",
     "cfs class set",
     "cfs class unassign",
+    "cfs gateway allow-volumes",
     "cfs gateway forget",
     "cfs key replace-master",
     "cfs node maintenance",

@@ -69,6 +69,23 @@ def forget(
     report("forgotten", f"gateway {one_line(name)} is no longer listed", as_json=as_json, name=name)
 
 
+@app.command("allow-volumes")
+def allow_volumes(
+    name: Annotated[str, typer.Argument(help="The gateway's name.")],
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Let a gateway that serves only the default volume serve all volumes.
+
+    Restart the gateway afterwards. It then obtains a new certificate, and the keys of every volume.
+    Gateways that joined at feature level 7 have these already.
+    """
+    restart = call_admin(directory, admin.GatewayAllowVolumes(name=name)).restart
+    outcome = "serves all volumes once you restart it" if restart else "already reaches all volumes"
+    message = f"gateway {one_line(name)} {outcome}"
+    report("allowed", message, as_json=as_json, name=name, restart=restart)
+
+
 @app.command()
 def domains(
     allowed: Annotated[

@@ -12,15 +12,22 @@ from typing import Annotated, Literal
 import typer
 
 from cfs.cli.calls import call_admin, run_once
+from cfs.cli.gateway_volumes import (
+    OnlyVolume,
+    PathVolume,
+    cluster_path,
+    split_path,
+    warn_about_gateways,
+)
 from cfs.cli.location import ADMIN, Administrator
-from cfs.cli.mounted import path_inside
 from cfs.cli.output.gateways import print_table
 from cfs.cli.output.report import Json, report
 from cfs.cli.propagation import wait_for_exports
 from cfs.core import levels
 from cfs.core.api import admin
-from cfs.core.api.gateways import GATEWAYS_LEVEL
+from cfs.core.api.gateways import GATEWAYS_LEVEL, Export
 from cfs.core.api.locking import UnlockHosts
+from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.lock_hosts import hosts_at
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import ConfigurationError
@@ -53,6 +60,7 @@ def add(
             help="Accept source ports above 1023. Any user of a client can then act as any other.",
         ),
     ] = False,
+    volume: PathVolume = "",
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
@@ -63,21 +71,30 @@ def add(
     name is looked up now, and its addresses are stored.
     """
     request = admin.NfsExportAdd(
-        path=path_inside(path),
+        path=cluster_path(path, volume),
         networks=_networks(to),
         read_only=read_only,
         squash=squash,
         insecure_ports=insecure_ports,
     )
-    _report("added", "is exported to", call_admin(directory, request), as_json=as_json)
+    reply = call_admin(directory, request)
+    _report("added", "is exported to", reply, as_json=as_json)
+    warn_about_gateways(directory, "nfs", _volume_of(reply.exports[0]))
 
 
 @export_app.command("list")
-def list_exports(directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+def list_exports(
+    volume: OnlyVolume = "",
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
     """List the NFS exports."""
-    exports = call_admin(directory, admin.NfsExportList()).exports
+    listed = call_admin(directory, admin.NfsExportList()).exports
+    exports = [export for export in listed if volume in ("", _volume_of(export))]
     if as_json:
-        typer.echo(json.dumps([admin.plain(export) for export in exports], indent=2))
+        typer.echo(
+            json.dumps([admin.plain(e) | {"volume": _volume_of(e)} for e in exports], indent=2)
+        )
         return
     rows = [
         (
@@ -98,6 +115,7 @@ def remove(
     to: Annotated[
         list[str] | None, typer.Option("--to", help="Only for this network. Repeatable.")
     ] = None,
+    volume: PathVolume = "",
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
@@ -105,7 +123,7 @@ def remove(
 
     Clients that have it mounted lose access. They keep their locks; see `cfs nfs unlock`.
     """
-    request = admin.NfsExportRemove(path=path_inside(path), networks=_networks(to or []))
+    request = admin.NfsExportRemove(path=cluster_path(path, volume), networks=_networks(to or []))
     _report("removed", "is no longer exported to", call_admin(directory, request), as_json=as_json)
 
 
@@ -136,6 +154,10 @@ async def _unlock(directory: Path, address: str) -> int:
     async with open_files(directory) as files:
         levels.require(GATEWAYS_LEVEL, files.client.router.level(), "NFS")
         return await files.host_locks.release(UnlockHosts(first=first, last=last))
+
+
+def _volume_of(export: Export) -> str:
+    return split_path(export.path)[0] if export.volume else DEFAULT_NAME
 
 
 def _networks(texts: list[str]) -> tuple[str, ...]:

@@ -16,6 +16,7 @@ from rich.table import Table
 from cfs.cli.calls import call_root
 from cfs.cli.commands import s3_bucket
 from cfs.cli.commands.snapshot import WIDTH, call_admin
+from cfs.cli.gateway_volumes import OnlyVolume, warn_about_gateways, with_volume
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import Console
@@ -48,6 +49,10 @@ Read = Annotated[
 Write = Annotated[
     list[str] | None,
     typer.Option("--write", help="Allow reading and writing this bucket. Repeatable."),
+]
+
+KeyVolume = Annotated[
+    str, typer.Option("--volume", help="The volume whose buckets the key uses. Default: default.")
 ]
 
 
@@ -92,6 +97,7 @@ def create_key(
     group: Group = "",
     read: Read = None,
     write: Write = None,
+    volume: KeyVolume = "",
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
@@ -99,9 +105,10 @@ def create_key(
 
     The secret is shown only once. Requests have the same file permissions as the key's user has on
     a mount. --read and --write restrict the key to the listed buckets; without them it can use
-    every bucket that the user can access.
+    every bucket of its volume that the user can access.
     """
-    created = new_key(directory, user, group, read or [], write or [])
+    created = new_key(directory, user, group, read or [], write or [], volume)
+    warn_about_gateways(directory, "s3", volume)
     if as_json:
         typer.echo(json.dumps(admin.plain(created), indent=2))
         return
@@ -114,9 +121,12 @@ def new_key(
     group: str = "",
     read: list[str] | None = None,
     write: list[str] | None = None,
+    volume: str = "",
 ) -> admin.S3Secret:
     """Create an S3 access key for a local user, by default the caller."""
-    request = admin.S3KeyCreate(**identity_of(user, group), grants=_grants(read, write))
+    request = admin.S3KeyCreate(
+        **identity_of(user, group), grants=_grants(read, write), volume=volume
+    )
     return call_admin(directory, request)
 
 
@@ -131,6 +141,7 @@ def import_key(
     group: Group = "",
     read: Read = None,
     write: Write = None,
+    volume: KeyVolume = "",
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
@@ -142,8 +153,10 @@ def import_key(
     identity, grants = identity_of(user, group), _grants(read, write)
     secret = _read_secret(secret_file)
     call_admin(
-        directory, admin.S3KeyImport(access=access, secret=secret, **identity, grants=grants)
+        directory,
+        admin.S3KeyImport(access=access, secret=secret, **identity, grants=grants, volume=volume),
     )
+    warn_about_gateways(directory, "s3", volume)
     message = f"{access} is imported, and acts as {one_line(identity['user'])}"
     report("imported", message, as_json=as_json, access=access, user=identity["user"])
 
@@ -168,25 +181,32 @@ def _read_secret(file: Path) -> str:
 
 
 @keys.command("list")
-def list_keys(directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+def list_keys(
+    volume: OnlyVolume = "",
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
     """List access keys, without their secrets."""
-    rows = call_admin(directory, admin.S3KeyList()).keys
+    listed = call_admin(directory, admin.S3KeyList()).keys
+    rows = [key for key in listed if volume in ("", key.volume)]
     if as_json:
         plain = map(admin.plain, rows)
         typer.echo(json.dumps([{k: v for k, v in f.items() if k != "secret"} for f in plain]))
         return
-    table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
-    for column in ("access key", "user", "buckets", "created"):
-        table.add_column(column, no_wrap=column != "buckets")
+    cells: list[tuple[str, ...]] = []
     for key in rows:
         grants = ", ".join(f"{name} ({permission})" for name, permission in key.grants.items())
         created = datetime.fromtimestamp(key.created_ms / 1000, UTC)
-        table.add_row(
-            key.access,
-            one_line(key.user),
-            grants or "all that the user can access",
-            f"{created:%Y-%m-%d %H:%M}",
-        )
+        buckets = grants or "all that the user can access"
+        cells.append((key.access, one_line(key.user), buckets, f"{created:%Y-%m-%d %H:%M}"))
+    columns, cells = with_volume(
+        ("access key", "user", "buckets", "created"), cells, [key.volume for key in rows]
+    )
+    table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
+    for column in columns:
+        table.add_column(column, no_wrap=column != "buckets")
+    for row in cells:
+        table.add_row(*row)
     Console(width=WIDTH).print(table)
 
 

@@ -202,6 +202,7 @@ def gateway(
         await node.serve(nursery, directory, builders, metrics, cache)
 
     with _without_traceback(directory):
+        importlib.import_module("cfs.cli.gateway_volumes").claim_all_volumes(directory)
         run_until_signal(directory, run, name="gateway")
 
 

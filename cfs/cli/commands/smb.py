@@ -15,8 +15,15 @@ from cfs.cli.calls import call_admin
 from cfs.cli.commands import smb_domain
 from cfs.cli.commands.jobs import follow
 from cfs.cli.commands.status import fetch
+from cfs.cli.gateway_volumes import (
+    OnlyVolume,
+    PathVolume,
+    cluster_path,
+    split_path,
+    warn_about_gateways,
+    with_volume,
+)
 from cfs.cli.location import ADMIN, Administrator
-from cfs.cli.mounted import path_inside
 from cfs.cli.output.gateways import print_table
 from cfs.cli.output.report import Json, report
 from cfs.cli.smb_passwords import PasswordStdin, read_password
@@ -87,14 +94,16 @@ def add_share(
     ] = "",
     allow: Allow = None,
     allow_read: AllowRead = None,
+    volume: PathVolume = "",
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Share a directory over SMB, or replace the share of that name.
 
-    Without an allow list, every SMB user can connect. File permissions apply in any case.
+    Without an allow list, every SMB user of the directory's volume can connect. File permissions
+    apply in any case.
     """
-    path = _text(path_inside(Path(path)))
+    path = _text(cluster_path(Path(path), volume))
     resolved = call_admin(directory, admin.Resolve(path=path))
     if not resolved.directory:
         raise Refused(f"{path} is not a directory; choose one")
@@ -136,6 +145,7 @@ def add_share(
         allow_read=readers,
         changed=changed,
     )
+    warn_about_gateways(directory, "smb", split_path(path)[0])
 
 
 def _limit_backups(directory: Path, path: str, ino: int, size: int) -> None:
@@ -150,9 +160,14 @@ def _limit_backups(directory: Path, path: str, ino: int, size: int) -> None:
 
 
 @shares.command("list")
-def list_shares(directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+def list_shares(
+    volume: OnlyVolume = "",
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
     """List the SMB shares."""
-    rows = call_admin(directory, admin.SmbShareList()).shares
+    listed = call_admin(directory, admin.SmbShareList()).shares
+    rows = [row for row in listed if volume in ("", row.volume)]
     if as_json:
         typer.echo(json.dumps([admin.plain(row) for row in rows]))
         return
@@ -190,6 +205,9 @@ def add_user(
         list[str] | None,
         typer.Option("--groups", help="Further groups, by name or gid, separated by commas."),
     ] = None,
+    volume: Annotated[
+        str, typer.Option(help="The volume whose shares the user can open. Default: default.")
+    ] = "",
     password_stdin: PasswordStdin = False,  # noqa: FBT002
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
@@ -214,7 +232,9 @@ def add_user(
             f"or write {name} to replace that user"
         )
     secret = nt_hash(read_password(from_stdin=password_stdin))
-    request = admin.SmbUserAdd(name=name, uid=uid, gid=gid, groups=groups, secret=secret)
+    request = admin.SmbUserAdd(
+        name=name, uid=uid, gid=gid, groups=groups, secret=secret, volume=volume
+    )
     if changed := call_admin(directory, request).changed:
         _wait_for_gateways()
     report(
@@ -231,16 +251,22 @@ def add_user(
 
 
 @users.command("list")
-def list_users(directory: Administrator = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+def list_users(
+    volume: OnlyVolume = "",
+    directory: Administrator = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
     """List the SMB users."""
-    rows = call_admin(directory, admin.SmbUserList()).users
+    listed = call_admin(directory, admin.SmbUserList()).users
+    rows = [row for row in listed if volume in ("", row.volume)]
     if as_json:
         typer.echo(json.dumps([admin.plain(row) for row in rows]))
         return
-    cells = [
+    cells: list[tuple[str, ...]] = [
         (row.name, str(row.uid), str(row.gid), ", ".join(map(str, row.groups))) for row in rows
     ]
-    print_table(("user", "uid", "gid", "groups"), cells, "There are no SMB users.")
+    table = with_volume(("user", "uid", "gid", "groups"), cells, [row.volume for row in rows])
+    print_table(*table, "There are no SMB users.")
 
 
 @users.command("remove")

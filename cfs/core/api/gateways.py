@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
 from cfs.core.api.smb_domain import DomainReport
 from cfs.core.api.workers import WorkerStatus
+from cfs.core.levels import VOLUMES, Since
 
 GATEWAYS_LEVEL = 4
 """The cluster feature level needed for NFS exports, gateway heartbeats and IP failover.
@@ -27,7 +28,7 @@ Connection = tuple[str, int, str, int]
 """A TCP connection: floating IP address and port, client address and port."""
 
 
-class Export(msgspec.Struct, frozen=True, kw_only=True):
+class Export(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The access that one client network has to one directory over NFS."""
 
     path: str
@@ -38,6 +39,8 @@ class Export(msgspec.Struct, frozen=True, kw_only=True):
     squash: Literal["root", "all", "none"]
     insecure_ports: bool
     """Whether requests may come from ports that unprivileged users can bind."""
+    volume: int = 0
+    """The number of the directory's volume. Any but 0 needs `Exports.volumes_key`."""
 
 
 class Exports(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -45,6 +48,12 @@ class Exports(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     handle_key: bytes = b""
     exports: tuple[Export, ...] = ()
+    volumes_key: Annotated[bytes, Since(VOLUMES)] = b""
+    """Signs the handles outside the default volume, whose members can read `handle_key`."""
+
+    def key_of(self, export: Export) -> bytes:
+        """Return the key that signs the handles of an export."""
+        return self.volumes_key if export.volume else self.handle_key
 
 
 class ServiceReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,6 +68,8 @@ class ServiceReport(msgspec.Struct, frozen=True, kw_only=True):
     missing: tuple[str, ...] = ()
     """The first `MISSING_MAX` paths of exports or shares that do not lead to a directory."""
     domain: DomainReport | None = None
+    missing_in: tuple[int, ...] = ()
+    """The numbers of the other volumes with such paths, which not every member may read."""
 
 
 class GatewayHeartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -97,6 +108,8 @@ class GatewayStatus(msgspec.Struct, frozen=True, kw_only=True):
     version: str = ""
     services: tuple[ServiceReport, ...] = ()
     error: str = ""
+    all_volumes: bool = False
+    """Whether the gateway is up and can serve every volume, not only the default one."""
 
 
 class AddressStatus(msgspec.Struct, frozen=True, kw_only=True):

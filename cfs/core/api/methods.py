@@ -254,7 +254,9 @@ ROOT_WEB = _row(
     HTTPS_CERTIFICATES.receivers,
     _DENIED,
 )
-ROOT_VOLUMES = _row(250, "root.volumes", _E, volumes.Volumes, _NODES | {_ADMIN, Role.SITE})
+ROOT_VOLUMES = _row(
+    250, "root.volumes", _E, volumes.Volumes, _NODES | {_ADMIN, Role.SITE, Role.GATEWAY}
+)
 RAFT_DISCARD = _row(195, "raft.discard", DiscardReplica, _E, _metas)
 ROOT_MASTER = _row(
     15, "root.master", root.MasterKeys, root.MasterKeys, MASTER_KEY.receivers | _metas

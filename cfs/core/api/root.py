@@ -166,6 +166,8 @@ class RenewCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     csr: bytes
     administrator: str = ""
     interim: bool = False
+    all_volumes: bool = False
+    """Whether a gateway asks for the scope that `cfs gateway allow-volumes` has granted it."""
 
 
 class MakeWebCertificate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

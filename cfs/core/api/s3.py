@@ -5,7 +5,11 @@ The root group stores the table, and gateways fetch it as a whole.
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
+
+from cfs.core.levels import VOLUMES, Since
 
 READ, WRITE = "read", "write"
 """The permissions that an S3 access key can have on a bucket; write includes read."""
@@ -28,6 +32,8 @@ class Key(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     If empty, only the user's file permissions apply.
     """
     created_ms: int = 0
+    volume: Annotated[int, Since(VOLUMES)] = 0
+    """The number of the only volume whose buckets the key can name."""
 
 
 class Bucket(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -35,9 +41,11 @@ class Bucket(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     name: str
     path: str = ""
-    """The bucket's directory from the file system root; empty means `/NAME`."""
+    """The bucket's directory from the root of its volume; empty means `/NAME`."""
     public: bool = False
     """Whether anonymous clients may read the bucket's world-readable files."""
+    volume: Annotated[int, Since(VOLUMES)] = 0
+    """The number of the bucket's volume. Each volume has its own bucket names."""
 
 
 class Access(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

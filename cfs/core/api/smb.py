@@ -13,7 +13,7 @@ import msgspec
 
 from cfs.core.api import smb_domain
 from cfs.core.errors import Malformed, Refused
-from cfs.core.levels import OFFICE, Since
+from cfs.core.levels import OFFICE, VOLUMES, Since
 
 LEVEL = 4
 """The feature level that introduced SMB."""
@@ -25,6 +25,8 @@ LEASE_S = 10.0
 It starts at each poll, and is longer than an election in the root Raft group.
 """
 PATH_MAX = 1024
+VOLUME_PATH_MAX = PATH_MAX - 64
+"""The limit outside the default volume, where gateways put directories of their own in front."""
 GROUPS_MAX = 1024
 _ID_MAX = (1 << 31) - 502
 """The largest uid or gid that an SMB user may have.
@@ -61,6 +63,13 @@ class Share(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     allow_read: Annotated[tuple[str, ...], Since(OFFICE)] = ()
     """The users who may connect, but may not write unless `allow` includes them."""
+    volume: Annotated[int, Since(VOLUMES)] = 0
+    """The number of the directory's volume. The share admits no local user of another volume."""
+
+    @property
+    def admits_domain(self) -> bool:
+        """Whether an allow list names a user or group of the domain."""
+        return any(map(smb_domain.is_account, (*self.allow, *self.allow_read)))
 
 
 class User(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -72,6 +81,8 @@ class User(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     groups: tuple[int, ...] = ()
     nt_hash: bytes
     """The unsalted hash that NTLM needs. It is sufficient to log in."""
+    volume: Annotated[int, Since(VOLUMES)] = 0
+    """The number of the only volume whose shares the user can open."""
 
 
 class Table(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -50,18 +50,26 @@ class SmbLease:
         return (gateway == self._holder or not self.is_held(now)) and self._grant(gateway, now)
 
     def poll_for_all(
-        self, gateway: str, request: Poll, *, term: int, now: float, recorded: str | None
+        self,
+        gateway: str,
+        request: Poll,
+        *,
+        term: int,
+        now: float,
+        recorded: str | None,
+        able: bool = True,
     ) -> bool:
         """Return whether a gateway gets all shares for `LEASE_S`; from level 7.
 
-        `recorded` is the stored holder: "" if that is unknown, None if there cannot be any.
+        `recorded` is the stored holder: "" if that is unknown, None if there cannot be any. A
+        gateway that is not `able` to serve all shares loses the lease once it has stopped Samba.
         """
         if term != self._term:
             self._term, self._holder = term, recorded or None
             self._expires = now if recorded is None else now + LEASE_S
-        if request.resigns:
+        if request.resigns or not able:
             self._candidates.pop(gateway, None)
-            if gateway == self._holder:
+            if gateway == self._holder and (request.resigns or not request.holding):
                 self._holder, self._expires = None, now
             return False
         # After the leader itself has stalled, the holder gets the time to poll again.

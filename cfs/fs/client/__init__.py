@@ -38,6 +38,7 @@ handles         the table of open files and directories
 claim           the shared or exclusive claim on the whole file system
 client          assembles, starts and closes the components
 traffic         counts RPCs, recalls and commits for `cfs bench`
+volume_rates    holds a gateway's requests to the limits of their volume
 receive_buffer  zero-copy memory for large writes
 ports           the interfaces that the client needs from its process
 limits          all limits, each with its reason

@@ -52,6 +52,7 @@ from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.client.shards.router import Router, new_session
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S, Session
+from cfs.fs.client.volume_rates import VolumeRates
 from cfs.fs.data.waits import Waits
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
@@ -84,6 +85,8 @@ class Client:
     root: int = ROOT_INO
     """The directory at which paths start: the root of this client's volume."""
     volume_name = DEFAULT_NAME
+    volume_rates = VolumeRates()
+    """The volumes' limits. A gateway replaces this one, which never has any."""
     reaches_volumes = False
     """Whether the directory of all volumes can be looked up. No listing shows it."""
 

@@ -468,6 +468,7 @@ class Contents:
         client = self.client
         if landing is not None:
             data = landing.keep(count) or data
+        client.volume_rates.wrote(file.volume, count)
         client.writeback.wrote(file, file.write(offset, data, client.clock.time_ns()))
         return count
 
@@ -487,7 +488,13 @@ class Contents:
             and client.space.admits(count, file.storage_class)
             and not client.session.is_full(file.inode.shard)
             and client.quotas.admits(file, _end(file, at, count))
-            and (not file.volume or client.uploads.has_key(file.volume))
+            and (
+                not file.volume
+                or (
+                    client.uploads.has_key(file.volume)
+                    and client.volume_rates.may_write(file.volume)
+                )
+            )
         )
 
     async def wait_writable(self, fh: int, offset: int, count: int) -> None:
@@ -500,6 +507,10 @@ class Contents:
         deadline = client.deadline()
         acquisitions = 0
         while not self.may_write(file, at, count):
+            if not client.volume_rates.may_write(file.volume):
+                await client.volume_rates.transfer(file.volume, 0)
+                deadline = client.deadline()  # the cluster was not at fault
+                continue
             if trio.current_time() >= deadline:
                 raise FsError(errno.ETIMEDOUT)
             if not client.session.trusted(file.inode.shard):

@@ -56,6 +56,10 @@ class Reader:
         """Read up to `length` bytes at `offset`; the result is short only at end of file."""
         handle = self._handles.handle(fh)
         file = handle.file
+        rates = self.client.volume_rates
+        if rates.limits_bytes:  # first, because a wait after the read could outlast its lease
+            attr = await self._names.getattr(file.ino)
+            await rates.transfer(attr.volume, max(0, min(length, attr.size - offset)))
         if file.ino >= SNAPSHOT_BIT:
             return await self._read_in_snapshot(cast("SnapshotFile", file), offset, length)
         if not offset:
@@ -93,7 +97,11 @@ class Reader:
             return None
         span = _Span(file, attr, tiles, offset, length)
         data = self.client.fetches.cached(tiles, offset, span.stored) if span.stored else b""
-        return None if data is None else self._finish_read(handle, attr, span, data)
+        if data is None or (
+            attr.volume and not self.client.volume_rates.try_transfer(attr.volume, len(data))
+        ):
+            return None
+        return self._finish_read(handle, attr, span, data)
 
     async def read_to_end(self, fh: int, offset: int, length: int) -> bytes:
         """Read from an open file, including data that is appended during the call."""

@@ -8,6 +8,7 @@ errnos       maps CFS errors to errno values
 privileges   clears set-id bits and capabilities when a file is modified
 service      the interface between a gateway process and its protocols
 served_paths follows the paths of exports and shares
+served_volumes  the names, roots and limits of the volumes that a gateway serves
 failover     heartbeats and service addresses
 https     TLS certificates for services that external programs connect to
 metering     request counts and latencies

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Collection
+from collections.abc import Iterable, Mapping
 
 import trio
 
+from cfs.core.api.gateways import MISSING_MAX
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
+from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.net.log import LOG
 
 CHECK_S = 2.0
@@ -21,27 +23,49 @@ _UNUSABLE = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.ES
 class ServedPaths:
     """The directories along each served path when it was last checked."""
 
-    def __init__(self, files: Files, missing_event: str) -> None:
+    def __init__(self, files: Files, volumes: ServedVolumes, missing_event: str) -> None:
         self.inodes: dict[str, tuple[int, ...]] = {}
-        """The inodes from the root to each path; none if it does not lead to a directory."""
+        """The inodes from its volume's root to each path; none if it leads to no directory."""
+        self.volumes: Mapping[str, int] = {}
+        """The number of the volume in which each path is served."""
+        self._served_volumes = volumes
         self._files = files
         self._missing_event = missing_event
         self._checked_at: dict[str, float] = {}
 
     @property
-    def missing(self) -> list[str]:
-        """The paths that do not lead to a directory."""
-        return sorted(path for path, inodes in self.inodes.items() if not inodes)
+    def missing(self) -> tuple[str, ...]:
+        """The first paths of the default volume that do not lead to a directory."""
+        paths = (path for path, inodes in self.inodes.items() if not inodes)
+        return tuple(sorted(path for path in paths if not self.volumes.get(path)))[:MISSING_MAX]
 
-    async def refresh(self, paths: Collection[str], limit_s: float = CHECK_S) -> None:
-        """Check these paths, the least recently tried first, and forget all others.
+    @property
+    def missing_in(self) -> tuple[int, ...]:
+        """The first other volumes with such paths."""
+        numbers = {self.volumes.get(path, 0) for path, inodes in self.inodes.items() if not inodes}
+        return tuple(sorted(numbers - {0}))[:MISSING_MAX]
+
+    def assign(self, served: Iterable[tuple[str, int]]) -> None:
+        """Take the paths with their volumes, and forget all others.
+
+        A path below the directory of volumes may also have an entry from before volumes existed,
+        which is not served.
+        """
+        before, self.volumes = self.volumes, dict(sorted(served))
+        self.inodes = {
+            path: inodes
+            for path, inodes in self.inodes.items()
+            if self.volumes.get(path) == before.get(path)
+        }
+        self._checked_at = {path: self._checked_at.get(path, 0.0) for path in self.volumes}
+
+    async def refresh(self, limit_s: float = CHECK_S) -> None:
+        """Check the paths, the least recently tried first.
 
         A path whose shard does not answer keeps its last result.
         """
-        self.inodes = {path: self.inodes[path] for path in paths if path in self.inodes}
-        self._checked_at = {path: self._checked_at.get(path, 0.0) for path in paths}
         with trio.move_on_after(limit_s):
-            for path in sorted(paths, key=self._checked_at.__getitem__):
+            for path in sorted(self._checked_at, key=self._checked_at.__getitem__):
                 self._checked_at[path] = trio.current_time()
                 try:
                     await self.check(path)
@@ -50,13 +74,21 @@ class ServedPaths:
 
     async def check(self, path: str) -> None:
         """Walk one path now, without following symbolic links. Raises CfsError in an outage."""
-        inodes = await self._walk(path)
+        number = self.volumes.get(path)
+        inodes = () if number is None else await self._walk(path, number)
+        if number is None or number != self.volumes.get(path):
+            return
         if not inodes and self.inodes.get(path, True):
             LOG.warning(self._missing_event, path=path)
         self.inodes[path] = inodes
 
-    async def _walk(self, path: str) -> tuple[int, ...]:
+    async def _walk(self, path: str, number: int) -> tuple[int, ...]:
         inodes: list[int] = [ROOT_INO]
+        if number:
+            await self._served_volumes.learn([number])
+            if (volume := self._served_volumes.get(number)) is None:
+                return ()
+            inodes, path = [volume.root], path.removeprefix(volume.path)
         for name in filter(None, path.encode().split(b"/")):
             try:
                 attr = await self._files.lookup(inodes[-1], name)
@@ -64,7 +96,7 @@ class ServedPaths:
                 if error.errno not in _UNUSABLE:
                     raise
                 return ()
-            if not stat.S_ISDIR(attr.mode):
+            if not stat.S_ISDIR(attr.mode) or attr.volume != number:
                 return ()
             inodes.append(attr.ino)
         return tuple(inodes)

@@ -16,9 +16,11 @@ import trio
 
 from cfs.core.api.cluster import Role
 from cfs.core.api.gateways import GATEWAYS_LEVEL, GatewayHeartbeat, GatewayOrders, ServiceReport
-from cfs.core.api.methods import ROOT_GATEWAY, ROOT_KEYS, ROOT_WEB
+from cfs.core.api.meta import Empty
+from cfs.core.api.methods import ROOT_GATEWAY, ROOT_KEYS, ROOT_VOLUMES, ROOT_WEB
 from cfs.core.api.root import GetVolumeKeys, MakeWebCertificate, WebCertificate
 from cfs.core.api.s3 import Access, Key
+from cfs.core.api.volumes import Volumes
 from cfs.core.api.workers import for_heartbeat
 from cfs.core.errors import Refused
 from cfs.fs.client.files import Files
@@ -29,6 +31,7 @@ from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.gateway import Gateway, refuse
 from cfs.fs.gateway.s3.metering import Meter
 from cfs.fs.gateway.s3.protocol.hosts import Hosts
+from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.service import Service, listen_address
 from cfs.fs.metrics import clients
 from cfs.fs.node.cache_settings import CacheSettings
@@ -48,7 +51,7 @@ STOP_S = 60.0
 HEARTBEAT_TIMEOUT_S = 2.5
 """Half of an address lease, so that a second heartbeat can still renew it."""
 
-Builder = Callable[[ClientNode, trio.Nursery], Awaitable[Service]]
+Builder = Callable[[ClientNode, trio.Nursery, ServedVolumes], Awaitable[Service]]
 """Creates one protocol's service on a started node. The nursery outlives the service."""
 
 
@@ -95,11 +98,30 @@ async def serve(
             node.process.metrics = metrics or node.process.metrics
             await node.observe(own, lambda _page: None)
             files = await node.start(own)
-            await _run_services(
-                node.process, [await build(node, own) for build in builders], stopped
-            )
+            volumes = _volumes_of(node.process, files, own)
+            services = [await build(node, own, volumes) for build in builders]
+            await _run_services(node.process, services, stopped)
             await files.close()
             own.cancel_scope.cancel()
+
+
+def _volumes_of(process: Process, files: Files, nursery: trio.Nursery) -> ServedVolumes:
+    """Follow the table of volumes if this gateway may serve them. Raises Refused for a tenant."""
+    if process.node_directory.identity().subject.scope.tenant:
+        raise Refused(
+            f"{process.directory} belongs to a client of one volume, which cannot be a gateway; "
+            "join with the role gateway"
+        )
+    if process.member.role != Role.GATEWAY or not files.client.reaches_volumes:
+        return ServedVolumes()
+
+    async def fetch() -> Volumes:
+        table: Volumes = await process.leader.call(ROOT_VOLUMES, Empty(), timeout_s=20)
+        return table
+
+    volumes = ServedVolumes(fetch)
+    nursery.start_soon(volumes.follow, lambda: process.view.map.volume_epoch)
+    return volumes
 
 
 async def _run_services(process: Process, services: Sequence[Service], stopped: trio.Event) -> None:
@@ -121,18 +143,21 @@ async def _run_services(process: Process, services: Sequence[Service], stopped: 
         await Failover(services, send, version=VERSION).run(stopped)
 
 
-async def build_s3(node: ClientNode, nursery: trio.Nursery, *, endpoint: Endpoint) -> Service:
+async def build_s3(
+    node: ClientNode, nursery: trio.Nursery, volumes: ServedVolumes, *, endpoint: Endpoint
+) -> Service:
     """Create the S3 service on the node's first client."""
     if endpoint.https:
         endpoint = replace(
             endpoint, tls=await _cluster_certificate(node.process, nursery, endpoint)
         )
-    return _S3Service(node, endpoint)
+    return _S3Service(node, endpoint, volumes)
 
 
 class _S3Service:
-    def __init__(self, node: ClientNode, endpoint: Endpoint) -> None:
+    def __init__(self, node: ClientNode, endpoint: Endpoint, volumes: ServedVolumes) -> None:
         self._node = node
+        self._volumes = volumes
         self._endpoint = endpoint
         self._http: HttpService
 
@@ -153,6 +178,7 @@ class _S3Service:
             meter=meter,
             domains=endpoint.domains,
             proxies=endpoint.proxies,
+            volumes=self._volumes,
             ready=ready,
         )
 
@@ -239,6 +265,7 @@ async def serve_s3(
     stop_s: float = STOP_S,
     domains: Iterable[str] = (),
     proxies: Iterable[Network] = (),
+    volumes: ServedVolumes | None = None,
     ready: Callable[[HttpService], None] = lambda _service: None,
 ) -> None:
     """Serve S3 until `stopped`, then allow requests `stop_s` to finish."""
@@ -253,8 +280,7 @@ async def serve_s3(
     async def groups(key: Key) -> tuple[int, ...] | None:
         return await process.threads.run(current_groups, key.user, key.uid)
 
-    files.client.reaches_volumes = False  # no key or bucket path leads from one volume to another
-    access = AccessTable(fetch, groups)
+    access = AccessTable(fetch, groups, volumes)
     gateway = Gateway(
         files=files,
         access=access,

@@ -11,12 +11,19 @@ from cfs.core.api.gateways import GATEWAYS_LEVEL, Exports
 from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys, GetVolumeKeysReply
 from cfs.fs.gateway.nfs.service import NfsService
+from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.metrics import nfs
 from cfs.fs.node.client_node import ClientNode
 
 
 async def build(
-    node: ClientNode, nursery: trio.Nursery, *, host: str, port: int, portmapper: bool
+    node: ClientNode,
+    nursery: trio.Nursery,
+    volumes: ServedVolumes,
+    *,
+    host: str,
+    port: int,
+    portmapper: bool,
 ) -> NfsService:
     """Create a gateway's NFS service with a file system client of its own.
 
@@ -30,6 +37,6 @@ async def build(
         return reply.nfs or Exports()
 
     files = await node.add_client(nursery, delegate=False)
-    service = NfsService(files, fetch, host=host, port=port, portmapper=portmapper)
+    service = NfsService(files, fetch, volumes, host=host, port=port, portmapper=portmapper)
     node.collectors.append(partial(nfs.show, service=service))
     return service

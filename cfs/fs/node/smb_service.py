@@ -11,6 +11,7 @@ from cfs.core.api import smb
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_SMB
 from cfs.core.errors import Refused
+from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.smb.configuration import Configuration, runtime_directory
 from cfs.fs.gateway.smb.samba import check_machine
 from cfs.fs.gateway.smb.service import SmbService
@@ -42,7 +43,9 @@ class SmbBuilder:
         self._host = "" if address.is_unspecified else str(address)
         check_machine()
 
-    async def __call__(self, node: ClientNode, nursery: trio.Nursery) -> SmbService:
+    async def __call__(
+        self, node: ClientNode, nursery: trio.Nursery, volumes: ServedVolumes
+    ) -> SmbService:
         """Build a gateway's SMB service on a file system client of its own. Raises Refused."""
         process = node.process
         levels.require(smb.LEVEL, process.view.map.level, "SMB")
@@ -61,5 +64,9 @@ class SmbBuilder:
         configuration = Configuration(runtime_directory(process.directory), self._host, self._port)
         files = await node.add_client(nursery, delegate=False)
         return SmbService(
-            files=files, configuration=configuration, cluster=lambda: process.view.map, poll=poll
+            files=files,
+            volumes=volumes,
+            configuration=configuration,
+            cluster=lambda: process.view.map,
+            poll=poll,
         )

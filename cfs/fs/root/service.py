@@ -35,7 +35,7 @@ from cfs.core.api.methods import (
     ROOT_WEB,
 )
 from cfs.core.api.secret_holders import S3_KEYS, SMB_SECRETS
-from cfs.core.api.volumes import Scope
+from cfs.core.api.volumes import WHOLE_CLUSTER, Scope
 from cfs.core.data.chunking import volume_seed
 from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO
@@ -47,6 +47,7 @@ from cfs.core.root.records import TokenRecord
 from cfs.core.root.settings import read_settings
 from cfs.fs.membership.map_delta import MapHistory
 from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.access.disclosure import disclosed
 from cfs.fs.root.access.gateways import REGISTRY
 from cfs.fs.root.access.nfs import EXPORTS
 from cfs.fs.root.access.s3 import read_access
@@ -187,7 +188,7 @@ class RootService:
         access = read_access(self._vault, state) if wants_access else None
         wants_smb = request.smb and SMB_SECRETS.is_held_by(context.peer.role)
         wants_nfs = request.nfs and context.peer.role != Role.READER
-        return root.GetVolumeKeysReply(
+        reply = root.GetVolumeKeysReply(
             keys=keys,
             access=access,
             cuts=cuts,
@@ -195,6 +196,7 @@ class RootService:
             nfs=EXPORTS.read(self._vault, state) if wants_nfs else None,
             smb=SMB.read(self._vault, state) if wants_smb else None,
         )
+        return disclosed(reply, context.peer.role, scope)
 
     async def _enrol(self, context: Context, request: root.Enrol, _payload: Any) -> root.EnrolReply:
         state = await self._replica.read()
@@ -303,7 +305,12 @@ class RootService:
         else:
             node_id = admission.node_of(state, peer.serial) or self._node_id(role, name)
         version = self._replica.cluster().authority
-        certificate, _digest, subject = self._issue(request.csr, role, name, peer.named_scope)
+        if request.all_volumes and peer.serial not in REGISTRY.read(self._vault, state).allowed:
+            raise Refused(
+                f"{role} {name} is not allowed all volumes: run cfs gateway allow-volumes"
+            )
+        scope = WHOLE_CLUSTER if request.all_volumes else peer.named_scope
+        certificate, _digest, subject = self._issue(request.csr, role, name, scope)
         await self._record(subject, node_id)
         if admission.is_revoked(self._replica.state, peer.serial):
             # The peer was revoked during this renewal, so its new certificate is revoked too.

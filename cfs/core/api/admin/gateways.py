@@ -47,6 +47,20 @@ class GatewayDomainsSet(Request[GatewayDomains], frozen=True, kw_only=True):
     domains: tuple[str, ...]
 
 
+class GatewayAllowed(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether a gateway must be restarted before it reaches all volumes."""
+
+    restart: bool
+
+
+class GatewayAllowVolumes(Request[GatewayAllowed], frozen=True, kw_only=True):
+    """Let a gateway obtain a certificate for all volumes at its next start. Raises NotFound."""
+
+    RULES = Rules("gateway_allow_volumes", level=levels.VOLUMES, feature="serving volumes")
+
+    name: str
+
+
 class GatewayForget(Request[Done], frozen=True, kw_only=True):
     """Stop reporting a gateway that is down. Raises NotFound, Refused."""
 

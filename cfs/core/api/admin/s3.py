@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cfs.core.api.admin.request import Done, Request, Rules
+from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.levels import S3_KEY_IMPORT
 
 
@@ -25,6 +26,8 @@ class S3KeyCreate(Request[S3Secret], frozen=True, kw_only=True):
     gid: int
     groups: tuple[int, ...] = ()
     grants: dict[str, str] = {}
+    volume: str = ""
+    """The name of the key's volume; empty for the default one."""
 
 
 class S3KeyImport(Request[Done], frozen=True, kw_only=True):
@@ -44,6 +47,7 @@ class S3KeyImport(Request[Done], frozen=True, kw_only=True):
     gid: int
     groups: tuple[int, ...] = ()
     grants: dict[str, str] = {}
+    volume: str = ""
 
 
 class S3KeyRemove(Request[Done], frozen=True, kw_only=True):
@@ -65,6 +69,7 @@ class S3KeyRow(msgspec.Struct, frozen=True, kw_only=True):
     groups: tuple[int, ...]
     grants: dict[str, str]
     created_ms: int
+    volume: str = DEFAULT_NAME
 
 
 class S3Keys(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,7 +94,9 @@ class S3BucketSet(Request[Done], frozen=True, kw_only=True):
 
     name: str
     path: str | None = None
+    """The bucket's directory, from the root of its volume."""
     public: bool | None = None
+    volume: str = ""
 
 
 class S3BucketRemove(Request[Done], frozen=True, kw_only=True):
@@ -98,6 +105,7 @@ class S3BucketRemove(Request[Done], frozen=True, kw_only=True):
     RULES = Rules("s3_bucket_remove", primary_only=True)
 
     name: str
+    volume: str = ""
 
 
 class S3BucketRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,6 +114,7 @@ class S3BucketRow(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     path: str
     public: bool
+    volume: str = DEFAULT_NAME
 
 
 class S3Buckets(msgspec.Struct, frozen=True, kw_only=True):

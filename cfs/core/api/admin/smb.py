@@ -6,6 +6,7 @@ import msgspec
 
 from cfs.core.api.admin.request import Done, Request, Rules
 from cfs.core.api.smb import LEVEL as SMB_LEVEL
+from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.levels import OFFICE
 
 
@@ -47,6 +48,7 @@ class SmbShareRow(msgspec.Struct, frozen=True, kw_only=True):
     time_machine: bool = False
     allow: tuple[str, ...] = ()
     allow_read: tuple[str, ...] = ()
+    volume: str = DEFAULT_NAME
 
 
 class SmbShares(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,6 +74,8 @@ class SmbUserAdd(Request[SmbChange], frozen=True, kw_only=True):
     secret: bytes
     """The NT hash of the password."""
     groups: tuple[int, ...] = ()
+    volume: str = ""
+    """The name of the user's volume; empty for the default one."""
 
 
 class SmbUserRemove(Request[Done], frozen=True, kw_only=True):
@@ -89,6 +93,7 @@ class SmbUserRow(msgspec.Struct, frozen=True, kw_only=True):
     uid: int
     gid: int
     groups: tuple[int, ...]
+    volume: str = DEFAULT_NAME
 
 
 class SmbUsers(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import stat
+from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
@@ -19,11 +20,12 @@ from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import SNAPSHOT_BIT, identity
-from cfs.fs.client.trash import TRASH
+from cfs.fs.client.trash import is_trash
 from cfs.fs.gateway.nfs import handles
 from cfs.fs.gateway.nfs.groups import Groups
 from cfs.fs.gateway.read_only import refuse_change
 from cfs.fs.gateway.served_paths import ServedPaths
+from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.squashing import ANONYMOUS, NOBODY, squashed
 from cfs.net.oncrpc.message import Call, Origin
 
@@ -61,10 +63,10 @@ class Target:
 class ExportTable:
     """A gateway's copy of the NFS export table."""
 
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: Files, volumes: ServedVolumes) -> None:
         self._files = files
         self._groups = Groups()
-        self.paths = ServedPaths(files, "nfs_export_path_not_a_directory")
+        self.paths = ServedPaths(files, volumes, "nfs_export_path_not_a_directory")
         self._stored = self._table = Exports()
         self._widest_first: list[tuple[IPv4Network | IPv6Network, Export]] = []
         self._fsids: dict[int, int] = {}
@@ -73,8 +75,9 @@ class ExportTable:
     async def follow(self, table: Exports, limit_s: float) -> None:
         """Apply the cluster's export table at once, then check its paths for up to `limit_s`."""
         self._stored = table
+        self.paths.assign((export.path, export.volume) for export in table.exports)
         self._resolve()
-        await self.paths.refresh({export.path for export in table.exports}, limit_s)
+        await self.paths.refresh(limit_s)
         self._resolve()
 
     async def current(self, address: str, path: str) -> Export:
@@ -94,16 +97,18 @@ class ExportTable:
     def _resolve(self) -> None:
         """Set each export's inode to the one last seen at its path, or 0."""
         found = {path: inodes[-1] if inodes else 0 for path, inodes in self.paths.inodes.items()}
-        exports = tuple(replace(e, ino=found.get(e.path, e.ino)) for e in self._stored.exports)
+        exports = tuple(
+            replace(e, ino=found.get(e.path, e.ino))
+            for e in self._stored.exports
+            if e.volume == self.paths.volumes[e.path]
+        )
         table = replace(self._stored, exports=exports)
         if table == self._table:
             return
         self._table, self._by_client = table, {}
         self._widest_first = [(ip_network(export.network), export) for export in table.exports]
         self._widest_first.sort(key=lambda pair: pair[0].prefixlen)
-        self._fsids = {
-            e.ino: handles.file_system_id(table.handle_key, e.ino) for e in table.exports
-        }
+        self._fsids = {e.ino: handles.file_system_id(table.key_of(e), e.ino) for e in table.exports}
 
     def of_client(self, address: str) -> dict[int, Export]:
         """Return the exports that apply to a client, by directory."""
@@ -118,26 +123,40 @@ class ExportTable:
 
     def handle(self, export: Export, attr: Attr) -> bytes:
         """Return the handle of an inode that was reached by name within an export."""
-        return handles.encode(self._table.handle_key, export.ino, attr)
+        return handles.encode(self._table.key_of(export), export.ino, attr)
 
     def verify(self, data: bytes) -> handles.Handle:
         """Decode a handle that some gateway has issued. Raises EBADF, ESTALE."""
-        return handles.decode(self._table.handle_key, data)
+        return self._decode(data)[0]
+
+    def _decode(self, data: bytes) -> tuple[handles.Handle, bytes]:
+        """Return a handle and the key that has signed it."""
+        if key := self._table.volumes_key:
+            with suppress(FsError):
+                return handles.decode(key, data), key
+        return handles.decode(self._table.handle_key, data), self._table.handle_key
 
     def admit(self, origin: Origin, data: bytes) -> tuple[handles.Handle, Export]:
         """Check that a client may use a handle. Raises EBADF, ESTALE, EACCES."""
-        handle = self.verify(data)
+        handle, key = self._decode(data)
         export = self.of_client(origin.address).get(handle.root)
         if export is None or not accepts_port(export, origin):
             raise FsError(errno.EACCES if handle.root in self._fsids else errno.ESTALE)
+        if key != self._table.key_of(export):
+            raise FsError(errno.ESTALE)
         return handle, export
 
     async def target(self, call: Call, *, changes: bool = False) -> Target:
-        """Read the next argument as a file handle, and resolve it."""
-        data = call.arguments.opaque(handles.WIRE_BYTES_MAX)
-        return await self.resolve(call, data, changes=changes)
+        """Read the next argument as a file handle, and resolve it.
 
-    async def resolve(self, call: Call, data: bytes, *, changes: bool = False) -> Target:
+        Raises EAGAIN if many calls wait for the volume's limits; they would use up the server's.
+        """
+        data = call.arguments.opaque(handles.WIRE_BYTES_MAX)
+        return await self.resolve(call, data, changes=changes, patient=False)
+
+    async def resolve(
+        self, call: Call, data: bytes, *, changes: bool = False, patient: bool = True
+    ) -> Target:
         """Resolve an NFS file handle to its inode, export and the caller's credentials.
 
         Raises as `admit`, and EROFS if `changes` is set and the export is read-only.
@@ -146,6 +165,10 @@ class ExportTable:
         if changes and self.is_read_only(export):
             refuse_change()
         fsid, caller = self._fsids[export.ino], await self.caller(call, export)
+        if export.volume:
+            if not patient and self._files.client.volume_rates.is_congested(export.volume):
+                raise FsError(errno.EAGAIN)
+            await self._files.client.volume_rates.operation(export.volume)
         try:
             attr = self._files.try_getattr(handle.ino) or await self._fetch(handle.ino)
         except FsError as error:
@@ -155,7 +178,7 @@ class ExportTable:
         if not attr.nlink or handles.generation_of(attr) != handle.generation:
             raise FsError(errno.ESTALE)
         # Members of the default volume have its key, and can sign a handle for any inode.
-        if attr.volume or handle.ino == TRASH:
+        if attr.volume != export.volume or is_trash(handle.ino):
             raise FsError(errno.ESTALE)
         return Target(attr, export, fsid, caller)
 

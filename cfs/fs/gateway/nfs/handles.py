@@ -7,7 +7,8 @@
     21  11  keyed BLAKE2s of the preceding bytes
 
 Nothing in it depends on a gateway, a process or a site. The key is replicated with the export
-table, and proves that a gateway reached the inode by name from that directory.
+table, and proves that a gateway reached the inode by name from that directory. Exports outside
+the default volume have a key of their own.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from functools import partial
 
 import trio
 
-from cfs.core.api.gateways import EXPORTS_REFRESH_S, MISSING_MAX, Exports, ServiceReport
+from cfs.core.api.gateways import EXPORTS_REFRESH_S, Exports, ServiceReport
 from cfs.core.errors import Refused, Unavailable
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.metering import RequestMeter
@@ -19,6 +19,7 @@ from cfs.fs.gateway.nfs.contents import KEEP_OPEN_S, Contents
 from cfs.fs.gateway.nfs.encoding import TRANSFER_BYTES
 from cfs.fs.gateway.nfs.exports import ExportTable
 from cfs.fs.gateway.served_paths import CHECK_S
+from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.service import listen_address
 from cfs.net.log import LOG
 from cfs.net.oncrpc import portmap
@@ -48,6 +49,7 @@ class NfsService:
         self,
         files: Files,
         fetch: Callable[[], Awaitable[Exports]],
+        volumes: ServedVolumes,
         *,
         host: str,
         port: int,
@@ -55,7 +57,7 @@ class NfsService:
     ) -> None:
         assert not files.client.limits.delegate
         files.client.ownership.losses.are_final = False
-        files.client.reaches_volumes = False  # no name leads from one volume to another
+        volumes.adopt(files)
         self.meter: RequestMeter[str] = RequestMeter()
         self.serving = False
         self._worker = Worker("nfs", has_problem=True)
@@ -64,7 +66,7 @@ class NfsService:
         self._host = host
         self._ports = [port]
         self._portmapper = portmapper
-        self._exports = ExportTable(files)
+        self._exports = ExportTable(files, volumes)
         self._contents = Contents(files, self._exports, self.meter, secrets.randbits(64))
 
     async def run(self, stopped: trio.Event, *, task_status: trio.TaskStatus[None]) -> None:
@@ -104,7 +106,8 @@ class NfsService:
             listen=listen_address(self._host, self._ports[0]),
             clients=tuple(sorted(filter(self._is_client, self.server.clients))),
             error=self._worker.last_error,
-            missing=tuple(self._exports.paths.missing[:MISSING_MAX]),
+            missing=self._exports.paths.missing,
+            missing_in=self._exports.paths.missing_in,
         )
 
     async def address_gained(self, address: str) -> None:

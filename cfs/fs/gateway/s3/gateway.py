@@ -32,6 +32,7 @@ from cfs.fs.gateway.s3.api.upload_operations import UploadOperations
 from cfs.fs.gateway.s3.api.version_operations import VersionOperations
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.auth.authorization import Authorization
+from cfs.fs.gateway.s3.auth.namespace import NOWHERE, Namespace, claimed_key, split_bucket
 from cfs.fs.gateway.s3.auth.signature import parse_query, verify
 from cfs.fs.gateway.s3.auth.signed import Signed
 from cfs.fs.gateway.s3.objects.buckets import Buckets
@@ -74,6 +75,8 @@ class Gateway:
         hosts: Hosts | None = None,
         proxies: TrustedProxies | None = None,
     ) -> None:
+        access.volumes.adopt(files)
+        self._rates = files.client.volume_rates
         self._access = access
         self._hosts = hosts or Hosts()
         self._proxies = proxies or TrustedProxies()
@@ -114,7 +117,7 @@ class Gateway:
             uploads,
             FixedResponses(buckets, files),
             VersionOperations(buckets, lister, versions),
-            FormOperations(buckets, writer, objects, self._authenticate),
+            FormOperations(buckets, writer, objects, self._authenticate_form),
             AclOperations(buckets, objects),
             RemovalOperations(buckets, tree, versions, locks),
             SharingOperations(buckets, files),
@@ -148,6 +151,8 @@ class Gateway:
         signed = await self._authenticate(
             lambda keys, now_s: verify(request, query, keys, now_s, path)
         )
+        volume, bucket = split_bucket(bucket)
+        namespace = await self._enter(signed, volume, bucket)
         s3_request = S3Request(
             http=checked(operation.name, effective, values),
             query=values,
@@ -156,12 +161,31 @@ class Gateway:
             operation=operation.name,
             action=operation.action,
             signed=signed,
-            access=self._access.table,
+            access=namespace,
             time_ns=self._retention_clock.time_ns(),
+            volume=volume,
         )
+        response = await self._run(operation, s3_request)
+        if signed is None and namespace.volume:  # counted only now: strangers must not use it up
+            await self._rates.operation(namespace.volume)
+        return response
+
+    async def _enter(self, signed: Signed | None, volume: str, bucket: str) -> Namespace:
+        """Return a request's namespace; a signed request waits for its volume's limits."""
+        namespace = self._access.namespace(signed and signed.key, volume)
+        if signed is None or not namespace.volume:
+            return namespace
+        if namespace is NOWHERE:
+            raise S3Error("NoSuchBucket", f"there is no bucket {bucket}", BucketName=bucket)
+        if self._rates.is_congested(namespace.volume):
+            raise S3Error("SlowDown", "the volume is at its limits; send fewer requests at a time")
+        await self._rates.operation(namespace.volume)
+        return namespace
+
+    async def _run(self, operation: Operation, s3_request: S3Request) -> Response:
         # only requests without a body can be retried
         retrying = partial(retry_on_enoent, partial(operation.run, s3_request))
-        if request.method in {"GET", "HEAD"}:
+        if s3_request.http.method in {"GET", "HEAD"}:
             return _with_encryption(operation, await retrying())
         lost_count = self._queue.lost_count
         response = await (retrying() if operation.name in COPIES else operation.run(s3_request))
@@ -201,8 +225,15 @@ class Gateway:
         origin = request.headers.get("origin")
         if not origin or not bucket:
             return {}
-        rules = (await self._buckets.settings(bucket, self._access.table)).cors
+        volume, bucket = split_bucket(bucket)
+        key = self._access.key(claimed_key(request.headers, dict(parse_query(request.query))))
+        rules = (await self._buckets.settings(bucket, self._access.namespace(key, volume))).cors
         return granted(rules, origin, method, headers)
+
+    async def _authenticate_form(self, request: S3Request, check: Check) -> S3Request:
+        signed = await self._authenticate(check)
+        namespace = await self._enter(signed, request.volume, request.bucket)
+        return replace(request, signed=signed, access=namespace)
 
     async def _authenticate(self, check: Check) -> Signed | None:
         now_s = self._clock.time_ns() / 1e9

@@ -15,7 +15,7 @@ import trio
 
 from cfs.core.errors import FsError
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.fuse.kernel.adapter import Table, result_of
+from cfs.fs.gateway.fuse.kernel.adapter import Table, resumed
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
@@ -59,6 +59,4 @@ class Fence:
                 await self._changed.wait()
         if resets != self._resets or trio.current_time() >= self._until:
             raise FsError(errno.EIO, "this gateway has lost its lease on the SMB shares")
-        request.data = self._client.receive_buffer.free_area[: len(data)]  # where WRITE expects it
-        request.data[:] = data
-        return await result_of(handler(request))
+        return await resumed(handler, request, data, self._client.receive_buffer)

@@ -12,7 +12,9 @@ from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
 from cfs.fs.gateway.smb import forks, names
 from cfs.fs.gateway.smb.durability import durable
+from cfs.fs.gateway.smb.entrances import Entrances
 from cfs.fs.gateway.smb.fence import Fence
+from cfs.fs.gateway.smb.limiting import limited
 from cfs.fs.gateway.smb.permissions.overlay import WindowsPermissions
 from cfs.fs.gateway.smb.permissions.trustees import Trustees
 
@@ -21,11 +23,12 @@ _UMASK = 0o022
 
 
 class SambaMount:
-    """Stacks the fence, the clients' spelling, fork conversion, team modes and durability."""
+    """Stacks volumes, limits, the fence, the clients' spelling, forks, team modes, durability."""
 
     def __init__(self, files: Files, trustees: Trustees) -> None:
         self.overlay = WindowsPermissions(files, trustees)
         self.fence = Fence(files)
+        self.entrances = Entrances(files)
         self.macs = False
         """Whether names and forks are translated, which gateways of earlier releases do not do."""
         self._files = files
@@ -40,7 +43,7 @@ class SambaMount:
             for code, handler in for_macs.items()
             if handler is not plain[code]
         }
-        return self.fence.wrap(plain | either)
+        return self.entrances.wrap(limited(self.fence.wrap(plain | either), self._files))
 
     def shown(self, name: bytes) -> bytes:
         return names.shown(name) if self.macs else name

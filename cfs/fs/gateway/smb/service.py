@@ -21,7 +21,7 @@ import trio
 from msgspec.structs import replace
 
 from cfs.core.api.cluster import ClusterMap, Role
-from cfs.core.api.gateways import MISSING_MAX, ServiceReport
+from cfs.core.api.gateways import ServiceReport
 from cfs.core.api.smb import LEASE_S, PATH_MAX, POLL_S, Poll, PollReply, Server, Table
 from cfs.core.errors import CfsError
 from cfs.fs.client.files import Files
@@ -30,6 +30,7 @@ from cfs.fs.gateway.fuse.kernel.mount import serve_mount
 from cfs.fs.gateway.fuse.kernel.mountpoint import Mountpoint, attach
 from cfs.fs.gateway.fuse.mount_table import stack
 from cfs.fs.gateway.served_paths import CHECK_S, ServedPaths
+from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.service import listen_address
 from cfs.fs.gateway.smb import names
 from cfs.fs.gateway.smb.configuration import Configuration
@@ -61,6 +62,7 @@ class SmbService:
         self,
         *,
         files: Files,
+        volumes: ServedVolumes,
         configuration: Configuration,
         cluster: Callable[[], ClusterMap],
         poll: Callable[[Poll], Awaitable[PollReply]],
@@ -80,9 +82,10 @@ class SmbService:
         self._adapter = SambaMount(files, self._trustees)
         self._forwarder: Forwarder
         self._table, self._digest = Table(), b""
-        self._paths = ServedPaths(files, "smb_share_path_not_a_directory")
-        self._spelled: dict[str, str] = {}
-        """The usable paths of shares, as Samba has to spell them."""
+        self._volumes = volumes
+        self._paths = ServedPaths(files, volumes, "smb_share_path_not_a_directory")
+        self._spelled: dict[tuple[str, int], str] = {}
+        """The usable paths of shares by path and volume, as Samba has to spell them."""
         self._addresses: set[str] = set()
         self._stranded: set[tuple[str, int]] = set()
         """The peers of connections to a floating IP address that has moved away."""
@@ -96,7 +99,7 @@ class SmbService:
         self._address_in_cluster = ""
         self._start_error = ""
         self._resigns_until = -math.inf
-        files.client.reaches_volumes = False  # no name or link leads from one volume to another
+        volumes.adopt(files)
         files.restrict_links(check_target)
         files.name_snapshots(
             lambda snapshots: names_by_time(
@@ -132,7 +135,8 @@ class SmbService:
             listen=listen_address(host, port),
             clients=tuple(sorted({address for address, _ in peers})),
             error=self._worker.last_error or self._start_error or self._forwarder.error,
-            missing=tuple(self._paths.missing[:MISSING_MAX]),
+            missing=self._paths.missing,
+            missing_in=self._paths.missing_in,
             domain=self._samba.winbind.report if self._table.domain else None,
         )
 
@@ -246,12 +250,25 @@ class SmbService:
         if reply.table is not None:
             self._table, self._digest = reply.table, reply.digest
             self._trustees.follow(reply.table)
-        await self._paths.refresh({share.path for share in self._table.shares})
-        usable = {path: inodes for path, inodes in self._paths.inodes.items() if inodes}
-        self._spelled = {path: self._spelled[path] for path in usable.keys() & self._spelled}
+            self._paths.assign((share.path, share.volume) for share in reply.table.shares)
+        await self._follow_paths()
+
+    async def _follow_paths(self) -> None:
+        paths, entrances = self._paths, self._adapter.entrances
+        await paths.refresh()
+        volumes = {v.number: v for n in paths.volumes.values() if (v := self._volumes.get(n))}
+        usable = {
+            (path, number): paths.inodes[path]
+            for path, number in paths.volumes.items()
+            if paths.inodes.get(path) and (not number or number in volumes)
+        }
+        entrances.serve(volumes.values())
+        self._spelled = {key: self._spelled[key] for key in usable.keys() & self._spelled}
         with trio.move_on_after(CHECK_S):
-            for path, inodes in usable.items():
-                self._spelled[path] = await self._spell(path, inodes)
+            for (path, number), inodes in usable.items():
+                inside = path.removeprefix(volumes[number].path) if number else path
+                spelled = await self._spell(entrances.path_of(number), inside, inodes)
+                self._spelled[path, number] = spelled
 
     async def _own_address(self) -> str:
         """Return this machine's address in the cluster's network."""
@@ -260,13 +277,13 @@ class SmbService:
             self._address_in_cluster = await interfaces.source_towards(hosts)
         return self._address_in_cluster
 
-    async def _spell(self, path: str, inodes: tuple[int, ...]) -> str:
+    async def _spell(self, top: str, path: str, inodes: tuple[int, ...]) -> str:
         """Return a path as listings show it, so that the kernel has one name for a directory."""
-        if not self._adapter.macs:
-            return path
+        if not self._adapter.macs or not path:
+            return top + path
         entries = zip(inodes, filter(None, path.encode().split(b"/")), strict=False)
         spelled = b"/".join([await names.shown_in(self._files, *entry) for entry in entries])
-        return f"/{spelled.decode()}" if len(spelled) < PATH_MAX else path
+        return top + (f"/{spelled.decode()}" if len(top) + len(spelled) < PATH_MAX else path)
 
     async def _supervise(self, device: int) -> None:
         """Run Samba or forward, as the last poll says."""
@@ -306,9 +323,9 @@ class SmbService:
         leased = trio.current_time() < self._leased_until
         self._holding |= leased
         shares = tuple(
-            replace(share, path=self._spelled[share.path])
+            replace(share, path=self._spelled[share.path, share.volume])
             for share in self._table.shares
-            if share.path in self._spelled and (leased or not share.smb_only)
+            if (share.path, share.volume) in self._spelled and (leased or not share.smb_only)
         )
         domain = self._samba.winbind.usable(self._table.domain)
         table = replace(self._table, shares=shares, domain=domain)

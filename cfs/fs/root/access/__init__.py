@@ -7,5 +7,7 @@ nfs         exports
 smb         shares and users, and the poll of SMB gateways
 smb_domain  the rules for the Active Directory domain and for allow lists
 gateways    gateway heartbeats and service addresses
+volumes     the volume of a key, export, share or user
+disclosure  what each member receives of the three tables, and what depends on a volume
 problems    the gateways' lines in `cfs status`
 """

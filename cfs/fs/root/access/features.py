@@ -6,9 +6,10 @@ from collections.abc import Callable
 
 from cfs.fs.root.access import smb_domain
 from cfs.fs.root.access.api_tokens import TOKENS, ApiTokenCommands
+from cfs.fs.root.access.disclosure import protocols_with_volumes
 from cfs.fs.root.access.gateways import REGISTRY, Gateways
 from cfs.fs.root.access.nfs import EXPORTS, NfsCommands
-from cfs.fs.root.access.problems import failures, missing_paths, unserved
+from cfs.fs.root.access.problems import failures, missing_paths, unserved, without_volumes
 from cfs.fs.root.access.s3 import ACCESS, S3Commands
 from cfs.fs.root.access.smb import SERVER, SMB, SmbCommands
 from cfs.fs.root.runtime.feature import Feature
@@ -21,9 +22,15 @@ class Access:
     def __init__(self, runtime: Runtime, in_maintenance: Callable[[], frozenset[str]]) -> None:
         replica, vault, entropy = runtime.replica, runtime.vault, runtime.entropy
         s3 = S3Commands(replica=replica, vault=vault, clock=runtime.time, entropy=entropy)
-        nfs = NfsCommands(replica=replica, vault=vault, paths=runtime.paths, entropy=entropy)
-        smb = SmbCommands(replica, vault, in_maintenance)
         self.gateways = gateways = Gateways(replica, vault, in_maintenance)
+        nfs = NfsCommands(
+            replica=replica,
+            vault=vault,
+            paths=runtime.paths,
+            entropy=entropy,
+            require_gateway=gateways.require_for_volumes,
+        )
+        smb = SmbCommands(replica, vault, in_maintenance, gateways.require_for_volumes)
         tokens = ApiTokenCommands(replica, vault, entropy)
         self.features = (
             Feature(tables=[TOKENS], commands=tokens.table, notes=tokens.problems),
@@ -38,5 +45,10 @@ class Access:
                 notes=lambda: failures(gateways.status()[0]),
             ),
             Feature(notes=lambda: missing_paths(gateways.status()[0])),
+            Feature(
+                notes=lambda: without_volumes(
+                    gateways.status()[0], lambda: protocols_with_volumes(vault, replica.state)
+                )
+            ),
             Feature(notes=lambda: smb_domain.problems(gateways.status()[0])),
         )

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.address_leases import AddressLeases
 from cfs.core.api import admin
+from cfs.core.api.cluster import Role
 from cfs.core.api.gateways import (
     GATEWAYS_LEVEL,
     AddressStatus,
@@ -26,10 +27,13 @@ from cfs.core.api.gateways import (
     GatewayStatus,
 )
 from cfs.core.api.methods import ROOT_GATEWAY
+from cfs.core.api.volumes import WHOLE_CLUSTER
 from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
-from cfs.fs.root.cluster.keys import web_names
+from cfs.fs.root.access.nfs import EXPORTS
+from cfs.fs.root.access.volumes import ALLOW_ADVICE, serves_volumes
+from cfs.fs.root.cluster.keys import admission, web_names
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
@@ -53,6 +57,8 @@ class Registry(msgspec.Struct, frozen=True, array_like=True):
     names: tuple[str, ...] = ()
     domains: Annotated[tuple[str, ...], levels.Since(levels.GATEWAY_DOMAINS)] = ()
     """The limit on the names in gateways' HTTPS certificates; see `web_names`."""
+    allowed: Annotated[tuple[int, ...], levels.Since(levels.VOLUMES)] = ()
+    """The serials of the gateway certificates that may be exchanged for one for all volumes."""
 
 
 REGISTRY = StoredTable("gateways", Registry, _FORMAT, feature="gateway failover")
@@ -67,6 +73,9 @@ class Gateways:
         self._in_maintenance = in_maintenance
         self._replica = replica
         self._registry = Stored(REGISTRY, replica, vault)
+        self._exports = Stored(EXPORTS, replica, vault)
+        self._of_all_volumes: set[str] = set()
+        """The gateways whose last heartbeat came with a certificate for all volumes."""
         self._term = -1
         self._term_leases = AddressLeases(0.0)
         self.handlers: Mapping[str, Handler] = handles(ROOT_GATEWAY, self._heartbeat)
@@ -76,6 +85,7 @@ class Gateways:
             admin.GatewayDomainsGet: self._get_domains,
             admin.GatewayDomainsSet: self._set_domains,
             admin.GatewayForget: self._forget,
+            admin.GatewayAllowVolumes: self._allow_volumes,
         }
 
     def status(self) -> tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]:
@@ -93,11 +103,25 @@ class Gateways:
                 version=last.version,
                 services=last.services,
                 error=last.error,
+                all_volumes=name in self._of_all_volumes,
             )
 
         return tuple(map(gateway, registry.names)), tuple(
             AddressStatus(address=a, gateway=leases.server_of(now, a)) for a in registry.addresses
         )
+
+    def require_for_volumes(self, protocol: str) -> None:
+        """Raise Refused if a protocol has running gateways, but none that can serve volumes.
+
+        A volume's first export or share would take their service addresses or their lease.
+        """
+        running = [g for g in self.status()[0] if any(s.protocol == protocol for s in g.services)]
+        if running and not any(gateway.all_volumes for gateway in running):
+            name = running[0].name
+            raise Refused(
+                f"the {protocol.upper()} gateway {name} can serve only the default volume: "
+                + ALLOW_ADVICE.format(name=name)
+            )
 
     def workers(self) -> Iterator[WorkerStatus]:
         """Yield the background workers of the running gateways."""
@@ -119,7 +143,40 @@ class Gateways:
             )
         addresses, leases = self._registry.get().addresses, self._leases()
         leases.avoided = self._in_maintenance()
+        self._of_all_volumes &= leases.gateways.keys() - {name}
+        if serves_volumes(context.peer.role, context.peer.scope):
+            self._of_all_volumes.add(name)
+        elif request.eligible and self._lacks_exports(request):
+            request = replace(request, eligible=())
         return leases.heartbeat(trio.current_time(), name, request, addresses)
+
+    def _lacks_exports(self, heartbeat: GatewayHeartbeat) -> bool:
+        """Return whether a gateway of the default volume would fail some NFS clients.
+
+        It fails no SMB client, because it forwards them to the holder of the lease.
+        """
+        serves_nfs = any(service.protocol == "nfs" for service in heartbeat.services)
+        return serves_nfs and any(export.volume for export in self._exports.get().exports)
+
+    async def _allow_volumes(
+        self, request: admin.GatewayAllowVolumes, _by: str
+    ) -> admin.GatewayAllowed:
+        name, recorded = request.name, admission.certificates(await self._replica.read())
+        gateways = [c for c in recorded if c.role == Role.GATEWAY and not c.revoked]
+        newest = {c.name: c for c in sorted(gateways, key=lambda c: c.expires_ms)}
+        if name not in newest:
+            raise NotFound(
+                f"no member with the role gateway is named {name}; see 'cfs node list'. A gateway "
+                "that runs with a client's directory must join with the role gateway"
+            )
+        if any(c.name == name and c.scope == WHOLE_CLUSTER for c in gateways):
+            is_up = self._leases().is_up(trio.current_time(), name)
+            return admin.GatewayAllowed(restart=is_up and name not in self._of_all_volumes)
+        valid = {c.serial for c in newest.values()}
+        await self._registry.update(
+            lambda r: replace(r, allowed=tuple(sorted(valid & {*r.allowed, newest[name].serial})))
+        )
+        return admin.GatewayAllowed(restart=True)
 
     async def _add_address(self, request: admin.GatewayAddressAdd, _by: str) -> admin.Done:
         address = _unicast(request.address)

@@ -6,6 +6,7 @@ The table is one secret of the root group, wrapped under the master key: a msgpa
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from ipaddress import ip_network
 
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from cfs.core.api import admin
 from cfs.core.api.gateways import GATEWAYS_LEVEL, Export, Exports
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
+from cfs.fs.root.access.volumes import number_at
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.paths import Paths, is_directory
 from cfs.fs.root.runtime.replica import RootReplica
@@ -36,8 +38,17 @@ class NfsCommands:
     """Handles the export commands on the root Raft leader."""
 
     def __init__(
-        self, *, replica: RootReplica, vault: Vault, paths: Paths, entropy: Entropy
+        self,
+        *,
+        replica: RootReplica,
+        vault: Vault,
+        paths: Paths,
+        entropy: Entropy,
+        require_gateway: Callable[[str], None],
     ) -> None:
+        """`require_gateway` raises Refused if a protocol's gateways cannot serve volumes."""
+        self._replica = replica
+        self._require_gateway = require_gateway
         self._exports = Stored(EXPORTS, replica, vault)
         self._paths = paths
         self._entropy = entropy
@@ -51,6 +62,7 @@ class NfsCommands:
         path, networks = _normal_path(request.path), _normal_networks(request.networks)
         if not networks:
             raise Malformed("an export needs a client network, such as 192.0.2.0/24")
+        volume = number_at(await self._replica.read(), path)
         ino = await self._paths.resolve(path)
         if not is_directory(await self._paths.attributes(ino)):
             raise Refused(f"{path} is not a directory: export the directory that contains it")
@@ -62,12 +74,17 @@ class NfsCommands:
                 read_only=request.read_only,
                 squash=request.squash,
                 insecure_ports=request.insecure_ports,
+                volume=volume,
             )
             for network in networks
         )
         async with self._exports.locked() as table:
             if set(added) <= set(table.exports):
                 return admin.NfsExports(exports=added)
+            if number_at(self._replica.state, path) != volume:
+                raise Refused(f"the volume of {path} was replaced meanwhile: try again")
+            if volume and not any(export.volume for export in table.exports):
+                self._require_gateway("nfs")
             kept = tuple(
                 replace(e, ino=ino) if e.path == path else e
                 for e in table.exports
@@ -75,9 +92,16 @@ class NfsCommands:
             )
             if len(kept) + len(added) > EXPORTS_MAX:
                 raise Refused(f"the limit of {EXPORTS_MAX} exports is reached; remove some")
-            key = table.handle_key or self._entropy.random_bytes(HANDLE_KEY_BYTES)
-            await self._exports.put(Exports(handle_key=key, exports=kept + added))
+            await self._exports.put(self._with_keys(replace(table, exports=kept + added)))
         return admin.NfsExports(exports=added, changed=True)
+
+    def _with_keys(self, table: Exports) -> Exports:
+        """Create the keys that a table's exports need to sign their handles."""
+        if not table.handle_key:
+            table = replace(table, handle_key=self._entropy.random_bytes(HANDLE_KEY_BYTES))
+        if not table.volumes_key and any(export.volume for export in table.exports):
+            table = replace(table, volumes_key=self._entropy.random_bytes(HANDLE_KEY_BYTES))
+        return table
 
     async def _remove(self, request: admin.NfsExportRemove, _by: str) -> admin.NfsExports:
         path, networks = _normal_path(request.path), _normal_networks(request.networks)

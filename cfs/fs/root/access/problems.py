@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Container, Sequence
 
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
 from cfs.fs.display.escaping import one_line
+from cfs.fs.root.access.volumes import ALLOW_ADVICE
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.problems import Problem
 
@@ -33,7 +34,32 @@ def missing_paths(gateways: Sequence[GatewayStatus]) -> tuple[Problem, ...]:
             f"not a directory: restore it, or run cfs {protocol} {noun} remove"
         )
         problems.append(Problem(kinds.SHARE_UNSERVED, message))
+    hidden = {(s.protocol, n) for g in gateways for s in g.services for n in s.missing_in}
+    for protocol, number in sorted(hidden):
+        noun = "export" if protocol == "nfs" else "share"
+        message = (
+            f"an {protocol.upper()} {noun} of volume number {number} is not served, because its "
+            f"path is not a directory: the gateway's log names it"
+        )
+        problems.append(Problem(kinds.SHARE_UNSERVED, message))
     return tuple(problems)
+
+
+def without_volumes(
+    gateways: Sequence[GatewayStatus], needed: Callable[[], Container[str]]
+) -> tuple[Problem, ...]:
+    """Report the gateways of the default volume whose protocols are `needed` for other volumes."""
+    limited = [gateway for gateway in gateways if gateway.services and not gateway.all_volumes]
+    protocols = needed() if limited else ()
+    return tuple(
+        Problem(
+            kinds.GATEWAY_FAILING,
+            f"gateway {gateway.name} can serve only the default volume: "
+            + ALLOW_ADVICE.format(name=gateway.name),
+        )
+        for gateway in limited
+        if any(service.protocol in protocols for service in gateway.services)
+    )
 
 
 def failures(gateways: Sequence[GatewayStatus]) -> tuple[Problem, ...]:

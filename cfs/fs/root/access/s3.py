@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 import string
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -21,6 +22,7 @@ from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.kv import Reader
 from cfs.core.root import commands
+from cfs.fs.root.access.volumes import name_of, number_of
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
@@ -65,7 +67,7 @@ class S3Commands:
     async def _create_key(self, request: admin.S3KeyCreate, _by: str) -> admin.S3Secret:
         access = self._random_string(20, _ACCESS_CHARACTERS)
         secret = self._random_string(40, _SECRET_CHARACTERS)
-        await self._add_key(Key(access=access, secret=secret, **msgspec.structs.asdict(request)))
+        await self._add_key(access=access, secret=secret, **msgspec.structs.asdict(request))
         return admin.S3Secret(access=access, secret=secret)
 
     async def _import_key(self, request: admin.S3KeyImport, _by: str) -> admin.Done:
@@ -76,16 +78,17 @@ class S3Commands:
             )
         if not (8 <= len(request.secret) <= 128 and request.secret.isprintable()):
             raise Malformed("a secret key must be one line of 8 to 128 characters")
-        await self._add_key(Key(**msgspec.structs.asdict(request)))
+        await self._add_key(**msgspec.structs.asdict(request))
         return admin.Done()
 
-    async def _add_key(self, key: Key) -> None:
-        for name, grant in key.grants.items():
+    async def _add_key(self, volume: str, **fields: Any) -> None:
+        for name, grant in fields["grants"].items():
             check_bucket_name(name)
             if grant not in {READ, WRITE}:
                 raise Malformed(f"a key is granted {READ} or {WRITE} on a bucket, not {grant!r}")
 
         def add(access: Access) -> Access:
+            key = Key(volume=number_of(self._replica.state, volume), **fields)
             if key in (msgspec.structs.replace(other, created_ms=0) for other in access.keys):
                 return access
             _check_unambiguous(key, access)
@@ -107,7 +110,8 @@ class S3Commands:
         return admin.Done()
 
     async def _list_keys(self, _request: admin.S3KeyList, _by: str) -> admin.S3Keys:
-        keys = read_access(self._vault, await self._replica.read()).keys
+        state = await self._replica.read()
+        keys = read_access(self._vault, state).keys
         return admin.S3Keys(
             keys=tuple(
                 admin.S3KeyRow(
@@ -119,6 +123,7 @@ class S3Commands:
                     groups=key.groups,
                     grants=key.grants,
                     created_ms=key.created_ms,
+                    volume=name_of(state, key.volume),
                 )
                 for key in keys
             )
@@ -128,10 +133,12 @@ class S3Commands:
         name = check_bucket_name(request.name)
 
         def put(access: Access) -> Access:
-            buckets = {bucket.name: bucket for bucket in access.buckets}
-            before = buckets.get(name, Bucket(name=name))
-            buckets[name] = Bucket(
+            volume = number_of(self._replica.state, request.volume)
+            buckets = {(bucket.volume, bucket.name): bucket for bucket in access.buckets}
+            before = buckets.get((volume, name), Bucket(name=name))
+            buckets[volume, name] = Bucket(
                 name=name,
+                volume=volume,
                 path=before.path if request.path is None else request.path,
                 public=before.public if request.public is None else request.public,
             )
@@ -146,7 +153,8 @@ class S3Commands:
         name = request.name
 
         def remove(access: Access) -> Access:
-            kept = tuple(bucket for bucket in access.buckets if bucket.name != name)
+            removed = number_of(self._replica.state, request.volume), name
+            kept = tuple(b for b in access.buckets if (b.volume, b.name) != removed)
             return msgspec.structs.replace(access, buckets=kept)
 
         await self._change(
@@ -155,11 +163,13 @@ class S3Commands:
         return admin.Done()
 
     async def _list_buckets(self, _request: admin.S3BucketList, _by: str) -> admin.S3Buckets:
-        buckets = read_access(self._vault, await self._replica.read()).buckets
+        state = await self._replica.read()
         return admin.S3Buckets(
             buckets=tuple(
-                admin.S3BucketRow(name=bucket.name, path=bucket.path, public=bucket.public)
-                for bucket in buckets
+                admin.S3BucketRow(
+                    name=b.name, path=b.path, public=b.public, volume=name_of(state, b.volume)
+                )
+                for b in read_access(self._vault, state).buckets
             )
         )
 
@@ -202,10 +212,12 @@ def _check_unambiguous(key: Key, access: Access) -> None:
     for other in access.keys:
         if other.access == key.access:
             raise Refused(
-                f"the access key {key.access} exists with another secret, user or buckets; remove "
-                "it first with 'cfs s3 key remove'"
+                f"the access key {key.access} exists with another secret, user, volume or buckets; "
+                "remove it first with 'cfs s3 key remove'"
             )
-        if other.uid != key.uid and (key.access == other.user or key.user == other.access):
+        if other.volume != key.volume or other.uid == key.uid:
+            continue
+        if key.access == other.user or key.user == other.access:
             name = key.access if key.access == other.user else key.user
             raise Refused(
                 f"{name} would name both a user and another user's access key, which policies "

@@ -16,12 +16,16 @@ from msgspec.structs import asdict, replace
 
 from cfs.core import levels
 from cfs.core.api import admin, smb
+from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_SMB
 from cfs.core.api.smb_domain import Domain
-from cfs.core.errors import NotFound, Refused
+from cfs.core.api.volumes import WHOLE_CLUSTER
+from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.root.smb_lease import SmbLease
 from cfs.fs.root.access import smb_domain
+from cfs.fs.root.access.volumes import ALLOW_ADVICE, name_of, number_at, number_of, serves_volumes
+from cfs.fs.root.cluster.keys import admission
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
@@ -47,8 +51,14 @@ class SmbCommands:
     """Handles the SMB commands and polls on the root Raft leader."""
 
     def __init__(
-        self, replica: RootReplica, vault: Vault, in_maintenance: Callable[[], frozenset[str]]
+        self,
+        replica: RootReplica,
+        vault: Vault,
+        in_maintenance: Callable[[], frozenset[str]],
+        require_gateway: Callable[[str], None],
     ) -> None:
+        """`require_gateway` raises Refused if a protocol's gateways cannot serve volumes."""
+        self._require_gateway = require_gateway
         self._in_maintenance = in_maintenance
         self._replica = replica
         self._stored = Stored(SMB, replica, vault)
@@ -69,7 +79,9 @@ class SmbCommands:
         self.handlers: Mapping[str, Handler] = handles(ROOT_SMB, self._poll)
 
     async def _poll(self, context: Context, request: smb.Poll, _payload: Any) -> smb.PollReply:
-        table = await self._read()
+        whole = await self._read()
+        sees_all = serves_volumes(context.peer.role, context.peer.scope)
+        table = whole if sees_all else without_volumes(whole)
         digest = hashlib.sha256(SMB.encode(table)).digest()
         changed = None if digest == request.digest else table
         name, leader, now = context.peer.name, self._replica.require(), trio.current_time()
@@ -77,9 +89,14 @@ class SmbCommands:
             leased = self._lease.poll(name, request, term=leader.term, now=now)
             return smb.PollReply(digest=digest, table=changed, leased=leased)
         server, self._lease.avoided = self._server.get(), self._in_maintenance()
-        first = not server.gateway and not any(share.smb_only for share in table.shares)
+        first = not server.gateway and not any(share.smb_only for share in whole.shares)
         leased = self._lease.poll_for_all(
-            name, request, term=leader.term, now=now, recorded=None if first else server.gateway
+            name,
+            request,
+            term=leader.term,
+            now=now,
+            recorded=None if first else server.gateway,
+            able=table.shares == whole.shares,
         )
         if leased:
             server = await self._record(
@@ -100,7 +117,29 @@ class SmbCommands:
         return stored
 
     async def _add_share(self, request: admin.SmbShareAdd, _by: str) -> admin.SmbChange:
-        return await self._change(lambda table: with_share(table, smb.Share(**asdict(request))))
+        def add(table: smb.Table) -> smb.Table:
+            volume = number_at(self._replica.state, request.path)
+            share = smb.Share(volume=volume, **asdict(request))
+            changed = with_share(table, share)
+            if volume and not any(other.volume for other in table.shares):
+                self._require_gateway("smb")
+            if volume and share.admits_domain and not _domain_opens_volumes(table):
+                self._check_machine_account()
+            return changed
+
+        return await self._change(add)
+
+    def _check_machine_account(self) -> None:
+        """Raise Refused if a gateway that is kept out of volumes could forge domain tickets."""
+        held = admission.certificates(self._replica.state)
+        gateways = [c for c in held if c.role == Role.GATEWAY and not c.revoked]
+        trusted = {c.name for c in gateways if c.scope == WHOLE_CLUSTER}
+        if name := min({c.name for c in gateways} - trusted, default=""):
+            raise Refused(
+                f"gateway {name} is limited to the default volume, but could pose as any account "
+                f"of the domain: {ALLOW_ADVICE.format(name=name)}; or revoke it, and run "
+                "cfs smb domain join again"
+            )
 
     async def _remove_share(self, request: admin.SmbShareRemove, _by: str) -> admin.Done:
         if not (await self._change(lambda table: _without_share(table, request.name))).changed:
@@ -108,8 +147,11 @@ class SmbCommands:
         return admin.Done()
 
     async def _list_shares(self, _request: admin.SmbShareList, _by: str) -> admin.SmbShares:
-        shares = (await self._read()).shares
-        return admin.SmbShares(shares=tuple(admin.SmbShareRow(**asdict(one)) for one in shares))
+        rows = [
+            admin.SmbShareRow(**asdict(one) | {"volume": name_of(self._replica.state, one.volume)})
+            for one in (await self._read()).shares
+        ]
+        return admin.SmbShares(shares=tuple(rows))
 
     async def _add_user(self, request: admin.SmbUserAdd, _by: str) -> admin.SmbChange:
         user = smb.User(
@@ -119,7 +161,12 @@ class SmbCommands:
             groups=request.groups,
             nt_hash=request.secret,
         )
-        return await self._change(lambda table: with_user(table, user))
+
+        def add(table: smb.Table) -> smb.Table:
+            volume = number_of(self._replica.state, request.volume)
+            return with_user(table, replace(user, volume=volume))
+
+        return await self._change(add)
 
     async def _remove_user(self, request: admin.SmbUserRemove, _by: str) -> admin.Done:
         if not (await self._change(lambda table: _without_user(table, request.name))).changed:
@@ -128,7 +175,13 @@ class SmbCommands:
 
     async def _list_users(self, _request: admin.SmbUserList, _by: str) -> admin.SmbUsers:
         rows = [
-            admin.SmbUserRow(name=user.name, uid=user.uid, gid=user.gid, groups=user.groups)
+            admin.SmbUserRow(
+                name=user.name,
+                uid=user.uid,
+                gid=user.gid,
+                groups=user.groups,
+                volume=name_of(self._replica.state, user.volume),
+            )
             for user in (await self._read()).users
         ]
         return admin.SmbUsers(users=tuple(rows))
@@ -173,8 +226,24 @@ class SmbCommands:
 
 
 def with_share(table: smb.Table, share: smb.Share) -> smb.Table:
-    """Add a share or replace the one of that name. Raises Malformed, NotFound."""
+    """Add a share or replace the one of that name. Raises Malformed, NotFound, Refused."""
     smb.check_share(share)
+    if share.volume and len(share.path.encode()) > smb.VOLUME_PATH_MAX:
+        raise Malformed(
+            f"the path of share {share.name} has over {smb.VOLUME_PATH_MAX} bytes: shorten it"
+        )
+    key = smb.share_key(share.name)
+    if any(smb.share_key(s.name) == key and s.volume != share.volume for s in table.shares):
+        raise Refused(
+            f"the share {share.name} belongs to another volume: choose another name, or remove "
+            "that share first"
+        )
+    for user in table.users:
+        if user.volume != share.volume and user.name in (*share.allow, *share.allow_read):
+            raise Refused(
+                f"SMB user {user.name} belongs to another volume than share {share.name}; see "
+                "'cfs smb user list'"
+            )
     smb_domain.check_allow_lists(table, share)
     shares = (*_without_share(table, share.name).shares, share)
     return replace(table, shares=tuple(sorted(shares, key=lambda one: one.name)))
@@ -184,6 +253,11 @@ def with_user(table: smb.Table, user: smb.User) -> smb.Table:
     """Add a user or replace the one of that name. Raises Malformed, Refused."""
     smb.check_user(user)
     smb_domain.check_user(table, user)
+    if any(other.name == user.name and other.volume != user.volume for other in table.users):
+        raise Refused(
+            f"SMB user {user.name} belongs to another volume: give that one with --volume, or "
+            "choose another name"
+        )
     others = _without_user(table, user.name).users
     for other in others:
         if other.uid == user.uid:  # Samba derives the security identifier from the uid
@@ -191,6 +265,22 @@ def with_user(table: smb.Table, user: smb.User) -> smb.Table:
                 f"uid {user.uid} already belongs to SMB user {other.name}; choose another --user"
             )
     return replace(table, users=tuple(sorted((*others, user), key=lambda one: one.name)))
+
+
+def without_volumes(table: smb.Table) -> smb.Table:
+    """Return the default volume's shares and users, and no secret that opens another's share."""
+    domain = table.domain
+    if domain is not None and _domain_opens_volumes(table):
+        domain = replace(domain, secrets=b"")  # its holder can forge a ticket for any account
+    return smb.Table(
+        shares=tuple(share for share in table.shares if not share.volume),
+        users=tuple(user for user in table.users if not user.volume),
+        domain=domain,
+    )
+
+
+def _domain_opens_volumes(table: smb.Table) -> bool:
+    return any(share.volume and share.admits_domain for share in table.shares)
 
 
 def _without_share(table: smb.Table, name: str) -> smb.Table:

@@ -143,10 +143,15 @@ class VolumeCommands:
         name = (await self._runtime.paths.attributes(volume.root)).storage_class
         return classes.shown(classes.by_name(cluster, name).name)
 
-    async def _volumes(self, _context: Context, _request: meta.Empty, _payload: Any) -> Volumes:
+    async def _volumes(self, context: Context, _request: meta.Empty, _payload: Any) -> Volumes:
         state = await self._replica.read()
         epoch = records.get_counters(state).volume_epoch
-        return Volumes(epoch=epoch, volumes=tuple(volumes.read_all(state)))
+        return Volumes(
+            epoch=epoch,
+            volumes=tuple(
+                v for v in volumes.read_all(state) if context.peer.scope.covers(v.number)
+            ),
+        )
 
 
 async def _directory_of_volumes(files: Files) -> int:

@@ -11,11 +11,12 @@ snapshots, schedules, quotas and the trash are only listed.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.api import root
 from cfs.core.api.methods import ROOT_KEYS, SITE_SETTINGS
 from cfs.core.api.quota import NAMES, UNLIMITED
@@ -24,7 +25,7 @@ from cfs.core.api.site import GetSettings, Site, SiteSettings
 from cfs.core.errors import NotFound
 from cfs.core.ids import ALL_VOLUMES
 from cfs.core.kv import MemoryStore
-from cfs.core.root import commands, quotas, sites, snapshots
+from cfs.core.root import commands, quotas, sites, snapshots, volumes
 from cfs.fs.root.access import s3
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored
@@ -95,7 +96,8 @@ class Settings:
             state = self._replica.state
             ours, shared = s3.read_access(self._vault, state), sites.shared(state)
             base = self._load(term) or _estimate(ours, shared, promoted_ms)
-            outcome = merge_access(base, theirs, ours, merge=merge)
+            known = {volume.number for volume in volumes.read_all(state)}
+            outcome = merge_access(base, theirs, ours, merge=merge, volumes=known)
             outcome.listed.extend(list_records(base, records, shared))
             if commit and outcome.access != ours:
                 await s3.write_access(self._vault, self._replica, outcome.access)
@@ -117,12 +119,17 @@ class Settings:
         return baseline if baseline.term == term else None
 
     async def _store(self, baseline: Baseline) -> None:
-        blob = self._vault.wrap_named(SECRET, msgspec.msgpack.encode(baseline))
+        blob = self._vault.wrap_named(SECRET, levels.pack(baseline))
         await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
 
 
-def merge_access(base: Baseline, theirs: Access, ours: Access, *, merge: bool) -> Outcome:
-    """Merge the old primary's S3 access table (`theirs`) into the promoted site's (`ours`)."""
+def merge_access(
+    base: Baseline, theirs: Access, ours: Access, *, merge: bool, volumes: Container[int] = ()
+) -> Outcome:
+    """Merge the old primary's S3 access table (`theirs`) into the promoted site's (`ours`).
+
+    `volumes` are this site's. Nothing of another is added: its number may be given out again here.
+    """
     carried: list[str] = []
     listed: list[Entry] = []
     merge = merge and bool(base.term)  # an estimate cannot tell a new key from a revoked one
@@ -133,35 +140,39 @@ def merge_access(base: Baseline, theirs: Access, ours: Access, *, merge: bool) -
     for key in theirs.keys:
         if key.access in keys or key.access in base.keys:
             continue
-        if merge and len(keys) < s3.KEYS_MAX:
+        if merge and len(keys) < s3.KEYS_MAX and (not key.volume or key.volume in volumes):
             keys[key.access] = key
             carried.append(f"the S3 key {key.access} of {key.user} is added")
         else:
             listed.append(_entry(f"s3-key:{key.access}", f"a key of {key.user}", "s3 key create"))
     access = msgspec.structs.replace(ours, keys=tuple(keys.values()))
-    return _merge_buckets(base, theirs, Outcome(access, carried, listed), merge=merge)
+    return _merge_buckets(base, theirs, Outcome(access, carried, listed), volumes, merge=merge)
 
 
-def _merge_buckets(base: Baseline, theirs: Access, so_far: Outcome, *, merge: bool) -> Outcome:
+def _merge_buckets(
+    base: Baseline, theirs: Access, so_far: Outcome, volumes: Container[int], *, merge: bool
+) -> Outcome:
     ours, carried, listed = so_far
     before, there, buckets = (
-        {bucket.name: bucket for bucket in table.buckets} for table in (base, theirs, ours)
+        {(b.volume, b.name): b for b in table.buckets} for table in (base, theirs, ours)
     )
-    for name in sorted(before.keys() | there.keys()):
-        old, new, now = (table.get(name, Bucket(name=name)) for table in (before, there, buckets))
+    for key in sorted(before.keys() | there.keys()):
+        volume, unset = key[0], Bucket(name=key[1], volume=key[0])
+        name = f"{unset.name} of volume number {volume}" if volume else unset.name
+        old, new, now = (table.get(key, unset) for table in (before, there, buckets))
         if new in (old, now):
             continue
-        if merge and now == old:
-            buckets[name] = new
-            if name not in there:
-                del buckets[name]
+        if merge and now == old and (not volume or volume in volumes):
+            buckets[key] = new
+            if key not in there:
+                del buckets[key]
             carried.append(f"the settings of the bucket {name} are carried over")
             continue
         if old.public and now.public and not new.public:
-            buckets[name] = now = msgspec.structs.replace(now, public=False)
+            buckets[key] = now = msgspec.structs.replace(now, public=False)
             carried.append(f"the bucket {name} stays private")
         if new != now:
-            state = f"path {new.path or '/' + name}, {'public' if new.public else 'private'}"
+            state = f"path {new.path or '/' + new.name}, {'public' if new.public else 'private'}"
             listed.append(_entry(f"s3-bucket:{name}", state, "s3 bucket set"))
     return Outcome(msgspec.structs.replace(ours, buckets=tuple(buckets.values())), carried, listed)
 

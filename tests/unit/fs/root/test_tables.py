@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from cfs.core.api import backup, reports, tier
@@ -61,6 +62,13 @@ VALUES = {
             realm="R", name="N", sid="S", computer="C", first_id=1, last_id=2, secrets=b"x"
         ),
     ),
+    "s3/volumes": Access(keys=(replace(KEY, volume=1),), buckets=(Bucket(name="b", volume=1),)),
+    "nfs/volumes": Exports(handle_key=b"k", exports=(replace(EXPORT, volume=1),), volumes_key=b"v"),
+    "smb/volumes": smb_api.Table(
+        shares=(smb_api.Share(name="s", path="/p", volume=1),),
+        users=(smb_api.User(name="u", uid=1, gid=2, nt_hash=b"h", volume=1),),
+    ),
+    "gateways/volumes": gateways.Registry(allowed=(5,)),
     "smb-server": smb_api.Server(gateway="g", host="h", port=445, epoch=2),
     "gateways": gateways.Registry(addresses=("192.0.2.10",), names=("g",)),
     "gateways/domains": gateways.Registry(domains=("example.com",)),
@@ -157,8 +165,13 @@ def test_a_change_starts_from_a_cancelled_one_that_is_still_in_the_log(name):
     run(story)
 
 
-@pytest.mark.parametrize(("case", "level"), [("gateways", 4), ("gateways/domains", 5)])
+@pytest.mark.parametrize(
+    ("case", "level"),
+    [("gateways", 4), ("gateways/domains", 5), *((c, 7) for c in VALUES if c.endswith("/volumes"))],
+)
 def test_neither_a_table_nor_a_field_is_written_below_its_level(case, level):
-    table = Stored(gateways.REGISTRY, SlowReplica(level - 1), Vault(bytes(32), SeededEntropy()))
+    table = Stored(
+        TABLES[case.partition("/")[0]], SlowReplica(level - 1), Vault(bytes(32), SeededEntropy())
+    )
     with pytest.raises(Refused, match=f"requires feature level {level}"):
         run(table.update, lambda _: VALUES[case])

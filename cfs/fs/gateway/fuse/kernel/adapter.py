@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from cfs.fs.client.receive_buffer import ReceiveBuffer
+from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.overlay import Overlay
 from cfs.fs.gateway.fuse.kernel.replies import DONE, Handler, HandlerResult
 
@@ -26,6 +28,13 @@ class Adapter(Protocol):
     def shown(self, name: bytes) -> bytes:
         """Return the name under which the kernel sees a stored name; `wrap` translates it back."""
         ...
+
+
+async def resumed(handler: Handler, request: Request, data: bytes, buffer: ReceiveBuffer) -> bytes:
+    """Run the handler of a request that has waited, given a copy of its data from before."""
+    request.data = buffer.free_area[: len(data)]  # where WRITE expects it
+    request.data[:] = data
+    return await result_of(handler(request))
 
 
 async def result_of(result: HandlerResult) -> bytes:

@@ -174,6 +174,12 @@ def root_entry(attr: Attr, *, renumber: bool = False) -> bytes:
     return _ENTRY.pack(1, 0, 0, 0, 0, 0, *_attr(attr, renumber=renumber))
 
 
+def node_of_entry(reply: bytes) -> int:
+    """Return the node id in a directory entry reply; 0 for a negative entry."""
+    node: int = _ENTRY.unpack(reply)[0]
+    return node
+
+
 def negative_entry(entry_s: float) -> bytes:
     """Encode a negative directory entry; the cache timeout is in seconds."""
     whole = int(entry_s)

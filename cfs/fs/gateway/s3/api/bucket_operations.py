@@ -8,12 +8,12 @@ from collections.abc import Callable
 from functools import partial
 from urllib.parse import quote
 
-from cfs.core.api.s3 import Access
 from cfs.fs.gateway.s3.api.new_buckets import DEFAULT_REGION, NewBucket
 from cfs.fs.gateway.s3.auth import canned, guests, publication
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.auth.authorization import AccessRequest, Authorization
 from cfs.fs.gateway.s3.auth.condition_keys import value_of
+from cfs.fs.gateway.s3.auth.namespace import SEPARATOR, Namespace
 from cfs.fs.gateway.s3.objects import locks
 from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, Entry, Lister, ListQuery, Page
@@ -91,7 +91,7 @@ class BucketOperations:
         """Handle the S3 `DeleteBucket` request."""
         bucket = await self.open(request, writes=True)
         if await publication.is_published(self._files, request.access, bucket.name, bucket.ino):
-            await publication.bind(self._files, bucket.name, bucket.ino)
+            await publication.bind(self._files, request.access.root, bucket.name, bucket.ino)
         await self._buckets.remove(bucket, request.access)
         return Response(status=204)
 
@@ -99,7 +99,7 @@ class BucketOperations:
         """Handle the S3 `GetBucketLocation` request."""
         return xml("LocationConstraint", (await self.open(request)).settings.region)
 
-    async def _region(self, name: str, access: Access) -> str:
+    async def _region(self, name: str, access: Namespace) -> str:
         return (await self.settings(name, access)).region or DEFAULT_REGION
 
     async def open(self, request: S3Request, *, writes: bool = False) -> Admitted:
@@ -128,6 +128,7 @@ class BucketOperations:
             version=version,
             expected_owner=request.headers.get("x-amz-source-expected-bucket-owner"),
         )
+        name = name.removeprefix(request.access.name + SEPARATOR)
         return await self._authorization.open(name, request.access, intent)
 
     async def body(self, request: S3Request, *, summed: bool = True) -> bytes:
@@ -135,7 +136,7 @@ class BucketOperations:
         await self.open(request, writes=True)
         return await Payload(request.http, request.signed, summed=summed).read(DOCUMENT_BYTES_MAX)
 
-    async def settings(self, name: str, access: Access) -> Settings:
+    async def settings(self, name: str, access: Namespace) -> Settings:
         """Return a bucket's settings, or the defaults if the bucket does not exist."""
         return await self._buckets.settings(name, access)
 

@@ -31,11 +31,11 @@ class FormOperations:
         buckets: BucketOperations,
         writer: Writer,
         objects: ObjectOperations,
-        authenticate: Callable[[Check], Awaitable[Signed | None]],
+        authenticate: Callable[[S3Request, Check], Awaitable[S3Request]],
     ) -> None:
         """Create the handler of S3 uploads from HTML forms.
 
-        `authenticate` checks a signature against the current keys.
+        `authenticate` checks a signature, and returns the request in the namespace of its key.
         """
         self._buckets = buckets
         self._writer = writer
@@ -46,8 +46,9 @@ class FormOperations:
         """Handle the S3 `PostObject` request."""
         form = await read_form(request.http)
         fields = form.fields
-        signed = await self._authenticate(
-            lambda keys, now_s: verify_form(form, request.bucket, keys, now_s)
+        bucket_name = request.bucket
+        request = await self._authenticate(
+            request, lambda keys, now_s: verify_form(form, bucket_name, keys, now_s)
         )
         key = key_of(form.key)
         if not key:
@@ -57,7 +58,7 @@ class FormOperations:
         http = checked(
             request.operation, replace(request.http, body=form.file, headers=headers), {}
         )
-        request = replace(request, http=http, key=key, signed=signed)
+        request = replace(request, http=http, key=key)
         metadata = parse_metadata(headers)
         if "tagging" in fields:
             metadata.tags = read_tags(key_of(fields["tagging"]))

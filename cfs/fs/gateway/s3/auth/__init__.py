@@ -1,6 +1,7 @@
 """Authentication and authorization of S3 requests.
 
 access             the gateway's cache of access keys and bucket definitions
+namespace          one volume's part of that table, and how a request selects it
 users              maps user names, uids and access keys to each other
 signature          AWS Signature Version 4
 signature_v2       presigned URLs with Signature Version 2

@@ -17,6 +17,9 @@ import trio
 
 from cfs.core.api.s3 import Access, Key
 from cfs.core.errors import Refused
+from cfs.core.ids import DEFAULT_VOLUME
+from cfs.fs.gateway.s3.auth.namespace import NOWHERE, Namespace, divided
+from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
 
@@ -40,9 +43,15 @@ class AccessTable:
     """
 
     def __init__(
-        self, fetch: Callable[[], Awaitable[Access | None]], groups: Groups | None = None
+        self,
+        fetch: Callable[[], Awaitable[Access | None]],
+        groups: Groups | None = None,
+        volumes: ServedVolumes | None = None,
     ) -> None:
-        self.table = Access()
+        self.volumes = volumes or ServedVolumes()
+        self.namespaces = {DEFAULT_VOLUME: Namespace()}
+        """The part of the table that belongs to each volume, by its number."""
+        self._by_name: dict[str, Namespace] = {}
         self._fetch = fetch
         self._groups = groups
         self._current: dict[str, Key] = {}
@@ -51,6 +60,18 @@ class AccessTable:
         self._begun = self._loaded = 0
         """The numbers of the last reload that was begun, and of the last one that succeeded."""
         self._fetching = trio.Lock()
+
+    @property
+    def table(self) -> Namespace:
+        """The default volume's part of the table."""
+        return self.namespaces[DEFAULT_VOLUME]
+
+    def namespace(self, key: Key | None, volume: str = "") -> Namespace:
+        """Return the namespace for a request's access key and the volume that it names, if any."""
+        if key is None:
+            return self._by_name.get(volume, NOWHERE) if volume else self.table
+        own = self.namespaces.get(key.volume, NOWHERE)
+        return own if volume in ("", own.name) else NOWHERE
 
     def key(self, access: str) -> Key | None:
         """Return the access key with this id, if any."""
@@ -98,6 +119,10 @@ class AccessTable:
                 raise Refused(
                     "the root leader runs a version of cfs without S3: upgrade the metadata nodes"
                 )
+            await self.volumes.learn(
+                {k.volume for k in table.keys} | {b.volume for b in table.buckets}
+            )
             self._fetched_at, self._loaded = trio.current_time(), self._begun
-            self.table, self._current = table, {}
-            self._keys = {key.access: key for key in table.keys}
+            self.namespaces, self._current = divided(table, self.volumes), {}
+            self._by_name = {one.name: one for one in self.namespaces.values()}
+            self._keys = {key.access: key for key in table.keys if key.volume in self.namespaces}

@@ -21,13 +21,13 @@ from typing import NamedTuple
 from cfs.core.api import s3
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO
 from cfs.core.meta.access import READ, SEARCH, WRITE, may_enter, permits
 from cfs.fs.client.bucket_settings import PREFIX
 from cfs.fs.gateway.s3.auth import actions, grants, guests, policy
 from cfs.fs.gateway.s3.auth.admitted import ABSENT, Admitted
 from cfs.fs.gateway.s3.auth.condition_keys import Values
 from cfs.fs.gateway.s3.auth.grants import Grants
+from cfs.fs.gateway.s3.auth.namespace import Namespace
 from cfs.fs.gateway.s3.auth.policy import Verdict
 from cfs.fs.gateway.s3.auth.publication import is_published
 from cfs.fs.gateway.s3.auth.users import key_of_user, names_of, uid_of
@@ -35,7 +35,7 @@ from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of
 from cfs.fs.gateway.s3.objects.settings import read_settings
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, ObjectFile, Principal, Tree, retry_on_enoent
 from cfs.fs.gateway.s3.objects.versions import Versions
-from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.errors import S3Error, translated
 
 _ON_OBJECT = actions.READS | actions.TAGGINGS | actions.OWNED
 _PUBLISHED = {
@@ -111,8 +111,22 @@ class Authorization:
         self.refresh = refresh
         self._buckets = buckets
 
-    async def open(self, name: str, access: s3.Access, intent: AccessRequest) -> Admitted:
-        """Authorize an S3 request to a bucket. Raises NoSuchBucket, AccessDenied."""
+    async def open(self, name: str, access: Namespace, intent: AccessRequest) -> Admitted:
+        """Authorize an S3 request to a bucket. Raises NoSuchBucket, AccessDenied.
+
+        Outside the default volume, an anonymous request cannot tell a closed bucket from none.
+        """
+        if intent.user is not None or not access.volume:
+            return await self._open(name, access, intent)
+        try:
+            if intent.action:  # otherwise the answer would show that the bucket exists
+                return await self._open(name, access, intent)
+        except (S3Error, FsError) as error:
+            if translated(error).name not in {"AccessDenied", "NoSuchBucket"}:
+                raise
+        raise S3Error("AccessDenied", f"bucket {name} is not public; sign the request")
+
+    async def _open(self, name: str, access: Namespace, intent: AccessRequest) -> Admitted:
         _check_key(name, intent)
         directory = await self._buckets.open(name, access, GATEWAY)
         attr = await self.files.getattr(directory.ino)
@@ -137,10 +151,10 @@ class Authorization:
             named = _verdict(bucket, access, intent) is Verdict.NAMED
             await self._buckets.open(name, access, (admitted if named else bucket).principal)
         else:
-            may_enter(await self.files.getattr(ROOT_INO), bucket.principal.caller)
+            may_enter(await self.files.getattr(access.root), bucket.principal.caller)
         return admitted
 
-    async def _admit(self, bucket: Admitted, access: s3.Access, intent: AccessRequest) -> Admitted:
+    async def _admit(self, bucket: Admitted, access: Namespace, intent: AccessRequest) -> Admitted:
         verdict = _verdict(bucket, access, intent)
         caller = bucket.principal.caller
         is_owner = intent.user is not None and intent.user.uid == bucket.attr.uid
@@ -156,7 +170,7 @@ class _Decision:
         self,
         authorization: Authorization,
         bucket: Admitted,
-        access: s3.Access,
+        access: Namespace,
         intent: AccessRequest,
         caller: Caller,
         verdict: Verdict,
@@ -394,7 +408,7 @@ def limited_key(key: s3.Key, operation: str) -> S3Error:
     )
 
 
-def _verdict(bucket: Admitted, access: s3.Access, intent: AccessRequest) -> Verdict:
+def _verdict(bucket: Admitted, access: Namespace, intent: AccessRequest) -> Verdict:
     """Return the bucket policy's verdict on a request. Raises AccessDenied on a Deny.
 
     The policy of a renamed or copied directory names another bucket. Its intended denials are

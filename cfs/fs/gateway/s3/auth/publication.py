@@ -2,7 +2,7 @@
 
 It ties `cfs s3 bucket set --public` to one directory.
 
-The cluster's table knows a bucket only by its name. The root directory therefore notes which
+The cluster's table knows a bucket only by its name. The volume's root therefore notes which
 directory was published; another directory that later gets the name is not public.
 
     trusted.s3.public.NAME    the inode number in decimal
@@ -16,34 +16,33 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 
-from cfs.core.api.s3 import Access
-from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.auth.namespace import Namespace
 
 _PREFIX = b"trusted.s3.public."
 _NAME_BYTES_MAX = 200
 """Longest bucket name used verbatim in an xattr name; longer ones use their SHA-256."""
 
 
-async def is_published(files: Files, access: Access, name: str, ino: int) -> bool:
+async def is_published(files: Files, access: Namespace, name: str, ino: int) -> bool:
     """Return whether an administrator has made this directory public under this bucket name."""
     if not any(bucket.public and bucket.name == name for bucket in access.buckets):
         return False
-    return await files.find_xattr(ROOT_INO, _attribute(name)) in {None, b"%d" % ino}
+    return await files.find_xattr(access.root, _attribute(name)) in {None, b"%d" % ino}
 
 
-async def bind(files: Files, name: str, ino: int) -> None:
+async def bind(files: Files, root: int, name: str, ino: int) -> None:
     """Tie a bucket name's public access to one directory; durable on return."""
-    await files.setxattr(ROOT_INO, _attribute(name), b"%d" % ino)
+    await files.setxattr(root, _attribute(name), b"%d" % ino)
     await files.sync_names()
 
 
-async def unbind_others(files: Files, names: Iterable[str]) -> None:
+async def unbind_others(files: Files, root: int, names: Iterable[str]) -> None:
     """Remove the public-access records of all buckets except those named."""
     kept = set(map(_attribute, names))
-    for attribute in await files.listxattr(ROOT_INO):
+    for attribute in await files.listxattr(root):
         if attribute.startswith(_PREFIX) and attribute not in kept:
-            await files.removexattr(ROOT_INO, attribute)
+            await files.removexattr(root, attribute)
 
 
 def _attribute(name: str) -> bytes:

@@ -1,7 +1,8 @@
 """Resolves the path of a bucket's directory without letting a user redirect it.
 
 A symbolic link is followed only in a directory that root alone can change. Any other link could be
-replaced by a user, who would then choose which files a public bucket or a root key exposes.
+replaced by a user, who would then choose which files a public bucket or a root key exposes. No
+path leads out of its volume, whose root may belong to a tenant.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from typing import NamedTuple
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.client.paths import LINKS_MAX
@@ -31,14 +31,14 @@ class Resolved(NamedTuple):
             access.may_enter(directory, caller)
 
 
-async def resolve(files: Files, path: str, *, follow: bool = True) -> Resolved | None:
-    """Find the directory at a path from the root; None if there is none."""
-    root = current = await files.getattr(ROOT_INO)
+async def resolve(files: Files, top: int, path: str, *, follow: bool = True) -> Resolved | None:
+    """Find the directory at a path from a volume's root; None if there is none."""
+    root = current = await files.getattr(top)
     searched: list[Attr] = []
     names, links = os.fsencode(path).split(b"/")[::-1], 0
     while names:
         name = names.pop()
-        if not name:
+        if not name or (name == b".." and current.ino == top):
             continue
         searched.append(current)
         try:
@@ -46,6 +46,8 @@ async def resolve(files: Files, path: str, *, follow: bool = True) -> Resolved |
         except FsError as error:
             if error.errno not in {errno.ENOENT, errno.ENOTDIR}:
                 raise
+            return None
+        if attr.volume != root.volume:
             return None
         if stat.S_ISDIR(attr.mode):
             current = attr

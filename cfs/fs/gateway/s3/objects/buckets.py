@@ -1,6 +1,6 @@
 """Maps bucket names to directories; `authorization` decides on access to them.
 
-Every top-level directory is a bucket, provided that its name is valid and the user may enter it.
+Each directory in a volume's root is a bucket, if its name is valid and the user may enter it.
 `cfs s3 bucket` can name other directories as buckets and make buckets public. An access key with
 grants is restricted to the buckets that they name.
 """
@@ -16,9 +16,9 @@ from typing import NamedTuple
 from cfs.core.api import s3
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO
 from cfs.core.meta.access import READ, SEARCH, WRITE, permits
 from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.auth.namespace import Namespace
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.bucket_paths import Resolved, resolve
 from cfs.fs.gateway.s3.objects.settings import Settings, read_settings
@@ -59,41 +59,41 @@ class Buckets:
     def __init__(self, files: Files) -> None:
         self._files = files
 
-    async def open(self, name: str, access: s3.Access, principal: Principal) -> Bucket:
+    async def open(self, name: str, access: Namespace, principal: Principal) -> Bucket:
         """Open a bucket as a given user. Raises NoSuchBucket, EACCES."""
         bucket = await self.open_as(name, access, principal)
         if bucket is None:
             raise S3Error("NoSuchBucket", f"there is no bucket {name}", BucketName=name)
         return bucket
 
-    async def open_as(self, name: str, access: s3.Access, principal: Principal) -> Bucket | None:
+    async def open_as(self, name: str, access: Namespace, principal: Principal) -> Bucket | None:
         """Open an S3 bucket as a given user, ignoring its policy; None if it does not exist.
 
         Raises EACCES.
         """
-        resolved = await self._resolve(_settings(access, name))
+        resolved = await self._resolve(access, name)
         if resolved is None:
             return None
         resolved.check(principal.caller)
         return Bucket(name, resolved.attr.ino, principal)
 
-    async def settings(self, name: str, access: s3.Access) -> Settings:
+    async def settings(self, name: str, access: Namespace) -> Settings:
         """Return a bucket's settings, or the defaults if the bucket does not exist."""
-        attr = await self._find(_settings(access, name))
+        attr = await self._find(access, name)
         return Settings() if attr is None else await read_settings(self._files, attr.ino)
 
-    async def _find(self, settings: s3.Bucket) -> Attr | None:
-        resolved = await self._resolve(settings)
+    async def _find(self, access: Namespace, name: str) -> Attr | None:
+        resolved = await self._resolve(access, name)
         return None if resolved is None else resolved.attr
 
-    async def _resolve(self, settings: s3.Bucket) -> Resolved | None:
-        if settings.path:
-            return await resolve(self._files, settings.path)
-        if not _is_bucket_name(settings.name):
+    async def _resolve(self, access: Namespace, name: str) -> Resolved | None:
+        if path := _settings(access, name).path:
+            return await resolve(self._files, access.root, path)
+        if not access.root or not _is_bucket_name(name):
             return None
-        return await resolve(self._files, settings.name, follow=False)
+        return await resolve(self._files, access.root, name, follow=False)
 
-    async def open_to(self, key: s3.Key, access: s3.Access) -> list[Listed]:
+    async def open_to(self, key: s3.Key, access: Namespace) -> list[Listed]:
         """List the buckets granted to an access key, or else those its user may write, by name.
 
         Buckets that the user can only read are not listed, but are accessible by name.
@@ -105,30 +105,29 @@ class Buckets:
             bucket for bucket in buckets if caller is None or permits(bucket.attr, caller, want)
         ]
 
-    async def all(self, access: s3.Access, names: Collection[str] = ()) -> list[Listed]:
+    async def all(self, access: Namespace, names: Collection[str] = ()) -> list[Listed]:
         """List all buckets, or only those in `names`, sorted by name."""
         wanted = set(names) or {bucket.name for bucket in access.buckets}
         if not names:
-            async for page in self._files.pages(ROOT_INO):
+            async for page in self._files.pages(access.root):
                 directories = (entry for entry in page if stat.S_ISDIR(entry.kind))
                 wanted |= {entry.name.decode("ascii", "replace") for entry in directories}
         buckets = []
         for name in sorted(wanted):
-            attr = await self._find(_settings(access, name))
+            attr = await self._find(access, name)
             if attr is not None:
                 buckets.append(Listed(name, attr))
         return buckets
 
-    async def create(self, name: str, key: s3.Key, access: s3.Access, mode: int) -> bool:
+    async def create(self, name: str, key: s3.Key, access: Namespace, mode: int) -> bool:
         """Create a bucket's directory; return False if the user already has it. Raises S3Error."""
         if not _NEW.fullmatch(name):
             raise S3Error(
                 "InvalidBucketName",
                 "a bucket name must have 3 to 63 lower-case letters, digits, dots and hyphens",
             )
-        settings = _settings(access, name)
         user = principal_of(key)
-        existing = await self._find(settings)
+        existing = await self._find(access, name)
         if existing is not None and user.caller is not None and existing.uid != user.uid:
             raise S3Error(
                 "BucketAlreadyExists", f"bucket {name} already exists and belongs to another user"
@@ -139,7 +138,7 @@ class Buckets:
             return False  # as in us-east-1, the region that `HeadBucket` reports
         try:
             await self._files.mkdir(
-                ROOT_INO,
+                access.root,
                 name.encode(),
                 mode,
                 uid=user.uid,
@@ -150,18 +149,19 @@ class Buckets:
         except FsError as error:
             if error.errno != errno.EACCES:
                 raise
+            option = f" --volume {access.name}" if access.volume else ""
             raise S3Error(
                 "AccessDenied",
                 (
                     f"user {key.user} may not create directories in the file system's root; "
                     f"ask an administrator to run: cfs s3 bucket create {name} --user "
-                    f"{key.user}"
+                    f"{key.user}{option}"
                 ),
             ) from None
         await self._files.sync_names()
         return True
 
-    async def remove(self, bucket: Bucket, access: s3.Access) -> None:
+    async def remove(self, bucket: Bucket, access: Namespace) -> None:
         """Remove an empty bucket. Raises BucketNotEmpty, AccessDenied."""
         if _settings(access, bucket.name).path:
             raise S3Error(
@@ -172,7 +172,9 @@ class Buckets:
                 ),
             )
         try:
-            await self._files.rmdir(ROOT_INO, bucket.name.encode(), caller=bucket.principal.caller)
+            await self._files.rmdir(
+                access.root, bucket.name.encode(), caller=bucket.principal.caller
+            )
         except FsError as error:
             if error.errno != errno.ENOTEMPTY:
                 raise
@@ -180,7 +182,7 @@ class Buckets:
         await self._files.sync_names()
 
 
-def _settings(access: s3.Access, name: str) -> s3.Bucket:
+def _settings(access: Namespace, name: str) -> s3.Bucket:
     return next((b for b in access.buckets if b.name == name), s3.Bucket(name=name))
 
 

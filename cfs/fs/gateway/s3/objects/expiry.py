@@ -26,6 +26,7 @@ from cfs.core.errors import CfsError, Refused
 from cfs.core.times import past_ms
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth.access import AccessTable
+from cfs.fs.gateway.s3.auth.namespace import NOWHERE, Namespace
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed
 from cfs.fs.gateway.s3.objects.listing import Entry, Lister, ListQuery, Page
 from cfs.fs.gateway.s3.objects.metadata import (
@@ -90,8 +91,17 @@ class Expiry:
         """Apply the lifecycle rules of each bucket not swept for a day. Raises CfsError."""
         if self._files.client.router.cluster_map().held:  # the metadata was restored
             return
+        for namespace in list(self._access.namespaces.values()):
+            try:
+                await self._sweep_all(namespace)
+            except Exception as error:  # a tenant can store any bytes, and must not end the gateway
+                if not namespace.volume:
+                    raise
+                _LOG.warning("s3_expiry_failed", volume=namespace.name, error=str(error))
+
+    async def _sweep_all(self, namespace: Namespace) -> None:
         now_ms = self._clock.time_ns() // 1_000_000
-        for listed in await self._buckets.all(self._access.table):
+        for listed in await self._buckets.all(namespace):
             try:
                 await self._sweep(listed, now_ms)
             except CfsError as error:
@@ -113,8 +123,9 @@ class Expiry:
         _LOG.info("s3_bucket_swept", bucket=listed.name, removed=removed)
 
     async def _apply(self, listed: Listed, rule: ExpiryRule, now_ms: int) -> int:
-        author = self._author(rule, listed.attr)
-        bucket = await self._buckets.open_as(listed.name, self._access.table, author)
+        namespace = self._access.namespaces.get(listed.attr.volume, NOWHERE)
+        author = _author(rule, listed.attr, namespace)
+        bucket = await self._buckets.open_as(listed.name, namespace, author)
         if bucket is None or bucket.ino != listed.ino:
             return 0
         removed = 0
@@ -135,18 +146,6 @@ class Expiry:
             raise Refused("deletions are held after a restore of the metadata")
         if rule not in (await read_settings(self._files, bucket.ino)).expiry:
             raise Refused("the rule was changed or removed while it was applied")
-
-    def _author(self, rule: ExpiryRule, directory: Attr) -> Principal:
-        """Return the user who set an S3 lifecycle rule.
-
-        For a rule of an earlier release, return the bucket's owner.
-        """
-        author = rule.author
-        if author is None:
-            owner_keys = (key for key in self._access.table.keys if key.uid == directory.uid)
-            credentials = (Caller(key.uid, key.gid, key.groups) for key in owner_keys)
-            author = next(credentials, Caller(directory.uid, NOBODY))
-        return Principal(author.uid, author.gid, author if author.uid else None)
 
     async def _pages(
         self, bucket: Bucket, rule: ExpiryRule, *, versions: bool = False
@@ -251,6 +250,19 @@ def _skipping() -> Iterator[None]:
     """
     with suppress(_NotExpired), suppress_errno(errno.ENOENT, errno.EACCES, errno.EPERM):
         yield
+
+
+def _author(rule: ExpiryRule, directory: Attr, namespace: Namespace) -> Principal:
+    """Return the user who set an S3 lifecycle rule.
+
+    For a rule of an earlier release, return the bucket's owner.
+    """
+    author = rule.author
+    if author is None:
+        owner_keys = (key for key in namespace.keys if key.uid == directory.uid)
+        credentials = (Caller(key.uid, key.gid, key.groups) for key in owner_keys)
+        author = next(credentials, Caller(directory.uid, NOBODY))
+    return Principal(author.uid, author.gid, author if author.uid else None)
 
 
 def _expires_markers(rule: ExpiryRule) -> bool:

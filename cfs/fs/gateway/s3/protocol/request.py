@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from urllib.parse import unquote_to_bytes
 
-from cfs.core.api.s3 import Access, Key
+from cfs.core.api.s3 import Key
+from cfs.fs.gateway.s3.auth.namespace import Namespace
 from cfs.fs.gateway.s3.auth.signed import Signed
 from cfs.fs.gateway.s3.auth.users import key_of_user
 from cfs.fs.gateway.s3.protocol.documents import Content, document
@@ -32,11 +33,13 @@ class S3Request:
     action: str
     """The operation's action name in bucket policies."""
     signed: Signed | None
-    access: Access
+    access: Namespace
     time_ns: int
     """When the request arrived, by the clock with which retention periods begin."""
     lock: Mapping[str, str] | None = None
     """The Object Lock in the request's document, in the form of headers, once it has been read."""
+    volume: str = ""
+    """The volume that the request names in front of its bucket, if any."""
 
     @property
     def headers(self) -> Mapping[str, str]:

@@ -67,22 +67,35 @@ def kerberos(realm: str) -> str:
 def access(share: Share, table: Table) -> str:
     """Return the settings that decide who may connect to a share, and who may write.
 
-    They only ever grant, so a name that Samba cannot look up gets less access, never more.
+    Names only ever grant, so one that Samba cannot look up gets less access, never more. The users
+    of other volumes neither open the share nor see it in a listing.
     """
+    outsiders = [f"{UNIX_USERS}-{user.uid}" for user in table.users if user.volume]
+    text = "access based share enum = yes\n" if share.volume or outsiders else ""
+    if outsiders and not share.volume:
+        text += f"invalid users = {' '.join(outsiders)}\n"
     if not share.allow and not share.allow_read:
-        return f"read only = {'yes' if share.read_only else 'no'}\n"
+        if share.volume:
+            text += f"valid users = {_list([user.name for user in table.users], share, table)}\n"
+        return f"{text}read only = {'yes' if share.read_only else 'no'}\n"
     writers = () if share.read_only else share.allow
     return (
-        f"read only = yes\nvalid users = {_list((*share.allow, *share.allow_read), table)}\n"
-        f"write list = {_list(writers, table)}\n"
+        f"{text}read only = yes\n"
+        f"valid users = {_list((*share.allow, *share.allow_read), share, table)}\n"
+        f"write list = {_list(writers, share, table)}\n"
     )
 
 
-def _list(names: Sequence[str], table: Table) -> str:
+def _list(names: Sequence[str], share: Share, table: Table) -> str:
     """Return a list of users. It is never empty, which would admit everyone."""
-    uids = {user.name: user.uid for user in table.users}
+    users = [user for user in table.users if user.volume == share.volume]
+    uids = {user.name: user.uid for user in users}
     local = [f"{UNIX_USERS}-{uids[name]}" for name in names if name in uids]
-    local += [f"{UNIX_GROUPS}-{name[1:]}" for name in names if name.startswith("@")]
+    gids = [int(name[1:]) for name in names if name.startswith("@")]
+    if share.volume:  # users of other volumes may have the same gids
+        local += [f"{UNIX_USERS}-{u.uid}" for u in users if {u.gid, *u.groups}.intersection(gids)]
+    else:
+        local += [f"{UNIX_GROUPS}-{gid}" for gid in gids]
     domain = table.domain
     prefix = f"{domain.name}\\" if domain is not None and domain.joined else None
     accounts = [f'"{name}" "+{name}"' for name in names if prefix and name.startswith(prefix)]

@@ -30,11 +30,14 @@ def address(role: str) -> str:
 
 machine = {
     "addresses": sorted({address(role) for role in ("meta", "storage") if role in joined} - {""}),
-    "drained_disks": [d["path"] for d in entries("storage", "disks.json", "disks") if d.get("removed")],
+    "drained_disks": [
+        d["path"] for d in entries("storage", "disks.json", "disks") if d.get("removed")
+    ],
     "version": version if state == "installed" else "",
     "joined": list(joined),
     "disks": joined.get("storage", {}).get("storage", {}).get("disks", []),
     "gateway_uid": files["gateway"].parent.stat().st_uid if "gateway" in joined else 0,
+    "gateway_name": joined.get("gateway", {}).get("node", {}).get("name", ""),
     "has_time_daemon": any(Path("/usr/lib/systemd/ntp-units.d").glob("*.list"))
     or Path("/usr/sbin/ntpd").exists(),
 }

@@ -38,7 +38,7 @@
   ansible.builtin.command:
     argv: >-
       {{ ['cfs', 'smb', 'user', 'add', '--json', cfs_admin_option, '--password-stdin',
-          '--user', item.uid, '--group', item.gid, '--', item.name] }}
+          '--user', item.uid, '--group', item.gid, '--volume', item.volume | default(''), '--', item.name] }}
     stdin: "{{ item.password }}"
   loop: "{{ cfs_smb_users }}"
   register: cfs_user

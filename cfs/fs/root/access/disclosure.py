@@ -1,0 +1,65 @@
+"""Reads the tables of S3, NFS and SMB as one member may see them, and by volume."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from cfs.core.api.gateways import Exports
+from cfs.core.api.root import GetVolumeKeysReply
+from cfs.core.api.s3 import Access
+from cfs.core.api.volumes import Scope
+from cfs.core.kv import Reader
+from cfs.fs.root.access.nfs import EXPORTS
+from cfs.fs.root.access.s3 import ACCESS
+from cfs.fs.root.access.smb import SMB, without_volumes
+from cfs.fs.root.access.volumes import serves_volumes
+from cfs.fs.root.runtime.vault import Vault
+
+
+def disclosed(reply: GetVolumeKeysReply, role: str, scope: Scope) -> GetVolumeKeysReply:
+    """Return a reply to `root.keys` with only the parts of its tables that a member may see."""
+    if serves_volumes(role, scope):
+        return reply
+    return replace(
+        reply,
+        access=reply.access and _default_access(reply.access),
+        nfs=reply.nfs and _default_exports(reply.nfs),
+        smb=reply.smb and without_volumes(reply.smb),
+    )
+
+
+def dependents(vault: Vault, state: Reader, volume: int) -> list[str]:
+    """Name the S3 keys and bucket settings, exports, shares and SMB users of a volume.
+
+    Hold `Vault.changing` to keep further ones from being added.
+    """
+    access, exports = ACCESS.read(vault, state), EXPORTS.read(vault, state).exports
+    table = SMB.read(vault, state)
+    return [
+        *(f"S3 key {key.access}" for key in access.keys if key.volume == volume),
+        *(f"S3 bucket {bucket.name}" for bucket in access.buckets if bucket.volume == volume),
+        *sorted({f"NFS export {e.path}" for e in exports if e.volume == volume}),
+        *(f"SMB share {share.name}" for share in table.shares if share.volume == volume),
+        *(f"SMB user {user.name}" for user in table.users if user.volume == volume),
+    ]
+
+
+def protocols_with_volumes(vault: Vault, state: Reader) -> set[str]:
+    """Return the protocols that are set up for a volume other than the default one."""
+    access = ACCESS.read(vault, state)
+    entries = {
+        "s3": [entry.volume for entry in access.keys] + [b.volume for b in access.buckets],
+        "nfs": [export.volume for export in EXPORTS.read(vault, state).exports],
+        "smb": [share.volume for share in SMB.read(vault, state).shares],
+    }
+    return {protocol for protocol, numbers in entries.items() if any(numbers)}
+
+
+def _default_access(access: Access) -> Access:
+    keys = tuple(key for key in access.keys if not key.volume)
+    return replace(access, keys=keys, buckets=tuple(b for b in access.buckets if not b.volume))
+
+
+def _default_exports(table: Exports) -> Exports:
+    exports = tuple(export for export in table.exports if not export.volume)
+    return Exports(handle_key=table.handle_key, exports=exports)
