@@ -65,6 +65,7 @@ def main(arguments: list[str]) -> int:
         help="run these deleters, or all, under doubts",
     )
     parser.add_argument("--doubts", nargs="+", choices=DOUBTS, help="only under these doubts")
+    parser.add_argument("--days", type=int, default=0, help="let two sites live through days")
     args = parser.parse_args(arguments)
     if args.bugs is not None:
         return hunt(
@@ -95,6 +96,7 @@ def main(arguments: list[str]) -> int:
             sites=args.sites,
             focus=tuple(args.pairs or filter(None, args.focus.split(","))),
             pairs=args.pairs is not None,
+            days=args.days,
         )
 
     limit = time.monotonic() + 60 * args.minutes if args.minutes else None
@@ -105,7 +107,7 @@ def main(arguments: list[str]) -> int:
     if args.deleters is not None:
         cells = list(product(args.deleters or DELETERS, args.doubts or DOUBTS))
         jobs = (dataclasses.replace(j, deleter=True, focus=cell) for j in jobs for cell in cells)
-    if args.pairs is not None or args.deleters is not None:
+    if args.pairs is not None or args.deleters is not None or args.days:
         warm_up(tracing)
     for report in run_all(jobs, at_once=args.jobs, limit=limit):
         total.add(report)

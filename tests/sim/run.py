@@ -32,6 +32,7 @@ from tests.sim.machine import DISK_FAULT_EXITS, Machine
 from tests.sim.operator import GRACE_S
 from tests.sim.pairs.deleters import DeleterRun
 from tests.sim.pairs.run import PairsRun
+from tests.sim.pairs.year import YearRun
 from tests.sim.races import Racer
 from tests.sim.sites import SitesRun
 from tests.sim.snapshots import read_snapshot
@@ -108,6 +109,8 @@ class Options:
     """
     deleter: bool = False
     """Whether to run the deleter and the doubt in `focus`; see `tests.sim.pairs.deleters`."""
+    days: int = 0
+    """If not 0, the days that two sites live through; see `tests.sim.pairs.year`."""
 
 
 def run_seed(options: Options) -> Report:
@@ -139,6 +142,8 @@ def run_seed(options: Options) -> Report:
 
 
 def _create(options: Options, clock: Any, report: Report) -> Any:
+    if options.days:
+        return YearRun(options, clock, report, tracing(clock, show=options.show))
     if not (options.sites or options.pairs or options.deleter):
         return Run(options, clock, report)
     trace = tracing(clock, show=options.show)

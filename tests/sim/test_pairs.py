@@ -38,6 +38,11 @@ def test_aborted_and_repeated_restores_and_a_slow_link():
     require_success("--deleters", *names, "--doubts", "none")
 
 
+@pytest.mark.acceptance
+def test_every_schedule_and_retention_turns_over_in_400_days():
+    require_success("--days", "400")
+
+
 def test_the_design_page_names_existing_modules():
     root = Path(__file__).parents[2]
     named = set(re.findall(r"`([\w/]+\.py)`", (root / "docs/design/deletion.md").read_text()))

@@ -17,5 +17,6 @@ steps        what users and administrators do
 mishaps      damaged and unreachable buckets, wrong clocks, and lost metadata
 protections  checks that settings, locks, schedules and the audit log have survived
 deleters     directed scenarios: each deleter under each kind of doubt
+year         hundreds of days, in which every schedule and retention turns over
 bugs         deliberate bugs that these runs must detect
 """

@@ -14,6 +14,7 @@ from cfs.core.api import root
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import Refused
 from cfs.fs.disk.memory import MemoryDirectory
+from cfs.fs.membership import renewal
 from cfs.fs.membership.join import join
 from cfs.fs.root.bootstrap import Plan, create_cluster
 from cfs.fs.root.cluster import members
@@ -161,3 +162,30 @@ def test_a_cluster_that_was_off_for_400_days_comes_back(
     machines.run(("m1",), first)
     machines.clock.day = 400
     machines.run(("m2", "m3"), after_years)  # a majority is enough
+
+
+@pytest.mark.acceptance
+def test_running_members_renew_their_certificates_for_400_days(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(renewal, "POLL_S", 0.05)
+    machines = Machines(tmp_path)
+
+    async def year(nursery: trio.Nursery, running: list[Process]) -> None:
+        admin = machines.process("admin")
+        await nursery.start(admin.run)
+        for role, name in (("meta", "m2"), ("meta", "m3"), ("client", "laptop")):
+            await machines.enrol(admin, role, name)
+            running.append(machines.process(name))
+            await nursery.start(running[-1].run)
+        members = [admin, *running]
+        await until(lambda: all(_votes_with_all(process) for process in running[:3]))
+        for day in range(27, 406, 27):  # a member may renew only 16 times in a burst
+            machines.clock.day = day
+            now_s = machines.clock.time_ns() / 1e9
+            await until(lambda s=now_s: all(p.transport.subject.renew_at_s > s for p in members))
+            assert (await machines.call("laptop")).map.name == "t"
+        assert len((await admin.admin("certificate_list"))["certificates"]) <= 2 * len(members)
+        running.pop()  # it has no store to close
+
+    machines.run(("m1",), year)
