@@ -39,12 +39,15 @@ class SessionNumbers:
         """Build a client session id from a counter and a MAC over its owner's role and name."""
         return count << PROOF_BITS | self._proof(count, role, name)
 
-    def belongs(self, session: int, role: str, name: str) -> bool:
-        """Return whether a client session id can belong to this role and name."""
+    def belongs(self, session: int, role: str, name: str, *, proven: bool = False) -> bool:
+        """Return whether a client session id can belong to this role and name.
+
+        With `proven`, a bare count cannot.
+        """
         if not 0 < session <= NUMBER_MAX:
             return False
         count = session >> PROOF_BITS
-        return not count or session == self.make(count, role, name)
+        return session == self.make(count, role, name) if count else not proven
 
     def _proof(self, count: int, role: str, name: str) -> int:
         message = b"%d %s %s" % (count, role.encode(), name.encode())

@@ -52,6 +52,8 @@ class Bounds(NamedTuple):
 
     Each mount or program has one, which lingers for a minute after the process is killed.
     """
+    volume_sessions: int = 4096
+    """The same limit for all tenants of one volume together."""
 
 
 class Rate(NamedTuple):

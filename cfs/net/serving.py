@@ -168,6 +168,9 @@ class Serving:
             self._outbox.push(encode(_ERROR, error.to_wire(), request=request_id, epoch=epoch))
 
     def _reply_internal_error(self, request_id: int, name: str, error: Exception) -> None:
+        if isinstance(error, OverflowError):  # a number of the request does not fit a key
+            self._reply_error(request_id, Malformed(f"{name}: a number is out of range"))
+            return
         self._counters.add("handler_bug")
         LOG.error("handler_failed", method=name, peer=self._peer.name, exc_info=error)
         self._reply_error(request_id, CfsError(f"{name} failed at the server: {error!r}"))

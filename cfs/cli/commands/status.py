@@ -95,6 +95,7 @@ def as_plain(cluster: Status) -> dict[str, Any]:
         "site": cluster.site,
         "tier": msgspec.to_builtins(cluster.tier),
         **({"classes": msgspec.to_builtins(cluster.classes)} if cluster.classes else {}),
+        **({"volume": cluster.volume} if cluster.volume else {}),
         "health": cluster.health,
         "problems": list(cluster.problems),
         "survives": {"storage_nodes": cluster.survives, "metadata_nodes": cluster.meta_survives},

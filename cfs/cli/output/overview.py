@@ -90,6 +90,9 @@ class Overview:
         shown, more = _select_rows(status.nodes, rows, self._rows_max)
         yield from _nodes(shown, options.max_width)
         yield from more
+        if status.volume:
+            yield from _for_tenant(status)
+            return
         bytes_ = totals(status)
         sizes = {c: size(bytes_[key]) for c, key in _DATA_COLUMNS.items()}
         yield _table([sizes], _fitting([sizes], options.max_width, _DATA_LEAST_NEEDED))
@@ -129,6 +132,14 @@ def _head(status: Status, width: int) -> Text:
         if head.cell_len + len(more) <= width:
             head.append(more)
     return head
+
+
+def _for_tenant(status: Status) -> Iterator[Text]:
+    """Yield what a tenant sees in place of the cluster's totals, problems and workers."""
+    usage = f": {size(status.logical_bytes)} in {status.inodes} inodes" if status.inodes else ""
+    yield Text(f"volume {one_line(status.volume)}{usage}")
+    if status.health != "ok":
+        yield styled("! the cluster has a problem: ask its administrator", "yellow")
 
 
 def _activity(worker: WorkerStatus) -> str:

@@ -41,6 +41,7 @@
     chunks        finding chunks by id, and replacing lost ones
     disks         the drain of one disk (root leader -> storage node)
     scrub         scrub requests and findings
+    refusal       the operation that stands for a forbidden one
     repack        re-encoding and compaction (root leader -> storage node)
     garbage       the search for orphaned fragments (root leader -> storage node)
     moving        moving fragments between storage nodes

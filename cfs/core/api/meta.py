@@ -42,6 +42,7 @@ from cfs.core.api.protection import PROTECTION_LEVEL, Retention
 from cfs.core.api.quota import Charge as Charge
 from cfs.core.api.ranges import CopyRange as CopyRange
 from cfs.core.api.ranges import MakeOrphan as MakeOrphan
+from cfs.core.api.refusal import Refusal as Refusal
 from cfs.core.api.session import Empty as Empty
 from cfs.core.api.session import Held as Held
 from cfs.core.api.session import LossReport as LossReport
@@ -325,6 +326,7 @@ ClientOp: TypeAlias = (
     | MakeAnnex
     | SetExempt
     | UnlockHosts
+    | Refusal
 )
 """The union of all metadata-changing operations that a client can send.
 

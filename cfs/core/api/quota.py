@@ -22,6 +22,13 @@ class Domain(msgspec.Struct, frozen=True, array_like=True):
     id: int
 
 
+EVERY_TREE = Domain(TREE, 0)
+"""Stands for all limited trees in a confined caller's `GetLimitsReply`.
+
+A shard does not know the volume of a tree whose root is in another shard.
+"""
+
+
 class Charge(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="charge"):
     """Reserve quota for a file to grow to `size`, or to `want` if quota is plentiful.
 

@@ -358,6 +358,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     tier: TierSummary | None = None
     classes: tuple[ClassStatus, ...] = ()
     """The storage classes, the default one first; empty if there is no other."""
+    volume: str = ""
+    """For a tenant, the name of its volume, which the totals then describe."""
 
     @property
     def weaker(self) -> str:

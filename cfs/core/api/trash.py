@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 
 from cfs.core.api.attr import Attr
+from cfs.core.ids import ALL_VOLUMES
 
 _Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 
@@ -23,6 +24,8 @@ class ListTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     limit: int = 1024
     newest_first: bool = False
     """Reverses the order. Needs `levels.SHARD_INDEXES`, because older shards ignore it."""
+    volume: int = ALL_VOLUMES
+    """The volume whose entries to list. A confined caller always gets those of its own."""
 
 
 class TrashEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -41,6 +44,8 @@ class ListTrashReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
     entries: tuple[TrashEntry, ...]
     end: bool
+    stamp: int = 0
+    """Where to resume, with inode 0, if the shard has only skipped other volumes' entries."""
 
 
 class FindTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -53,6 +58,8 @@ class FindTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     after: tuple[_Unsigned, _Unsigned] = (0, 0)
     """The name hash and inode of the last entry of the previous page."""
     limit: int = 256
+    volume: int = ALL_VOLUMES
+    """As in `ListTrash`."""
 
 
 class FindTrashReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -62,7 +69,7 @@ class FindTrashReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     end: bool
     indexed: bool
     total: int
-    """The number of entries in the shard's trash."""
+    """The number of entries in the shard's trash. A tenant gets 1 if not `indexed`, else 0."""
 
 
 class PurgeTrash(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -21,6 +21,8 @@ needs              predicts the quota that a batch lacks
 estimates          quota estimates for each operation type
 totals             quota usage queries and recounts
 volumes            keeps inodes and extents within their volume
+visibility         the inodes that exist for a caller of one volume
+reservations       the inode numbers that each session has reserved
 class_commands     the storage class commands
 classes            the storage classes of inodes
 misplaced          finds data outside the storage class of its files

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import heapq
 import stat
-from collections.abc import Iterable
-from itertools import islice, takewhile
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import islice, repeat, takewhile
 
 import msgspec
 from msgspec.structs import replace
@@ -26,6 +27,7 @@ from cfs.core.meta.history import snapshot_view
 from cfs.core.meta.records import ENTRIES, Slot, since_of
 from cfs.core.meta.snapshot_records import changed_keys
 from cfs.core.meta.versions import EPOCH_MAX
+from cfs.core.meta.visibility import BLOCK, is_visible
 
 INODES_MAX = 512
 ENTRIES_MAX = 4096
@@ -34,10 +36,14 @@ NEEDLES_MAX = 16
 """Up to this many inode numbers, a byte search of the entries is faster than decoding them."""
 
 _Record = tuple[bytes, bytes]
+_Scan = Callable[[bytes, bytes], Iterable[_Record]]
 
 
-def changed(kv: Reader, request: GetChanged) -> Changed:
-    """Return the next inodes with a saved version, or with changes that a client may hold."""
+def changed(kv: Reader, request: GetChanged, volume: int | None = None) -> Changed:
+    """Return the next inodes with a saved version, or with changes that a client may hold.
+
+    With `volume`, the reply names no inode of another volume.
+    """
     base = snapshot_view(kv, request.base)
     later = snapshot_view(kv, request.later) if request.later else kv
     index, first = b"j" if is_local(request.base) else b"H", request.after + 1
@@ -49,10 +55,16 @@ def changed(kv: Reader, request: GetChanged) -> Changed:
         (keys.number_at(key, 1) for key, _ in leases),
     )
     inos = list(islice(candidates, INODES_MAX))
+    after = inos[-1] if len(inos) == INODES_MAX else 0
+    if after and volume is not None:  # the inodes span more than one block
+        after -= after % BLOCK + 1
+        inos = [ino for ino in inos if ino <= after]
     directories, files = [], {}
     for ino in inos:
         old, new = read.inode(base, ino), read.inode(later, ino)
         if old is None or new is None or not old.nlink or not new.nlink:
+            continue
+        if volume not in (None, old.volume):
             continue
         only_read = replace(old, atime_ns=new.atime_ns, version=new.version, hlc=new.hlc) == new
         if only_read and (request.later or read.write_lease(kv, ino) is None):
@@ -61,16 +73,23 @@ def changed(kv: Reader, request: GetChanged) -> Changed:
             directories.append(ino)
         else:
             files[ino] = old.nlink
-    after = inos[-1] if len(inos) == INODES_MAX else 0
     return Changed(directories=tuple(directories), files=files, after=after)
 
 
-def find_names(kv: Reader, request: FindNames) -> FoundNames:
-    """Search directory entries for inodes. Only directories know their parent."""
+def find_names(kv: Reader, request: FindNames, volume: int | None = None) -> FoundNames:
+    """Search directory entries for inodes. Only directories know their parent.
+
+    With `volume`, the directories of other volumes are skipped.
+    """
     view, end = snapshot_view(kv, request.snapshot), min(request.before, prefix_end(b"d"))
     limit = min(max(1, request.limit), ENTRIES_MAX)
-    saved, before = _take(_saved(kv, request.snapshot, b"d", end), limit)
-    live, live_before = _take(kv.scan(before or b"d", end, reverse=True), limit)
+    scan_saved: _Scan = partial(_saved, kv, request.snapshot)
+    scan_live: _Scan = partial(kv.scan, reverse=True)
+    if volume is not None:
+        scan_saved = partial(_in_volume, scan_saved, view, volume)
+        scan_live = partial(_in_volume, scan_live, view, volume)
+    saved, before = _take(scan_saved(b"d", end), limit)
+    live, live_before = _take(scan_live(before or b"d", end), limit)
     before = max(before, live_before)
     entries = tuple(
         (slot.ino, keys.number_at(key, 1), slot.name)
@@ -111,6 +130,34 @@ def _saved(kv: Reader, snapshot: int, start: bytes, end: bytes) -> Iterable[_Rec
     prefix = b"v" if is_local(snapshot) else b"h"
     versions = kv.scan(prefix + start, prefix + end, reverse=True)
     return ((keys.of_version(key)[0], value) for key, value in versions)
+
+
+def _in_volume(
+    scan: _Scan, view: Reader, volume: int, start: bytes, end: bytes
+) -> Iterator[_Record]:
+    """Yield, backwards, the entry records of one volume's directories.
+
+    Each other directory counts as one empty record at the start of its block of inode numbers. That
+    bounds the work, and no cursor shows the number of such a directory or the hash of a name in it.
+    """
+    directory = int.from_bytes(end[1:9].ljust(8, b"\0"), "big")
+    if end.startswith(b"d") and not is_visible(view, directory, volume):
+        end = min(end, keys.entries_range(directory)[0])
+    visible, skipped, block = 0, 0, b""
+    while start < end:
+        for key, value in scan(start, end):
+            if key < block:
+                yield from repeat((block, b""), skipped)
+                skipped, block = 0, b""
+            directory = keys.number_at(key, 1)
+            if directory != visible and not is_visible(view, directory, volume):
+                skipped, block = skipped + 1, keys.entries_range(directory - directory % BLOCK)[0]
+                end = keys.entries_range(directory)[0]
+                break
+            visible = directory
+            yield key, value
+        else:
+            return
 
 
 def _take(records: Iterable[_Record], limit: int) -> tuple[list[_Record], bytes]:

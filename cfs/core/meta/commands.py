@@ -229,6 +229,8 @@ class ClientOps(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
     Each operation carries its own credentials.
     """
     chained: bool = False
+    volume: Annotated[int | None, levels.Since(levels.VOLUMES)] = None
+    """The volume to which the client is confined, or `ALL_VOLUMES`; None below level 7."""
 
 
 class InitShard(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="init"):

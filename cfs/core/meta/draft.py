@@ -66,6 +66,8 @@ class Draft:
         self._kept: dict[tuple[int, int], int] = {}
         self._repacked: set[bytes] = set()
         self.ledger = Ledger(kv)
+        self.volume: int | None = None
+        """`ClientOps.volume` of the operations that are being applied."""
         self.now = 0
         if expiry_ns and time_ns - expiry_ns < _AHEAD_NS_MAX < self.state.hlc - time_ns:
             self.state.hlc = time_ns  # a wrong clock left it in the future

@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 from cfs.core.api.locking import BLANKET, OFFSET_MAX, UnlockHosts
 from cfs.core.api.meta import Attr, Lock, LockHolder, LockKind
 from cfs.core.errors import FsError
+from cfs.core.ids import ALL_VOLUMES
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.lock_hosts import is_host
 from cfs.core.meta import keys, leases
@@ -159,13 +160,20 @@ def unlock_hosts(draft: Draft, _session: int, op: UnlockHosts) -> int:
     for index, _ in list(draft.scan(first, end)):
         host, ino, owner = (keys.number_at(index, at) for at in (1, 9, 18))
         key = keys.file_lock(ino, host, owner, flock=bool(index[17]))
-        value = draft.get(key)
+        value = draft.get(key) if _is_in_reach(draft, ino) else None
         if value is not None and RANGES.decode(value).boot != op.keep_boot:
             draft.delete(key)
             draft.delete(index)
             count += 1
     draft.state.file_locks -= count
     return count
+
+
+def _is_in_reach(draft: Draft, ino: int) -> bool:
+    if draft.volume in (None, ALL_VOLUMES):
+        return True
+    inode = draft.find(ino)
+    return inode is not None and inode.volume == draft.volume
 
 
 def drop_inode(draft: Draft, ino: int) -> None:

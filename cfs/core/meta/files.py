@@ -56,7 +56,7 @@ def commit(draft: Draft, session: int, op: Commit) -> tuple[Attr, ...]:
     size = max(inode.size, end, op.size or 0)
     if size > SIZE_MAX:
         raise FsError(errno.EFBIG, f"size {size} is beyond {SIZE_MAX}")
-    if inode.volume:  # the leader checks the default volume, whose log is older than volumes
+    if inode.volume or draft.volume is not None:  # below level 7, any extent passes
         volumes.check_extents(inode.volume, op.extents)
     reencryption.check_keys(draft, op.extents)
     collection.check_usable(draft, op.extents)

@@ -19,6 +19,11 @@ from cfs.core.meta.records import USAGE, Inode, Usage
 if TYPE_CHECKING:
     from cfs.core.meta.draft import Draft
 
+USAGE_BYTES_MAX = 1 << 62
+"""The most bytes that any quota domain can have in one shard, a quarter of what a record holds."""
+_CHECKED_BYTES = 1 << 28
+"""Smaller steps need no check, because it would take 2^35 of them to use up the rest."""
+
 
 class Ledger:
     """The unwritten quota usage changes of one batch of metadata operations."""
@@ -36,7 +41,17 @@ class Ledger:
         uses = quota.count(draft, changed)
         if self.enforced and draft.state.limits and (uses or self._promised):
             quota.check(self.usage, uses, self._promised)
+        if self.enforced and draft.state.unrecorded:  # so the shard is at level 7
+            self._check_range(uses)
         return uses
+
+    def _check_range(self, uses: quota.Sums) -> None:
+        """Raise EDQUOT before a million sparse files overflow the stored sum of their sizes."""
+        if any(delta[3] >= _CHECKED_BYTES for delta in uses.values()):
+            for domain, delta in quota.spread(uses).items():
+                usage = self.usage(domain)
+                if delta[3] > 0 and usage.bytes + usage.held + delta[3] > USAGE_BYTES_MAX:
+                    raise quota.exceeded(domain, "bytes")
 
     def take(self, uses: quota.Sums) -> None:
         """Record a successful operation's quota usage and reservations, and start the next."""

@@ -14,7 +14,18 @@ import msgspec
 from cfs.core import levels
 from cfs.core.api.meta import Attr, Create, Lease, Link, MakeOrphan, ReserveInos, Rmdir, Unlink
 from cfs.core.errors import FsError
-from cfs.core.meta import access, change, leases, links, locks, protection, quota, trash, volumes
+from cfs.core.meta import (
+    access,
+    change,
+    leases,
+    links,
+    locks,
+    protection,
+    quota,
+    reservations,
+    trash,
+    volumes,
+)
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.entries import check_name, find, remove_entry, require, set_entry
 from cfs.core.meta.records import Inode
@@ -54,7 +65,7 @@ def create(draft: Draft, session: int, op: Create) -> tuple[Attr, ...]:
     is_directory = kind == stat.S_IFDIR
     if is_directory:
         links.check_links(parent, op.parent)
-    ino = draft.take_ino(op.ino) if op.ino else draft.new_ino()
+    ino = reservations.take(draft, session, op.ino) if op.ino else draft.new_ino()
     attr = draft.set_inode(
         ino,
         new_inode(
@@ -252,8 +263,10 @@ def check_new(op: Create) -> int:
     return kind
 
 
-def reserve(draft: Draft, _session: int, op: ReserveInos) -> int:
+def reserve(draft: Draft, session: int, op: ReserveInos) -> int:
     """Reserve a range of inode numbers and return the first."""
     if not 0 < op.count <= RESERVED_MAX:
         raise FsError(errno.EINVAL, f"{op.count} numbers at once, at most {RESERVED_MAX}")
-    return draft.reserve_inos(op.count)
+    first = draft.reserve_inos(op.count)
+    reservations.record(draft, session, first, op.count)
+    return first

@@ -17,7 +17,7 @@ one with follow-up work for the leader in `cfs.fs.meta.shard.mutation`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from cfs.core.api.locking import LockKind, UnlockHosts
 from cfs.core.api.meta import (
@@ -32,6 +32,7 @@ from cfs.core.api.meta import (
     MakeOrphan,
     OpResult,
     Protect,
+    Refusal,
     Release,
     RemoveXattr,
     Rename,
@@ -43,6 +44,7 @@ from cfs.core.api.meta import (
     Unlink,
 )
 from cfs.core.api.quota import Charge
+from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO, Ino, shard_of
 from cfs.core.kv import Reader
 from cfs.core.meta import (
@@ -92,6 +94,13 @@ class Operation(NamedTuple):
     """
     about: Callable[[Any], tuple[int, ...]]
     """A function that returns the inode numbers given in a client operation's arguments."""
+    reaches: Callable[[Any], tuple[int, ...]]
+    """A function that lists the inodes that must be in the caller's volume.
+
+    They are all that the operation reads or changes other than through a directory entry.
+    """
+    tenants: Callable[[Any], bool]
+    """Whether a tenant may send the operation."""
     names: Callable[[Any], tuple[Name, ...]] = _nothing
     """The directory entries that the operation changes, along with their directories."""
     leads: Callable[[Any], tuple[Name, ...]] = _nothing
@@ -144,7 +153,7 @@ def _moved(op: Rename) -> tuple[int, ...]:
     return tuple(dict.fromkeys(i for i in (op.parent, op.new_parent, op.ino) if i))
 
 
-def _parent(op: MakeOrphan | MakeAnnex) -> tuple[int, ...]:
+def _parent(op: Any) -> tuple[int, ...]:
     return (op.parent,)
 
 
@@ -185,39 +194,77 @@ def _has_number(_op: ReserveInos, result: OpResult, shard: int) -> bool:
     return result.ino > 0 and shard_of(Ino(result.ino)) == shard
 
 
-def _on_inode(apply: Callable[[Draft, int, Any], tuple[Attr, ...]], **columns: Any) -> Operation:
+def _refuse(_draft: Draft, _session: int, op: Refusal) -> NoReturn:
+    raise FsError(op.errno, op.message)
+
+
+def _always(_op: Any) -> bool:
+    return True
+
+
+def _never(_op: Any) -> bool:
+    return False
+
+
+def _has_no_receipt(op: Any) -> bool:
+    """Return False for the request of an NFS gateway, whose id is shared by all volumes."""
+    return not op.request_id
+
+
+def _on_inode(
+    apply: Callable[[Draft, int, Any], tuple[Attr, ...]],
+    tenants: Callable[[Any], bool],
+    **columns: Any,
+) -> Operation:
     """Build the dispatch table entry for a client operation that acts on a single inode.
 
     The operation returns the inode's attributes.
     """
-    return Operation(apply, _ino, is_answer=_has_inode, **columns)
+    return Operation(apply, _ino, _ino, tenants, is_answer=_has_inode, **columns)
+
+
+def _on_entry(apply: Callable[[Draft, int, Any], tuple[Attr, ...]], **columns: Any) -> Operation:
+    """Build the dispatch table entry for a client operation that adds or removes one name."""
+    return Operation(apply, _entry, _parent, _has_no_receipt, names=_name, **columns)
 
 
 OPERATIONS: dict[type[Any], Operation] = {
-    Create: Operation(
-        namespace.create, _entry, names=_name, estimate_quota=estimates.of_new, is_answer=_has_entry
-    ),
-    Unlink: Operation(namespace.unlink, _entry, names=_name, leads=_name, ends=_name),
-    Rmdir: Operation(namespace.rmdir, _entry, names=_name, leads=_name, ends=_name),
+    Create: _on_entry(namespace.create, estimate_quota=estimates.of_new, is_answer=_has_entry),
+    Unlink: _on_entry(namespace.unlink, leads=_name, ends=_name),
+    Rmdir: _on_entry(namespace.rmdir, leads=_name, ends=_name),
     Link: Operation(
-        namespace.link, _entry, names=_name, changes=_ino, estimate_quota=estimates.of_link
+        namespace.link,
+        _entry,
+        reaches=lambda op: (op.parent, op.ino),
+        tenants=_has_no_receipt,
+        names=_name,
+        changes=_ino,
+        estimate_quota=estimates.of_link,
     ),
     Rename: Operation(
-        renaming.rename, _moved, names=_both_names, leads=_both_names, ends=_new_name
+        renaming.rename,
+        _moved,
+        reaches=lambda op: (op.parent, op.new_parent),
+        tenants=_has_no_receipt,
+        names=_both_names,
+        leads=_both_names,
+        ends=_new_name,
     ),
     SetAttr: _on_inode(
-        attributes.set_attributes, changes=_ino, estimate_quota=estimates.of_attributes
+        attributes.set_attributes, _always, changes=_ino, estimate_quota=estimates.of_attributes
     ),
     SetXattr: _on_inode(
         xattrs.set_xattr,
+        _always,
         changes=_ino,
         estimate_quota=estimates.of_xattr,
         weight=lambda op: _weight(op) + len(op.value),
     ),
-    RemoveXattr: _on_inode(xattrs.remove_xattr, changes=_ino),
-    Protect: _on_inode(protection.protect, changes=_ino),
+    RemoveXattr: _on_inode(xattrs.remove_xattr, _always, changes=_ino),
+    Protect: _on_inode(protection.protect, _always, changes=_ino),
     Commit: _on_inode(
         files.commit,
+        _always,
         changes=_ino,
         estimate_quota=estimates.of_commit,
         weight=lambda op: sum(WEIGHT + len(extent.inline) for extent in op.extents),
@@ -225,21 +272,44 @@ OPERATIONS: dict[type[Any], Operation] = {
     CopyRange: Operation(
         copying.copy,
         _ino,
+        reaches=lambda op: (op.ino, op.source),
+        tenants=_always,
         changes=_ino,
         estimate_quota=estimates.of_copy,
         is_answer=_has_both_files,
     ),
     MakeOrphan: Operation(
-        namespace.make_orphan, _parent, estimate_quota=estimates.of_new, is_answer=_has_orphan
+        namespace.make_orphan,
+        _parent,
+        reaches=_parent,
+        tenants=_always,
+        estimate_quota=estimates.of_new,
+        is_answer=_has_orphan,
     ),
-    Charge: _on_inode(limiting.charge, claims=_ino, estimate_quota=estimates.of_charge),
+    Charge: _on_inode(limiting.charge, _always, claims=_ino, estimate_quota=estimates.of_charge),
     MakeAnnex: Operation(
-        annexes.make, _parent, names=_name, estimate_quota=estimates.of_annex, is_answer=_has_annex
+        annexes.make,
+        _parent,
+        reaches=_parent,
+        tenants=_never,
+        names=_name,
+        estimate_quota=estimates.of_annex,
+        is_answer=_has_annex,
     ),
-    SetExempt: _on_inode(annexes.set_exempt),
-    Acquire: _on_inode(leases.acquire, claims=lambda op: (op.ino, *op.more)),
-    Release: Operation(leases.release, _nothing, is_reading=lambda _op: True),
-    Lock: Operation(file_locks.apply, _ino, is_reading=_is_shared),
-    UnlockHosts: Operation(file_locks.unlock_hosts, _nothing),
-    ReserveInos: Operation(namespace.reserve, _nothing, is_answer=_has_number),
+    SetExempt: _on_inode(annexes.set_exempt, _never),
+    # The leader removes the invisible inodes from `more`.
+    Acquire: _on_inode(leases.acquire, _always, claims=lambda op: (op.ino, *op.more)),
+    # It affects only the session's own leases.
+    Release: Operation(
+        leases.release, _nothing, reaches=_nothing, tenants=_always, is_reading=_always
+    ),
+    Lock: Operation(
+        file_locks.apply, _ino, reaches=_ino, tenants=lambda op: not op.host, is_reading=_is_shared
+    ),
+    # It skips the locks on other volumes' inodes.
+    UnlockHosts: Operation(file_locks.unlock_hosts, _nothing, reaches=_nothing, tenants=_never),
+    ReserveInos: Operation(
+        namespace.reserve, _nothing, reaches=_nothing, tenants=_always, is_answer=_has_number
+    ),
+    Refusal: Operation(_refuse, _nothing, reaches=_nothing, tenants=_never),
 }

@@ -205,6 +205,8 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """The sequence number below which replies kept for the client's retries are discarded."""
     revocations: Annotated[int, levels.Since(6)] = 0
     """How often leases were taken without the client's answer; see `RevokeLeases`."""
+    reserved: Annotated[tuple[tuple[int, int], ...], levels.Since(levels.VOLUMES)] = ()
+    """The first and the end of each range of reserved inode numbers; see `reservations`."""
 
 
 class Holder(msgspec.Struct, frozen=True, array_like=True):
@@ -422,6 +424,8 @@ class State(msgspec.Struct, array_like=True, kw_only=True):
     """
     key_floor: Annotated[int, levels.Since(2)] = 0
     """The oldest volume encryption key version that new extents may be encrypted with."""
+    unrecorded: Annotated[int, levels.Since(levels.VOLUMES)] = 0
+    """The last serial from before reservations were recorded; 0 until they are."""
 
 
 class Codec(Generic[RecordT]):

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from cfs.core.api.meta import (
     OpResult,
+    ReserveInos,
 )
 from cfs.core.errors import (
     CfsError,
@@ -41,6 +42,7 @@ from cfs.core.meta import (
     keys,
     leases,
     receipts,
+    reservations,
 )
 from cfs.core.meta.commands import (
     ClientOp,
@@ -82,6 +84,15 @@ def answer(kv: Reader, session: int, seq: int) -> OpResult | None:
 
 def run(draft: Draft, command: ClientOps) -> list[OpResult]:
     """Apply a client session's batch of operations, committing each one's changes separately."""
+    if command.volume is not None:
+        reservations.begin(draft)
+    draft.volume = command.volume
+    results = _run(draft, command)
+    draft.volume = None
+    return results
+
+
+def _run(draft: Draft, command: ClientOps) -> list[OpResult]:
     session = find(draft, command.session)
     if session is None or not session.open:
         error = SessionExpired(f"session {command.session} is not open in this shard").to_wire()
@@ -116,10 +127,11 @@ def run(draft: Draft, command: ClientOps) -> list[OpResult]:
         broken = broken or result.error is not None
         applied = max(applied, seq)
     acked = max(session.acked, min(command.acked, applied + 1), applied + 1 - ANSWERS_MAX)
-    for seq in range(session.acked, acked):
-        draft.delete(keys.answer(command.session, seq))
-    after = replace(session, applied=applied, acked=acked)
-    if after != session:
+    _delete_answers(draft, command.session, session.acked, acked)
+    if (applied, acked) != (session.applied, session.acked):
+        if any(type(op) is ReserveInos for op in command.ops):
+            session = find(draft, command.session) or session
+        after = replace(session, applied=applied, acked=acked)
         draft.put(keys.session(command.session), SESSION.encode(after, draft.state.epoch))
         draft.commit(changed=False)
     return results
@@ -203,10 +215,20 @@ def forget(draft: Draft, command: ForgetSession) -> Done:
     session = find(draft, command.session)
     if session is None or session.open or session.applied > command.answered:
         return Done()
-    for seq in range(session.acked, session.applied + 1):
-        draft.delete(keys.answer(command.session, seq))
+    _delete_answers(draft, command.session, session.acked, session.applied + 1)
     draft.delete(keys.session(command.session))
     return Done()
+
+
+def _delete_answers(draft: Draft, session: int, first: int, stop: int) -> None:
+    """Delete the replies `[first, stop)`. A client can skip any amount of numbers."""
+    if stop - first <= ANSWERS_MAX:
+        doomed = [keys.answer(session, seq) for seq in range(first, stop)]
+    else:
+        stored = draft.scan(keys.answer(session, first), keys.answer(session, stop))
+        doomed = [key for key, _ in stored]
+    for key in doomed:
+        draft.delete(key)
 
 
 def _apply(draft: Draft, session: int, seq: int, op: ClientOp) -> OpResult:

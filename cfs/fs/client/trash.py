@@ -41,6 +41,7 @@ from functools import partial
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api.meta import Attr
@@ -455,6 +456,7 @@ class Trash:
         if self._router.level() < levels.SHARD_INDEXES:
             raise FsError(errno.ENODATA)
         await self._wait_for_removals(self._deadline())
+        request = replace(request, volume=await self.volume())
         reply: FindTrashReply = await self._router.call(
             group_of(ShardId(request.shard)), META_FIND_TRASH, request, deadline=self._deadline()
         )
@@ -466,13 +468,22 @@ class Trash:
         self, shard: int, stamp: int, ino: int, limit: int, *, newest_first: bool = False
     ) -> ListTrashReply:
         await self._wait_for_removals(self._deadline())
-        reply: ListTrashReply = await self._router.call(
-            group_of(ShardId(shard)),
-            META_TRASH,
-            ListTrash(shard=shard, stamp=stamp, ino=ino, limit=limit, newest_first=newest_first),
-            deadline=self._deadline(),
+        request = ListTrash(
+            shard=shard,
+            stamp=stamp,
+            ino=ino,
+            limit=limit,
+            newest_first=newest_first,
+            volume=await self.volume(),
         )
-        return reply
+        group, deadline = group_of(ShardId(shard)), self._deadline()
+        while True:
+            reply: ListTrashReply = await self._router.call(
+                group, META_TRASH, request, deadline=deadline
+            )
+            if not reply.stamp:
+                return reply
+            request = replace(request, stamp=reply.stamp, ino=0)  # past other volumes' entries
 
 
 class _Entries:

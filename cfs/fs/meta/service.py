@@ -75,6 +75,7 @@ from cfs.core.api.snapshots import (
 )
 from cfs.core.api.sorted_names import SortedNames
 from cfs.core.api.trash import FindTrash, ListTrash, PurgeTrash
+from cfs.core.api.volumes import WHOLE_CLUSTER
 from cfs.core.errors import Malformed, Refused, Retryable, Unavailable
 from cfs.core.ids import ROOT_GROUP, GroupId, Ino, ShardId, group_of, shard_of, shard_of_group
 from cfs.core.kv import Reader
@@ -99,6 +100,7 @@ from cfs.fs.meta.shard import (
     access_times,
     backups,
     changes,
+    confinement,
     layouts,
     lookups,
     snapshot_view,
@@ -143,7 +145,7 @@ class MetaService:
         expiry_clock: WallClock | None = None,
         level: Callable[[], int] = lambda: levels.OLDEST,
         lock_grace_s: Callable[[], float] = lambda: LOCK_GRACE_S,
-        belongs: Belongs = lambda _session, _role, _name: True,
+        belongs: Belongs = lambda _session, _peer: True,
         is_full: Callable[[Group], bool] = lambda _group: False,
         admit: Callable[[Group], Awaitable[None]] | None = None,
         is_held: Callable[[], bool] = lambda: False,
@@ -163,7 +165,7 @@ class MetaService:
         self._name_indexes = NameIndexes(is_full)
         self._admit = admit
         self._is_held = is_held
-        self._mutations = Mutations(self.transactions, is_full)
+        self._mutations = Mutations(self.transactions, is_full, shard_count)
         self._shard_count = shard_count
         self._level = level
         self._lock_grace_s = lock_grace_s
@@ -180,7 +182,7 @@ class MetaService:
         self._shard_leaders: dict[int, tuple[ShardLeader, trio.CancelScope]] = {}
         self._losses = ClientLosses()
         self._wake = trio.Event()
-        self.handlers = self._handlers()
+        self.handlers = confinement.confine(self._handlers(), self.shard_leader, belongs)
 
     def _handlers(self) -> Mapping[str, Handler]:
         return {
@@ -309,10 +311,13 @@ class MetaService:
 
     def _lookup(self, context: Context, request: meta.Lookup, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
+        volume = confinement.volume_of(leader, context.peer)
         if request.snapshot:
-            return leader.serve_read(functools.partial(snapshot_view.lookup, leader.group, request))
+            return leader.serve_read(
+                functools.partial(snapshot_view.lookup, leader.group, request, volume)
+            )
         session = _session(leader, request.session, context)
-        now = functools.partial(lookups.lookup, leader, session, request)
+        now = functools.partial(lookups.lookup, leader, session, request, volume)
         if request.following <= 0:
             return leader.serve_read(now)
 
@@ -345,12 +350,15 @@ class MetaService:
 
     def _readdir(self, context: Context, request: meta.ReadDir, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
+        volume = confinement.volume_of(leader, context.peer)
         if request.snapshot:
             return leader.serve_read(
-                functools.partial(snapshot_view.listing, leader.group, request)
+                functools.partial(snapshot_view.listing, leader.group, request, volume)
             )
         session = _session(leader, request.session, context)
-        return leader.serve_read(functools.partial(lookups.listing, leader, session, request))
+        return leader.serve_read(
+            functools.partial(lookups.listing, leader, session, request, volume)
+        )
 
     def _sorted_names(self, context: Context, request: SortedNames, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
@@ -390,14 +398,18 @@ class MetaService:
         leader = self.shard_leader(request.shard)
         return leader.serve_read(functools.partial(xattrs.value, leader, request))
 
-    def _listxattr(self, _context: Context, request: meta.ListXattr, _payload: Any) -> Any:
+    def _listxattr(self, context: Context, request: meta.ListXattr, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
-        return leader.serve_read(functools.partial(xattrs.names, leader, request))
+        volume = confinement.volume_of(leader, context.peer)
+        return leader.serve_read(functools.partial(xattrs.names, leader, request, volume))
 
-    def _statfs(self, _context: Context, request: meta.StatFs, _payload: Any) -> Any:
+    def _statfs(self, context: Context, request: meta.StatFs, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
 
         def now() -> meta.StatFsReply:
+            if confinement.volume_of(leader, context.peer) is not None:
+                at = leader.group.applied  # clients get their totals from the root leader
+                return meta.StatFsReply(inodes=0, logical_bytes=0, inline_bytes=0, at=at)
             totals = read.totals(leader.group.state)
             return meta.StatFsReply(
                 inodes=totals.inodes,
@@ -414,9 +426,11 @@ class MetaService:
         leader = self.shard_leader(request.shard)
         return leader.serve_read(lambda: changes.page(leader.group.state, request))
 
-    def _limits(self, _context: Context, request: GetLimits, _payload: Any) -> Any:
+    def _limits(self, context: Context, request: GetLimits, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
-        return leader.serve_read(leader.quota_shares.limited)
+        is_confined = confinement.volume_of(leader, context.peer) is not None
+        scope = context.peer.scope if is_confined else WHOLE_CLUSTER
+        return leader.serve_read(functools.partial(leader.quota_shares.limited, scope))
 
     def _receipt(self, _context: Context, request: GetReceipt, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
@@ -424,7 +438,7 @@ class MetaService:
             lambda: Receipt(exists=receipts.exists(leader.group.state, request.request_id))
         )
 
-    def _getlock(self, _context: Context, request: meta.GetLock, _payload: Any) -> Any:
+    def _getlock(self, context: Context, request: meta.GetLock, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
 
         def now() -> meta.GetLockReply:
@@ -435,6 +449,9 @@ class MetaService:
             if holder is not None:
                 record = read.session(state, holder.session)
                 name = record.name if record is not None else ""
+                if context.peer.scope.tenant:  # it knows only the members of its own volume
+                    other = leader.table.sessions.get(holder.session)
+                    name = name if other and other.peer.scope == context.peer.scope else ""
                 holder = msgspec.structs.replace(holder, name=name)
             return meta.GetLockReply(at=leader.group.applied, holder=holder)
 
@@ -447,7 +464,8 @@ class MetaService:
         leader.table.require_session(request.session, context.peer)
         if request.kind == meta.LockKind.WRITE and not (request.host or request.leave):
             leader.turns.note_writer(request.session, request.ino, wants_turn=True)
-        return await leader.locks.wait(request)
+        scope = context.peer.scope
+        return await leader.locks.wait(request, scope.volume if scope.tenant else None)
 
     def _lockgraph(self, _context: Context, request: LockGraph, _payload: Any) -> LockGraphReply:
         return self.shard_leader(ROOT_SHARD).deadlock_detector.report(request)
@@ -462,7 +480,8 @@ class MetaService:
     async def _session(
         self, context: Context, request: meta.OpenSession, _payload: Any
     ) -> meta.OpenSessionReply:
-        return await self.shard_leader(request.shard).open_session(context.peer, request)
+        leader, peer = self.shard_leader(request.shard), context.peer
+        return await leader.open_session(peer, request, confinement.volume_of(leader, peer))
 
     def _renew(self, context: Context, request: meta.Renew, _payload: Any) -> meta.RenewReply:
         not_here: list[int] = []
@@ -471,7 +490,7 @@ class MetaService:
         has_trash = False
         if request.losses is not None:
             self._losses.note(context.peer.name, request.losses)
-        for shard in request.shards:
+        for shard in dict.fromkeys(request.shards):
             entry = self._shard_leaders.get(shard)
             if entry is None or not entry[0].group.readable():
                 not_here.append(shard)
@@ -499,11 +518,15 @@ class MetaService:
         await leader.group.read_barrier()
         return contended(leader, request.limit)
 
-    async def _changed(self, _context: Context, request: GetChanged, _payload: Any) -> Any:
-        return changed_inodes.changed(await self._settled_state(request.shard), request)
+    async def _changed(self, context: Context, request: GetChanged, _payload: Any) -> Any:
+        state = await self._settled_state(request.shard)
+        volume = confinement.volume_of(self.shard_leader(request.shard), context.peer)
+        return changed_inodes.changed(state, request, volume)
 
-    async def _names(self, _context: Context, request: FindNames, _payload: Any) -> Any:
-        return changed_inodes.find_names(await self._settled_state(request.shard), request)
+    async def _names(self, context: Context, request: FindNames, _payload: Any) -> Any:
+        state = await self._settled_state(request.shard)
+        volume = confinement.volume_of(self.shard_leader(request.shard), context.peer)
+        return changed_inodes.find_names(state, request, volume)
 
     def _compare_entries(self, context: Context, request: CompareEntries, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
@@ -555,8 +578,9 @@ class MetaService:
     def _trash(self, _context: Context, request: ListTrash, _payload: Any) -> Any:
         return trash.page(self.shard_leader(request.shard), request)
 
-    def _find_trash(self, _context: Context, request: FindTrash, _payload: Any) -> Any:
-        return trash.find(self.shard_leader(request.shard), request)
+    def _find_trash(self, context: Context, request: FindTrash, _payload: Any) -> Any:
+        tells_total = not context.peer.scope.tenant
+        return trash.find(self.shard_leader(request.shard), request, tells_total=tells_total)
 
     async def _purge(self, _context: Context, request: PurgeTrash, _payload: Any) -> meta.Empty:
         leader = self.shard_leader(request.shard)

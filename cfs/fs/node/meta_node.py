@@ -116,12 +116,12 @@ class MetaNode:
             expiry_clock=process.time.earliest,
             level=lambda: process.view.map.level,
             lock_grace_s=lambda: process.view.lock_grace_s,
-            belongs=self._numbers.belongs,
+            belongs=self._belongs,
             is_full=self.host.disk_space.is_full,
             admit=self.host.catch_up.admit,
             is_held=lambda: process.view.map.held,
         )
-        self.journals = JournalService(self.host, self.service.shard_leader, self._numbers.belongs)
+        self.journals = JournalService(self.host, self.service.shard_leader, self._belongs)
         self.leaders = Leaders(
             node=node,
             pool=process.pool,
@@ -132,6 +132,9 @@ class MetaNode:
         self._links = SiteLinks(process.directory, lambda: self.root_server.vault)
         self.root_server = self._root_office(uploader)
         self.leaders.serve(self.root_server.handlers)
+
+    def _belongs(self, session: int, peer: Peer) -> bool:
+        return self._numbers.belongs(session, str(peer.role), peer.name, proven=peer.scope.tenant)
 
     def _is_disk_full(self) -> bool:
         return bool(self.host.disk_space.full_reason)

@@ -163,6 +163,7 @@ class RootServer:
             session_key=runtime.node_directory.session_key(),
             avoid_leaders=cluster.avoid_leaders,
             record=cluster.audit.record,
+            used=self.namespace.quotas.used,
         )
         return Feature(commands=service.table, handlers=service.handlers)
 

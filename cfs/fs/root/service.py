@@ -10,7 +10,8 @@ barrier or on proposals.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -34,11 +35,12 @@ from cfs.core.api.methods import (
     ROOT_STATUS,
     ROOT_WEB,
 )
+from cfs.core.api.quota import VOLUME, Domain
 from cfs.core.api.secret_holders import S3_KEYS, SMB_SECRETS
-from cfs.core.api.volumes import WHOLE_CLUSTER, Scope
+from cfs.core.api.volumes import DEFAULT_NAME, WHOLE_CLUSTER, Scope
 from cfs.core.data.chunking import volume_seed
-from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
-from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO
+from cfs.core.errors import DeadlineExceeded, Malformed, NotFound, Refused, Retryable, Unavailable
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO, volume_of_segment
 from cfs.core.levels import GATEWAY_DOMAINS
 from cfs.core.place import domains
 from cfs.core.root import commands, records, volumes
@@ -52,7 +54,7 @@ from cfs.fs.root.access.gateways import REGISTRY
 from cfs.fs.root.access.nfs import EXPORTS
 from cfs.fs.root.access.s3 import read_access
 from cfs.fs.root.access.smb import SMB
-from cfs.fs.root.cluster.health import skew
+from cfs.fs.root.cluster.health import audiences, skew
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.cluster.keys import admission, web_names
@@ -77,6 +79,9 @@ _WAITING_MAX = 100
 
 MOVE_S = 10.0
 """How long the leader tries to store and audit a node's new address."""
+USAGE_S = 2.0
+"""How long a tenant's status waits for the usage of its volume."""
+Used = Callable[[Sequence[Domain]], Awaitable[Mapping[Domain, tuple[int, int, int]]]]
 Number = Callable[[int, str, str], int]
 """Callback that derives a client session id from a counter and the client's role and name.
 
@@ -106,11 +111,13 @@ class RootService:
         session_key: bytes = b"",
         avoid_leaders: Callable[[], tuple[int, ...]] = tuple,
         record: Callable[[audit.Action], Awaitable[None]] | None = None,
+        used: Used | None = None,
     ) -> None:
         """Build the dispatch table of the cluster-control RPCs.
 
         `repairer` returns the storage node that is repairing a segment, or 0. `session_key` derives
-        session numbers, and is sent to new metadata nodes. `record` writes to the audit log.
+        session numbers, and is sent to new metadata nodes. `record` writes to the audit log. `used`
+        is `Quotas.used`.
         """
         self._session_key = session_key
         self._replica = replica
@@ -118,6 +125,7 @@ class RootService:
         self._avoid_leaders = avoid_leaders
         self._number = number
         self._audit = record
+        self._used = used
         self._moving = trio.Lock()
         self._view = view
         self._history = MapHistory(view.map)
@@ -144,12 +152,13 @@ class RootService:
             **handles(ROOT_FINDINGS, self._findings),
         }
 
-    def _map(self, _context: Context, request: root.GetMap, _payload: Any) -> root.GetMapReply:
+    def _map(self, context: Context, request: root.GetMap, _payload: Any) -> root.GetMapReply:
         self._replica.sync()
         repairer = 0
         if request.repairing:
             self._replica.require()
-            repairer = self._repairer(request.repairing)
+            if context.peer.scope.covers(volume_of_segment(request.repairing)):
+                repairer = self._repairer(request.repairing)
         delta = self._history.since(request.have_epoch) if request.accepts_delta else None
         return root.GetMapReply(
             map=self._view.map if delta is None and self._view.epoch > request.have_epoch else None,
@@ -439,16 +448,38 @@ class RootService:
         return reply
 
     async def _status(
-        self, _context: Context, _request: root.GetStatus, _payload: Any
+        self, context: Context, _request: root.GetStatus, _payload: Any
     ) -> root.Status:
-        await self._replica.read()
-        return await self._status_builder.build()
+        state, scope = await self._replica.read(), context.peer.scope
+        status = await self._status_builder.build()
+        if scope.tenant:
+            volume = volumes.find(state, scope.volume)
+            name = volume.name if volume else "(removed)" if scope.volume else DEFAULT_NAME
+            size, inodes = await self._usage_of(scope.volume, status.health)
+            return audiences.for_tenant(status, name, logical_bytes=size, inodes=inodes)
+        if scope.volume == ALL_VOLUMES or not status.map.volume_epoch:
+            return status
+        return audiences.for_default_volume(status, self._status_builder.problems)
+
+    async def _usage_of(self, volume: int, health: str) -> tuple[int, int]:
+        """Return a volume's bytes and inodes; zeros if they are not counted, or cannot be read."""
+        domain = Domain(VOLUME, volume)
+        if self._used is not None and volume != DEFAULT_VOLUME and health != "down":
+            with trio.move_on_after(USAGE_S), suppress(Retryable, DeadlineExceeded):
+                return (await self._used([domain]))[domain][:2]
+        return 0, 0
 
     def _space(
-        self, _context: Context, _request: meta.Empty, _payload: Any
+        self, context: Context, _request: meta.Empty, _payload: Any
     ) -> root.FreeSpace | Awaitable[root.FreeSpace]:
         self._replica.require()
+        if context.peer.scope.tenant:
+            return self._space_for_tenant()
         return self._status_builder.cached_space() or self._status_builder.space()
+
+    async def _space_for_tenant(self) -> root.FreeSpace:
+        builder = self._status_builder
+        return audiences.space_for_tenant(builder.cached_space() or await builder.space())
 
     async def _findings(
         self, _context: Context, request: scrub.ReportFindings, _payload: Any

@@ -136,6 +136,9 @@ async def _require_support(process: Process) -> None:
     """
     if process.member.role not in BY_NAME["root.rollout"].callers:
         raise Refused(f"a {process.member.role} takes no part in rollouts: upgrade it by hand")
+    subject = getattr(process.transport, "subject", None)
+    if subject is not None and subject.scope.tenant:
+        raise Refused("a tenant takes no part in rollouts: upgrade it by hand")
     if process.view.map.level >= levels.ROLLOUTS:
         return
     status = await process.leader.call(ROOT_STATUS, GetStatus(), timeout_s=CALL_S)

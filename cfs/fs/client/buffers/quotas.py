@@ -25,7 +25,9 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Lease
 from cfs.core.api.methods import META_LIMITS, ROOT_QUOTA
 from cfs.core.api.quota import (
+    EVERY_TREE,
     GROUP,
+    TREE,
     UNLIMITED,
     USER,
     VOLUME,
@@ -112,6 +114,8 @@ class Quotas:
         cached = self._cached_limits.get(shard)
         if cached is None or cached[0] < version or version < 0:
             return None
+        if EVERY_TREE in cached[1] and any(domain.kind == TREE for domain in domains):
+            return True
         return not cached[1].isdisjoint(domains)
 
     async def fetch_limits(self, shard: int, deadline: float) -> None:

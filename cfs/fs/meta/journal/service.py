@@ -16,8 +16,8 @@ from cfs.core.api.journal import Collect, Collected, JournalRecord, RecordKept, 
 from cfs.core.api.meta import Empty
 from cfs.core.api.methods import META_COLLECT, META_JOURNAL, META_REPLAY
 from cfs.core.errors import Unavailable
-from cfs.core.ids import GroupId, Ino, group_of, shard_of, shard_of_group
-from cfs.core.meta import journal, read
+from cfs.core.ids import ALL_VOLUMES, GroupId, Ino, group_of, shard_of, shard_of_group
+from cfs.core.meta import journal, read, volumes
 from cfs.fs.meta.leases.leases import not_owned
 from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.shard.leader import Belongs, ShardLeader
@@ -87,6 +87,11 @@ class JournalService:
         if group.level < levels.JOURNALS or group.doubtful or record.at > group.last_index:
             raise Unavailable(f"this replica of shard {shard} is behind: commit")
         session = record.journal.session
+        if not self._belongs(session, peer):
+            raise not_owned(session, peer)
+        # A record takes effect only under its session's WRITE lease, which confines its inode.
+        if peer.scope.volume != ALL_VOLUMES:
+            volumes.check_extents(peer.scope.volume, record.commit.extents)
         voters: tuple[int, ...] = ()
         if group.is_leader:
             leader = self._leader_of(shard)
@@ -95,8 +100,7 @@ class JournalService:
                 raise Unavailable(f"shard {shard} accepts no record of this journal now: commit")
             voters = group.config.voters
         else:
-            belongs = self._belongs(session, str(peer.role), peer.name)
-            owner = read.session(group.state, session) if belongs else None
+            owner = read.session(group.state, session)
             if owner is None or owner.name != peer.name:
                 raise not_owned(session, peer)
         group.journals.add(record, peer.name)

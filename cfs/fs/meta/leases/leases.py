@@ -83,7 +83,7 @@ class Session:
         Raises Refused for another member.
         """
         if peer is not self.peer:
-            if (peer.role, peer.name) != self.owner:
+            if (peer.role, peer.name) != self.owner or peer.scope != self.peer.scope:
                 raise not_owned(self.session, peer)
             self.peer = peer
 

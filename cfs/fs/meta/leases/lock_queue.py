@@ -21,6 +21,7 @@ from __future__ import annotations
 import errno
 import itertools
 from bisect import insort
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
@@ -52,6 +53,8 @@ POSITION_TTL_S = 3.0
 """How long a lock waiter keeps its queue position after its last poll."""
 WAITERS_MAX = 16_384
 """Limit on lock waiters per shard; further ones get ENOLCK."""
+TENANT_WAITERS_MAX = 2048
+"""The part of that limit which the tenants of one volume can take."""
 GRAPH_MAX = 10_000
 """Maximum number of lock owners visited in one deadlock search."""
 
@@ -76,9 +79,12 @@ class Waiter:
         "since",
         "start",
         "ticket",
+        "volume",
     )
 
-    def __init__(self, request: LockWait, now: float) -> None:
+    def __init__(self, request: LockWait, now: float, volume: int | None = None) -> None:
+        self.volume = volume
+        """The volume of the waiter, if it is a tenant."""
         self.session = request.session
         self.ticket = request.ticket
         self.owner = request.owner
@@ -138,12 +144,13 @@ class LockQueue:
         self._queues: dict[int, list[Waiter]] = {}
         self._by_owner: dict[Key, list[Waiter]] = {}
         self._count = 0
+        self._by_volume: Counter[int | None] = Counter()
         self._sweep_at = 0.0
 
     # --- waiting
 
-    async def wait(self, request: LockWait) -> LockWaitReply:
-        """Wait in the queue for a file lock (`meta.lockwait`).
+    async def wait(self, request: LockWait, volume: int | None = None) -> LockWaitReply:
+        """Wait in the queue for a file lock (`meta.lockwait`); `volume` is that of a tenant.
 
         If the wait is cancelled, the queue position expires later.
         """
@@ -158,7 +165,7 @@ class LockQueue:
                 self.changed(waiter.ino)
             return LockWaitReply(granted=False)
         if waiter is None:
-            waiter = self._enqueue(request)
+            waiter = self._enqueue(request, volume)
         waiter.asking += 1
         try:
             granted = await self._wait_turn(waiter, trio.current_time() + LONG_POLL_S)
@@ -329,12 +336,17 @@ class LockQueue:
                 return waiter
         return None
 
-    def _enqueue(self, request: LockWait) -> Waiter:
+    def _enqueue(self, request: LockWait, volume: int | None) -> Waiter:
         if self._count >= WAITERS_MAX:
             self.sweep()
         if self._count >= WAITERS_MAX:
             raise FsError(errno.ENOLCK, f"{WAITERS_MAX} requests wait for locks already")
-        waiter = Waiter(request, trio.current_time())
+        if volume is not None and self._by_volume[volume] >= TENANT_WAITERS_MAX:
+            raise FsError(
+                errno.ENOLCK, f"{TENANT_WAITERS_MAX} requests of the volume wait for locks"
+            )
+        waiter = Waiter(request, trio.current_time(), volume)
+        self._by_volume[volume] += 1
         insort(self._queues.setdefault(waiter.ino, []), waiter, key=lambda w: w.since)
         self._by_owner.setdefault(waiter.key, []).append(waiter)
         self._count += 1
@@ -352,6 +364,7 @@ class LockQueue:
         if not own:
             del self._by_owner[waiter.key]
         self._count -= 1
+        self._by_volume[waiter.volume] -= 1
 
     def _holders(self, waiter: Waiter) -> Iterator[LockHolder]:
         return read.conflicting_locks(

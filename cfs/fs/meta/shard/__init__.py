@@ -3,6 +3,8 @@
 leader         lease handling around the replicated state machine
 mutation       executes a client's numbered operations
 readers        restricts read-only clients and secondary sites
+confinement    confines requests to the caller's volume
+confined_operations  does the same for mutations
 tentative      withdraws the optional operations of a request that would have to wait
 lookups        looks up and lists directory entries
 layouts        reads file extents

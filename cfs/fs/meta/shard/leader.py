@@ -28,6 +28,7 @@ from typing import Any, TypeVar
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import meta
@@ -44,7 +45,7 @@ from cfs.core.errors import (
     Unavailable,
 )
 from cfs.core.ids import ShardId, serial_start
-from cfs.core.meta import commands, keys, mirror, quota, read
+from cfs.core.meta import commands, keys, mirror, quota, read, reservations, visibility
 from cfs.core.meta.intents import Phase
 from cfs.core.meta.records import STATE
 from cfs.core.meta.trash import is_enabled
@@ -67,6 +68,7 @@ from cfs.fs.meta.shard.spreader import Spreader
 from cfs.net.accounts import BOUNDS
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
+from cfs.net.rpc import Peer
 from cfs.net.tasks import try_start
 from cfs.net.workers import Worker
 
@@ -82,12 +84,14 @@ It is longer than a busy client takes from lookup to use.
 LINGERING_MAX = 4096
 FORGOTTEN_PER_ENTRY = 16
 """The number of session records, each with its last replies, that one log entry deletes."""
+HELD_AT_ONCE = 4096
+"""The number of reasserted leases that are checked before other requests get their turn."""
 FREE_S = 0.05
 """How long a request waits for best-effort lease recalls before skipping contended inodes."""
 
 Resolve = Callable[[bytes, int, int], Awaitable[None]]
-Belongs = Callable[[int, str, str], bool]
-"""Checks whether a client session number may belong to the member with this role and name."""
+Belongs = Callable[[int, Peer], bool]
+"""Checks whether a client session number may belong to a member."""
 
 
 class MustWaitError(Exception):
@@ -121,7 +125,7 @@ class ShardLeader:
         clock: WallClock,
         expiry_clock: WallClock,
         resolve: Resolve,
-        belongs: Belongs = lambda _session, _role, _name: True,
+        belongs: Belongs = lambda _session, _peer: True,
         level: Callable[[], int] = lambda: levels.OLDEST,
         lock_grace_s: Callable[[], float] = lambda: LOCK_GRACE_S,
     ) -> None:
@@ -139,10 +143,10 @@ class ShardLeader:
             table=self.table,
             propose=self.propose,
             on_unpinned=self.wake_reaper,
-            level=lambda: max(level(), group.level),
+            level=lambda: self.level,
             lock_grace_s=lock_grace_s,
         )
-        self.turns = Turns(lambda: max(level(), group.level) >= levels.TURNS)
+        self.turns = Turns(lambda: self.level >= levels.TURNS)
         self.entry_history = EntryHistory(self.turns.is_shared)
         self.recalls = Recalls(
             shard=shard,
@@ -179,6 +183,8 @@ class ShardLeader:
         self.driven = 0
         """The count of transactions started in this term, which makes their ids unique."""
         self.unlocked: dict[bytes, trio.Event] = {}
+        self.numbers_paid_at: dict[int, float] = {}
+        """By volume, the time until which its tenants have used up their rate of inode numbers."""
         self._session_sweep = SessionSweep()
         self._clock, self._expiry_clock = clock, expiry_clock
         self._level = level
@@ -188,6 +194,11 @@ class ShardLeader:
         group.stopped = self.recalls.extend_deadlines
         group.replayed = self.replayer.replayed
         self._adopt()
+
+    @property
+    def level(self) -> int:
+        """The highest feature level that the shard or the cluster is known to have."""
+        return max(self._level(), self.group.level)
 
     def _adopt(self) -> None:
         """Load orphans, sessions and prepared transactions from the replicated state."""
@@ -516,14 +527,18 @@ class ShardLeader:
 
     # --- sessions
 
-    async def open_session(self, peer: Any, request: meta.OpenSession) -> meta.OpenSessionReply:
+    async def open_session(
+        self, peer: Any, request: meta.OpenSession, volume: int | None = None
+    ) -> meta.OpenSessionReply:
         """Open a client session, or let it reclaim its leases from this new shard leader.
 
-        See `meta.OpenSession`. Raises SessionExpired, Refused.
+        With `volume`, it gets no lease on another volume's inode. See `meta.OpenSession`.
+        Raises SessionExpired, Refused.
         """
         await self.group.read_barrier()
         table, session = self.table, request.session
         self.check_owner(session, peer)
+        visible = request.held if volume is None else await self._visible(request, volume)
         await self._conclude_revocations(session)
         status = read.session(self.group.state, session)
         is_open = status is not None and status.open
@@ -541,11 +556,11 @@ class ShardLeader:
             self._check_count(peer)
         if not is_open:
             await self.propose(commands.OpenSession(session=session, name=peer.name))
-        entry = self._register(peer, request, informed=informed)
+        entry = self._register(peer, replace(request, held=visible), informed=informed)
         state = self.group.state
         lost: list[int] = []
         for held in request.held:
-            if read.write_lease(state, held.ino) == session:
+            if 0 < held.ino < visibility.INO_END and read.write_lease(state, held.ino) == session:
                 continue
             if held.modes & Lease.WRITE or (held.modes & Lease.READ and held.ino not in entry.read):
                 lost.append(held.ino)
@@ -559,6 +574,20 @@ class ShardLeader:
             trash=is_enabled(state),
             revocations=revocations,
         )
+
+    async def _visible(self, request: meta.OpenSession, volume: int) -> tuple[Held, ...]:
+        """Return the reasserted leases on inodes of a volume, or on reserved numbers."""
+        visible: list[Held] = []
+        for count, held in enumerate(request.held, 1):
+            state = self.group.state
+            found = visibility.volume_of(state, held.ino)
+            if found == volume or (
+                found is None and reservations.covers(state, request.session, volume, held.ino)
+            ):
+                visible.append(held)
+            if not count % HELD_AT_ONCE:
+                await trio.lowlevel.checkpoint()
+        return tuple(visible)
 
     def _register(self, peer: Any, request: meta.OpenSession, *, informed: bool) -> Session:
         """Record a session's leases; only its pins count unless it knows of all revocations."""
@@ -597,7 +626,7 @@ class ShardLeader:
             return
         record = read.session(self.group.state, session)
         opened_by_another = record is not None and record.name != peer.name
-        if opened_by_another or not self._belongs(session, str(peer.role), peer.name):
+        if opened_by_another or not self._belongs(session, peer):
             raise not_owned(session, peer)
 
     def _check_count(self, peer: Any) -> None:
@@ -608,6 +637,13 @@ class ShardLeader:
                 f"{peer.role} {peer.name} has {count} sessions open, the limit for one "
                 "member: stop some of its mounts and programs, or wait a minute"
             )
+        if peer.scope.tenant:
+            count = sum(entry.peer.scope == peer.scope for entry in self.table.sessions.values())
+            if count >= BOUNDS.volume_sessions:
+                raise Refused(
+                    f"the volume of {peer.name} has {count} sessions open, the limit for one "
+                    "volume: stop some of its mounts and programs, or wait a minute"
+                )
 
     def renew(self, session: int, peer: Any, drop: Iterable[Held], *, restarts: bool) -> bool:
         """Renew a client session; return False if it must be opened first. Raises Refused."""

@@ -15,23 +15,28 @@ from cfs.core.api import meta
 from cfs.core.api.layout import Layouts
 from cfs.core.api.meta import Lease
 from cfs.core.errors import FsError
-from cfs.core.meta import read
+from cfs.core.ids import ROOT_INO
+from cfs.core.meta import read, visibility
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.shard import layouts, snapshot_view
 from cfs.fs.meta.shard.leader import MustWaitError, ShardLeader
 
 
-def lookup(leader: ShardLeader, session: Session | None, request: meta.Lookup) -> meta.LookupReply:
-    """Look up one entry. Raises MustWaitError, and as `read.lookup`."""
-    state = leader.group.state
+def lookup(
+    leader: ShardLeader, session: Session | None, request: meta.Lookup, volume: int | None
+) -> meta.LookupReply:
+    """Look up one entry for a caller that is confined to `volume`, if any.
+
+    Raises MustWaitError, and as `read.lookup`.
+    """
     if request.committed:
-        entry = read.lookup(state, request.parent, request.name)
+        entry = _lookup(leader, request, volume)
         return meta.LookupReply(at=leader.group.applied, entry=entry, directory_lease=0, lease=0)
     if lock := leader.locked((request.parent, request.name)):
         raise MustWaitError(lock=lock)
     reader = request.on_behalf or request.session
     leader.check_readable(reader, (request.parent,), in_doubt=False)
-    entry = read.lookup(state, request.parent, request.name)
+    entry = _lookup(leader, request, volume)
     modes = Lease.READ if request.lease else Lease.NONE
     lease, layout = 0, None
     if entry is not None and entry.attr is not None:
@@ -51,8 +56,13 @@ def lookup(leader: ShardLeader, session: Session | None, request: meta.Lookup) -
         directory_lease=leader.grant(session, request.parent, modes),
         lease=lease,
         layout=layout,
-        following=_leased(leader, session, request, entry) if request.following > 0 else (),
+        following=_leased(leader, session, request, entry, volume) if request.following > 0 else (),
     )
+
+
+def _lookup(leader: ShardLeader, request: meta.Lookup, volume: int | None) -> meta.Entry | None:
+    entry = read.lookup(leader.group.state, request.parent, request.name)
+    return entry and visibility.seen(entry, volume)
 
 
 async def free_following(leader: ShardLeader, request: meta.Lookup) -> None:
@@ -73,7 +83,11 @@ def _following(
 
 
 def _leased(
-    leader: ShardLeader, session: Session | None, request: meta.Lookup, entry: meta.Entry | None
+    leader: ShardLeader,
+    session: Session | None,
+    request: meta.Lookup,
+    entry: meta.Entry | None,
+    volume: int | None,
 ) -> tuple[meta.Entry, ...]:
     """Return those entries after `entry` on whose inodes the session gets a READ lease at once."""
 
@@ -86,12 +100,12 @@ def _leased(
 
     if entry is None or leader.locked(request.parent):
         return ()
-    entries = _following(leader, request, entry, plain=False)
+    entries = (visibility.seen(e, volume) for e in _following(leader, request, entry, plain=False))
     return tuple(e for e in entries if e.attr is not None and is_granted(e.ino))
 
 
 def listing(
-    leader: ShardLeader, session: Session | None, request: meta.ReadDir
+    leader: ShardLeader, session: Session | None, request: meta.ReadDir, volume: int | None
 ) -> meta.ReadDirReply:
     """Read one page of a directory. Raises MustWaitError, EAGAIN, and as `read.listing`."""
     state = leader.group.state
@@ -99,6 +113,8 @@ def listing(
     try:
         leader.check_readable(request.session, (request.ino,))
         entries, end = read.listing(state, request.ino, request.cookie, limit, plain=request.plain)
+        if request.ino == ROOT_INO:
+            entries = tuple(visibility.seen(entry, volume) for entry in entries)
         leader.check_readable(request.session, (e.ino for e in entries if e.attr is not None))
     except MustWaitError:
         if request.ahead:

@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 import trio
 
+from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.locking import BLANKET
 from cfs.core.api.meta import Lease, OpResult
@@ -30,7 +31,8 @@ from cfs.core.meta.xattrs import VALUE_BYTES_MAX
 from cfs.fs.meta.leases.latch import Key, ino_key, name_key
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group
-from cfs.fs.meta.shard import tentative
+from cfs.fs.meta.shard import confinement, tentative
+from cfs.fs.meta.shard.confined_operations import ConfinedOperations, check_request
 from cfs.fs.meta.shard.full_disk import needs_space
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.fs.meta.shard.readers import check_secondary
@@ -45,7 +47,13 @@ ATTEMPTS_MAX = 64
 class Mutations:
     """Executes clients' mutation requests (`meta.mutate`) in the shards that this node leads."""
 
-    def __init__(self, transactions: Transactions, is_full: Callable[[Group], bool]) -> None:
+    def __init__(
+        self,
+        transactions: Transactions,
+        is_full: Callable[[Group], bool],
+        shard_count: Callable[[], int],
+    ) -> None:
+        self._confined = ConfinedOperations(transactions, shard_count)
         self._is_full = is_full
         self._transactions = transactions
 
@@ -55,12 +63,16 @@ class Mutations:
         See `meta.Mutate`.
         """
         session = leader.table.require_session(request.session, peer)
+        check_request(request, peer.scope)
+        sent = request.ops
+        if confinement.volume_of(leader, peer) is not None:
+            request = await self._confined.admit(leader, peer.scope, request)
         await leader.quota_shares.ensure(self._transactions.call, request.ops)
         freezer = leader.freezer
         if freezer.epoch:
             await freezer.admitted(session.session, request)
         if mirror.is_secondary(leader.group.state):
-            check_secondary(request.ops)
+            check_secondary(sent)
         freezer.enter()
         try:
             return await self._run(leader, session, request)
@@ -96,7 +108,7 @@ class Mutations:
             else:
                 stop = start + 1
                 while stop < len(ops) and (
-                    request.chained or not (full or self._transactions.spans(leader, ops[stop]))
+                    request.chained or not (full or self._starts_entry(leader, ops[stop]))
                 ):
                     stop += 1
                 may_wait = () if request.chained else ops[start:stop]
@@ -114,6 +126,10 @@ class Mutations:
             full=full,
             loaded=leader.spreader.is_loaded(),
         )
+
+    def _starts_entry(self, leader: ShardLeader, op: Any) -> bool:
+        """Return whether an operation cannot join a log entry: it spans shards, or takes long."""
+        return type(op) is meta.CopyRange or self._transactions.spans(leader, op)
 
     async def _refuse_for_space(
         self, leader: ShardLeader, session: Session, request: meta.Mutate, start: int
@@ -253,6 +269,7 @@ class Mutations:
                     acked=request.acked,
                     ops=tuple(leader.locks.in_order(own, ops)),
                     chained=request.chained,
+                    volume=session.peer.scope.volume if leader.level >= levels.VOLUMES else None,
                 )
                 with leader.reaping_now(_last_names(leader, ops)) as unnamed:
                     # Under a quota, small files are reclaimed with their last link. The reaper does

@@ -13,9 +13,10 @@ from typing import Any
 import trio
 
 from cfs.core.api.methods import ROOT_ROOM
-from cfs.core.api.quota import GetLimitsReply, RequestQuota
+from cfs.core.api.quota import EVERY_TREE, TREE, VOLUME, Domain, GetLimitsReply, RequestQuota
+from cfs.core.api.volumes import WHOLE_CLUSTER, Scope
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
-from cfs.core.ids import ROOT_GROUP
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_GROUP
 from cfs.core.meta import needs, quota, read
 from cfs.core.meta.commands import Step
 from cfs.fs.meta.replicas.host import Group
@@ -42,11 +43,18 @@ class QuotaShares:
         """A change counter for the set of trees, users and groups with quotas; 0 if never any."""
         return read.totals(self._group.state).limits
 
-    def limited(self) -> GetLimitsReply:
-        """Return the directory trees, users and groups that have a quota limit."""
-        usages = quota.usages(self._group.state)
-        domains = tuple(domain for domain, usage in usages if quota.is_limited(usage))
-        return GetLimitsReply(version=self.version, domains=domains)
+    def limited(self, scope: Scope = WHOLE_CLUSTER) -> GetLimitsReply:
+        """Return the quota domains with a limit that can apply to a member's files."""
+        state = self._group.state
+        if scope.volume not in (DEFAULT_VOLUME, ALL_VOLUMES):
+            own = Domain(VOLUME, scope.volume)
+            mine = (own,) if quota.is_limited(quota.usage(state, own)) else ()
+            return GetLimitsReply(version=self.version, domains=(EVERY_TREE, *mine))
+        domains = [domain for domain, usage in quota.usages(state) if quota.is_limited(usage)]
+        if scope.volume == DEFAULT_VOLUME:
+            domains = [domain for domain in domains if domain.kind not in (TREE, VOLUME)]
+            domains.append(EVERY_TREE)
+        return GetLimitsReply(version=self.version, domains=tuple(domains))
 
     async def ensure(self, call: Call, ops: Sequence[Any], steps: Sequence[Step] = ()) -> None:
         """Request a larger share of a quota for this shard if the operations need it.

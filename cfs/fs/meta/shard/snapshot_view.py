@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from cfs.core.api import meta
 from cfs.core.kv import Reader
-from cfs.core.meta import history, read
+from cfs.core.meta import history, read, visibility
 from cfs.fs.meta.replicas.host import Group
 
 LAYOUT_BYTES_MAX = 1 << 20
@@ -24,10 +24,11 @@ def state_of(group: Group, epoch: int) -> Reader:
     return history.snapshot_view(group.state, epoch) if epoch else group.state
 
 
-def lookup(group: Group, request: meta.Lookup) -> meta.LookupReply:
+def lookup(group: Group, request: meta.Lookup, volume: int | None) -> meta.LookupReply:
     """Look up a directory entry in a snapshot."""
     state = history.snapshot_view(group.state, request.snapshot)
     entry = read.lookup(state, request.parent, request.name)
+    entry = entry and visibility.seen(entry, volume)
     return meta.LookupReply(at=group.applied, entry=entry, directory_lease=0, lease=0)
 
 
@@ -37,11 +38,12 @@ def attributes(group: Group, request: meta.GetAttr) -> meta.GetAttrReply:
     return meta.GetAttrReply(at=group.applied, attr=attr, lease=0)
 
 
-def listing(group: Group, request: meta.ReadDir) -> meta.ReadDirReply:
+def listing(group: Group, request: meta.ReadDir, volume: int | None) -> meta.ReadDirReply:
     """List a directory in a snapshot."""
     state = history.snapshot_view(group.state, request.snapshot)
     limit = min(request.limit, ENTRIES_MAX)
     entries, end = read.listing(state, request.ino, request.cookie, limit)
+    entries = tuple(visibility.seen(entry, volume) for entry in entries)
     return meta.ReadDirReply(
         at=group.applied, entries=entries, end=end, lease=0, leased=(0,) * len(entries)
     )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
+from itertools import islice
 from typing import Any
 
 import trio
@@ -19,8 +21,9 @@ from cfs.core.api.trash import (
     TrashEntry,
 )
 from cfs.core.errors import Retryable, Unavailable, from_wire
+from cfs.core.ids import ALL_VOLUMES
 from cfs.core.kv import Reader
-from cfs.core.meta import commands, keys, mirror, read, results, trash_index
+from cfs.core.meta import commands, keys, mirror, read, results, trash_index, visibility
 from cfs.core.meta.trash import EMPTIED_MAX, TrashRow, entry_of, is_due, is_enabled, listing, size
 from cfs.fs.meta.leases.leases import MARGIN_MS, TERM_MS
 from cfs.fs.meta.shard.leader import ShardLeader
@@ -29,6 +32,8 @@ from cfs.net.ports import WallClock
 from cfs.net.workers import Worker
 
 PAGE_MAX = 1024
+SKIPPED_MAX = 2048
+"""The number of other volumes' entries that one request skips, which takes about 20 ms."""
 POLL_S = 5.0
 BACKLOG_MAX = 8192
 """The number of orphans above which purging waits for the reaper.
@@ -48,30 +53,61 @@ def page(leader: ShardLeader, request: ListTrash) -> Any:
 
     def now() -> ListTrashReply:
         state = leader.group.state
-        records = list(listing(state, after, limit + 1, reverse=request.newest_first))
-        return ListTrashReply(entries=_entries(state, records[:limit]), end=len(records) <= limit)
+        rows: list[TrashRow] = []
+        scanned = limit + 1 + SKIPPED_MAX
+        for count, row in enumerate(listing(state, after, scanned, reverse=request.newest_first)):
+            if _is_of(state, row.ino, request.volume):
+                if len(rows) == limit:
+                    return ListTrashReply(entries=_entries(state, rows), end=False)
+                rows.append(row)
+            elif count - len(rows) >= SKIPPED_MAX:
+                stamp = 0 if rows else row.stamp
+                return ListTrashReply(entries=_entries(state, rows), end=False, stamp=stamp)
+        return ListTrashReply(entries=_entries(state, rows), end=True)
 
     return leader.serve_read(now)
 
 
-def find(leader: ShardLeader, request: FindTrash) -> Any:
+def find(leader: ShardLeader, request: FindTrash, *, tells_total: bool) -> Any:
     """Return one page of a search of the trash index."""
     limit = min(max(1, request.limit), PAGE_MAX)
 
     def now() -> FindTrashReply:
         state = leader.group.state
-        inos = [request.ino]
+        inos, indexed = [request.ino], trash_index.is_complete(state)
         if not request.ino:
-            inos = trash_index.find(state, request.owner, request.name_hash, request.after, limit)
+            inos, is_whole = _owned(state, request, limit)
+            indexed = indexed and is_whole
+        elif not _is_of(state, request.ino, request.volume):
+            inos = []
         rows = [row for ino in inos if (row := entry_of(state, ino)) is not None]
         return FindTrashReply(
             entries=_entries(state, rows),
             end=len(inos) < limit or not rows,
-            indexed=trash_index.is_complete(state),
-            total=size(state),
+            indexed=indexed,
+            total=size(state) if tells_total else int(not indexed),
         )
 
     return leader.serve_read(now)
+
+
+def _owned(state: Reader, request: FindTrash, limit: int) -> tuple[list[int], bool]:
+    """Return a volume's next entries of one owner, and False if the search had to give up.
+
+    Any client can write a link note that the index files under another volume's directory.
+    """
+    find = partial(trash_index.find, state, request.owner, request.name_hash, request.after)
+    if request.volume == ALL_VOLUMES:
+        return find(limit), True
+    if visibility.volume_of(state, request.owner) not in (None, request.volume):
+        return [], True
+    found = find(limit + SKIPPED_MAX)
+    inos = list(islice((ino for ino in found if _is_of(state, ino, request.volume)), limit))
+    return inos, len(inos) == limit or len(found) < limit + SKIPPED_MAX
+
+
+def _is_of(state: Reader, ino: int, volume: int) -> bool:
+    return volume == ALL_VOLUMES or visibility.is_visible(state, ino, volume)
 
 
 async def purge(leader: ShardLeader, request: PurgeTrash) -> meta.Empty:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from cfs.core.api import meta
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import keys, read
+from cfs.core.meta import keys, read, visibility
 from cfs.fs.meta.shard import snapshot_view
 from cfs.fs.meta.shard.leader import ShardLeader
 
 INO_MAX = (1 << 64) - 1
+SKIPPED_MAX = 8
+"""The number of other volumes' inodes with xattrs that a range may extend over on each side."""
 
 
 def value(leader: ShardLeader, request: meta.GetXattr) -> meta.XattrReply:
@@ -18,7 +20,7 @@ def value(leader: ShardLeader, request: meta.GetXattr) -> meta.XattrReply:
     return meta.XattrReply(at=leader.group.applied, value=data)
 
 
-def names(leader: ShardLeader, request: meta.ListXattr) -> meta.XattrReply:
+def names(leader: ShardLeader, request: meta.ListXattr, volume: int | None) -> meta.XattrReply:
     """Return an inode's xattr names, and a range of nearby inode numbers that have no xattrs.
 
     Raises ENOENT.
@@ -28,14 +30,27 @@ def names(leader: ShardLeader, request: meta.ListXattr) -> meta.XattrReply:
     if request.snapshot:
         return meta.XattrReply(at=leader.group.applied, names=xattr_names)
     return meta.XattrReply(
-        at=leader.group.applied, names=xattr_names, bare=_bare(state, request.ino)
+        at=leader.group.applied, names=xattr_names, bare=_bare(state, request.ino, volume)
     )
 
 
-def _bare(state: Reader, ino: int) -> tuple[int, int]:
-    own, end = keys.xattrs_range(ino)
-    before = next(state.scan(keys.xattr(0, b""), own, reverse=True), None)
-    after = next(state.scan(end, prefix_end(own[:1])), None)
-    first = 0 if before is None else keys.number_at(before[0], 1) + 1
-    last = INO_MAX if after is None else keys.number_at(after[0], 1) - 1
-    return first, last
+def _bare(state: Reader, ino: int, volume: int | None) -> tuple[int, int]:
+    below = _nearest(state, ino, volume, reverse=True)
+    above = _nearest(state, ino, volume, reverse=False)
+    return 0 if below is None else below + 1, INO_MAX if above is None else above - 1
+
+
+def _nearest(state: Reader, ino: int, volume: int | None, *, reverse: bool) -> int | None:
+    """Return the next inode on one side that the caller must assume to have xattrs, or None."""
+    other = ino
+    for _ in range(SKIPPED_MAX):
+        own, end = keys.xattrs_range(other)
+        start, stop = (keys.xattr(0, b""), own) if reverse else (end, prefix_end(own[:1]))
+        record = next(state.scan(start, stop, reverse=reverse), None)
+        if record is None:
+            return None
+        other = keys.number_at(record[0], 1)
+        if visibility.is_visible(state, other, volume):
+            return other
+    block = other - other % visibility.BLOCK
+    return min(ino - 1, block + visibility.BLOCK) if reverse else max(ino + 1, block)

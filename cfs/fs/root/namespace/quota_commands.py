@@ -23,9 +23,11 @@ from cfs.core.api.quota import (
     RequestQuota,
     RequestQuotaReply,
 )
+from cfs.core.api.volumes import Scope
 from cfs.core.errors import CfsError, FsError, Malformed, Refused
-from cfs.core.ids import ALL_VOLUMES, ROOT_INO
+from cfs.core.ids import ALL_VOLUMES, ROOT_INO, Ino, shard_of
 from cfs.core.meta import totals
+from cfs.core.meta.visibility import INO_END
 from cfs.core.root import quotas
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
 from cfs.core.root.records import JobState
@@ -294,9 +296,11 @@ class QuotaCommands:
         self._replica.require()
         return RequestQuotaReply(made=await self._worker.grant_capacity(request))
 
-    async def _quota_of(self, _context: Context, request: GetQuota, _payload: Any) -> GetQuotaReply:
+    async def _quota_of(self, context: Context, request: GetQuota, _payload: Any) -> GetQuotaReply:
         await self._replica.read()
         domain = Domain(TREE, request.tree) if request.tree else Domain(VOLUME, request.volume)
+        if not await self._may_see(context.peer.scope, domain):
+            return GetQuotaReply(bytes_max=UNLIMITED, inodes_max=UNLIMITED, bytes=0, inodes=0)
         record = quotas.find(self._replica.state, domain)
         if record is None or record.phase != QuotaPhase.ACTIVE:
             record = QuotaRecord(domain=domain, name="", phase=QuotaPhase.ACTIVE)  # no limits
@@ -307,6 +311,21 @@ class QuotaCommands:
             bytes=count,
             inodes=inodes,
         )
+
+    async def _may_see(self, scope: Scope, domain: Domain) -> bool:
+        """Return whether a member reaches a volume or a quota tree."""
+        if domain.kind == VOLUME:
+            return scope.covers(domain.id)
+        if scope.volume == ALL_VOLUMES or not (scope.tenant or self._view.map.volume_epoch):
+            return True
+        if not 0 < domain.id < INO_END or shard_of(Ino(domain.id)) >= self._view.map.shard_count:
+            return False
+        try:
+            return scope.covers((await self._paths.attributes(domain.id, committed=True)).volume)
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return False
 
 
 def _reported_limit(hard: int, soft: int) -> int:

@@ -147,14 +147,20 @@ class Paths:
                     break
         return paths | {i: f"inode {i} (find MOUNT -inum {i})" for i in wanted}
 
-    async def attributes(self, ino: int, snapshot: int = 0) -> meta.Attr:
-        """Return an inode's attributes."""
+    async def attributes(
+        self, ino: int, snapshot: int = 0, *, committed: bool = False
+    ) -> meta.Attr:
+        """Return an inode's attributes; with `committed`, without recalling a lease."""
         shard = shard_of(Ino(ino))
         reply: Any = await self._shards.call(
             group_of(shard),
             META_GETATTR,
             meta.GetAttr(
-                shard=shard, session=0, ino=ino, snapshot=snapshot, committed=self._committed
+                shard=shard,
+                session=0,
+                ino=ino,
+                snapshot=snapshot,
+                committed=committed or self._committed,
             ),
             timeout_s=CALL_TIMEOUT_S,
         )

@@ -32,6 +32,7 @@ SAMPLES = [
     meta.UnlockHosts(first=1 << 63, last=1 << 63),
     meta.MakeAnnex(parent=2),
     meta.SetExempt(ino=5, exempt=True),
+    meta.Refusal(errno=1, message="no"),
 ]
 
 

@@ -24,6 +24,7 @@ from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.methods import BY_NAME
 from cfs.core.api.snapshots import GetSnapshotsReply, Snapshot
 from cfs.core.api.store import StoreStat
+from cfs.core.api.volumes import DEFAULT_SCOPE
 from cfs.core.errors import CfsError, DeadlineExceeded, NotLeader, Unavailable, from_wire
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands
@@ -128,6 +129,7 @@ class Peer:
         self.world = world
         self.name = name
         self.role = Role.CLIENT
+        self.scope = DEFAULT_SCOPE
         self.closed = trio.Event()
         self.hung_up_at = math.inf
         self.files: Files | None = None
@@ -194,8 +196,11 @@ class Data:
         self.session = 900
         self.prefetched = 0
 
+    def has_key(self, volume: int) -> bool:
+        return True
+
     async def write(
-        self, runs: Any, *, avoid: Any = (), storage_class: str = ""
+        self, runs: Any, *, avoid: Any = (), storage_class: str = "", volume: int = 0
     ) -> list[list[Extent]]:
         await trio.sleep(0.002)
         if self.fail:
@@ -211,7 +216,9 @@ class Data:
             )
         return out
 
-    async def stream(self, feed: Any, *, avoid: Any = (), storage_class: str = "") -> None:
+    async def stream(
+        self, feed: Any, *, avoid: Any = (), storage_class: str = "", volume: int = 0
+    ) -> None:
         rest, offset = b"", feed.offset
         while (part := await feed.next()) is not None:
             rest += bytes(part.slab[part.start : part.stop])
@@ -248,7 +255,7 @@ class Data:
             stored=len(piece),
         )
 
-    def inline(self, offset: int, data: bytes) -> Extent:
+    def inline(self, offset: int, data: bytes, volume: int = 0) -> Extent:
         self.count += 1
         return Extent(
             offset=offset,

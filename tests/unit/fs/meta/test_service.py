@@ -11,6 +11,7 @@ import trio.testing
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
+from cfs.core.api.volumes import DEFAULT_SCOPE
 from cfs.core.errors import FsError, SessionExpired, Unavailable, from_wire
 from cfs.core.ids import ROOT_INO, Ino, group_of, shard_of
 from cfs.core.kv import MemoryStore
@@ -70,6 +71,7 @@ class Peer:
 
     def __init__(self, name):
         self.name, self.role = name, "client"
+        self.scope = DEFAULT_SCOPE
         self.closed = trio.Event()
         self.recalls = []
         self.on_recall = None

@@ -11,7 +11,9 @@ from typing import Any
 import msgspec
 import trio
 
+from cfs.core.api.cluster import effective_scope
 from cfs.core.api.methods import BY_NAME
+from cfs.core.api.volumes import DEFAULT_SCOPE
 from cfs.core.errors import NotLeader, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.raft.message import Config
@@ -111,7 +113,8 @@ class FakeHost:
 
 
 def peer(role: str, name: str, serial: int = 0) -> Any:
-    return SimpleNamespace(role=role, name=name, serial=serial)
+    scopes = {"named_scope": DEFAULT_SCOPE, "scope": effective_scope(role, DEFAULT_SCOPE)}
+    return SimpleNamespace(role=role, name=name, serial=serial, **scopes)
 
 
 class FakeCalls:

@@ -278,9 +278,9 @@ DAY_NS = 86_400 * 10**9
 def holder(reply: root.EnrolReply) -> Any:
     """Return a fake RPC peer that is authenticated by a newly issued certificate."""
     subject = subject_of(reply.certificate)
-    return SimpleNamespace(
-        role=subject.role, name=subject.name, serial=subject.serial, subject=subject
-    )
+    member = peer(subject.role, subject.name, subject.serial)
+    member.subject = subject
+    return member
 
 
 async def renew(c: Cluster, member: Any, **fields: Any) -> root.EnrolReply:

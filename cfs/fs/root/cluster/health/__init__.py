@@ -3,6 +3,7 @@
 detector         decides which nodes are down, back or out
 watcher          changes the states of nodes accordingly
 status           builds the cluster status from the modules below
+audiences        reduces the status for members of one volume
 conditions       detects problems and describes each in one sentence
 kinds            the kinds of problems, from which alerts are generated
 survival         how many more node failures the cluster can survive
