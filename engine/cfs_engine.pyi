@@ -58,6 +58,8 @@ class Reader:
     ) -> None:
         """Set the serving nodes as (id, host, port, member URI), the groups and the class numbers."""
     def set_keys(self, keys: Sequence[tuple[int, VolumeKey]]) -> None: ...
+    def set_pace(self, requests_per_s: float, bytes_per_s: float) -> None:
+        """Delay fetches from storage nodes to these rates; 0 is unlimited."""
     def use_disk_cache(self, prefix: str) -> None:
         """Look for each range in the file named `prefix` plus its segment id in hexadecimal."""
     def disk_activity(self) -> DiskActivity: ...
@@ -104,12 +106,17 @@ class Device:
 
 @final
 class Server:
-    """The fragment server; `callers` are URI prefixes. Implements `engine_events.EventSource`."""
+    """The fragment server; implements `engine_events.EventSource`.
+
+    `callers` are the URI prefixes of the roles that may read, and `unconfined` of those that reach
+    all volumes. Other members read the volumes that their URI names.
+    """
 
     def __new__(
         cls,
         trust: Trust,
         callers: Sequence[str],
+        unconfined: Sequence[str],
         connections_max: int,
         latency_bounds_s: Sequence[float],
     ) -> Server: ...
@@ -118,6 +125,8 @@ class Server:
     def answer_lookups(self, locate: Callable[[bytes, int], tuple[str, int, int] | None]) -> None:
         """Resolve each awaited (segment, index) to (path, offset, length)."""
     def invalidate(self, segment: bytes) -> None: ...
+    def throttle(self, volume: int, milliseconds: int) -> None:
+        """Answer the tenants of a volume that every fragment is absent, for a while."""
     def report(self) -> tuple[dict[str, _Totals], list[bytes], int]:
         """Return the reads by member URI, their segments, and the refused connections."""
     def fileno(self) -> int: ...

@@ -8,6 +8,7 @@
     │   ├── Unavailable  no quorum, node down, queue full, connection lost
     │   │   ├── SessionUnknown  the session must be opened with the leader first
     │   │   ├── TooSlow         connecting timed out; a longer timeout might help
+    │   │   ├── Throttled       the caller's volume is beyond its limits; nothing was done
     │   │   ├── Revoked         the node permanently rejects this certificate
     │   │   ├── Tiered          the node has only a stub; read the segment from the bucket
     │   │   ├── BucketUnavailable  the node works, but the tier's bucket does not
@@ -147,6 +148,12 @@ class TooSlow(Unavailable):
     """The error for a connection attempt that timed out, where a longer timeout might help."""
 
     marks: ClassVar[Mapping[str, Any]] = {"slow": True}
+
+
+class Throttled(Unavailable):
+    """A server has not started a tenant's request; send it again after `detail["wait_s"]`."""
+
+    marks: ClassVar[Mapping[str, Any]] = {"throttled": True}
 
 
 class Revoked(Unavailable):

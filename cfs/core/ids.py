@@ -133,6 +133,12 @@ def volume_of_key(key_version: int) -> int:
     return key_version >> KEY_COUNTER_BITS
 
 
+def chunk_key(chunk_id: bytes, key_version: int) -> bytes:
+    """Return a chunk's name among all volumes. Clients choose ids, so an id alone is not one."""
+    volume = key_version >> KEY_COUNTER_BITS
+    return chunk_id + volume.to_bytes(2, "big") if volume else chunk_id
+
+
 def first_key_version(volume: int) -> int:
     """Return the version of a volume's first encryption key."""
     return volume << KEY_COUNTER_BITS | 1

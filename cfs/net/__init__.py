@@ -13,6 +13,8 @@ engine_events delivers the events and statistics of native threads
 silence       keepalive: when a silent peer is pinged and when it is disconnected
 calls         pending outgoing calls
 accounts      per-member resource and rate limits of a server
+meter         counts the load of each volume on a server, and turns tenants away
+pacer         slows a tenant down to the limits of its volume
 serving       incoming requests in flight
 receiver      parses received bytes into frames
 outbox        the bounded send queue and its writer task

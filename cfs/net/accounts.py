@@ -6,15 +6,17 @@ connections, requests and bytes are limited.
 
 `BOUNDS` applies to every member. `RATES` limits the methods that leave a permanent record.
 `check_lists` limits the length of lists in a message, because a handler processes a list without
-yielding.
+yielding. Tenants are not trusted to read their replies or to be quiet, so `TENANT_BYTES_MAX` also
+limits their buffers, and `FREE_FRAMES_PER_S` the frames that their volume's limits do not count.
 """
 
 from __future__ import annotations
 
 import errno
 import functools
+import math
 import typing
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -94,17 +96,53 @@ A client reports all its cached and open inodes to a new leader.
 """
 ACCOUNTS_MAX = 4096
 """How many disconnected callers are remembered in order to enforce their rate limits."""
+TENANT_BYTES_MAX = 256 << 20
+"""The memory that one tenant's frames and requests may take; at half, its requests must wait."""
+FREE_FRAMES_PER_S = 1000
+FREE_FRAMES_BURST_S = 2.0
+"""The rate of a tenant's renewals, pings and refused requests. A mount sends a few a second."""
+_DECODED_BYTES, _IGNORED_BYTES = 2 << 10, 64 << 10
+
+
+class Buffered(Protocol):
+    """A connection; implemented by `cfs.net.peer.Peer`."""
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The bytes of the frames that are being received or wait to be sent."""
+        ...
 
 
 class Account:
     """One cluster member's current resource use on this server."""
 
-    __slots__ = ("_spent", "bounded", "connections", "requests", "waiting_bytes")
+    __slots__ = (
+        "_spent",
+        "bounded",
+        "connections",
+        "peers",
+        "read_at",
+        "requests",
+        "waiting_bytes",
+    )
 
     def __init__(self, role: str = Role.META) -> None:
         self.bounded = role != Role.META
         self.connections = self.requests = self.waiting_bytes = 0
         self._spent: dict[str, tuple[float, float]] = {}
+        self.peers: list[Buffered] = []
+        self.read_at = -math.inf
+        """The time before which no further frame of a tenant is read."""
+
+    def memory_bytes(self) -> int:
+        """Return the bytes of the member's running requests and of its connections' frames."""
+        return self.waiting_bytes + sum(peer.buffered_bytes for peer in self.peers)
+
+    def count_free_frame(self, decoded: int = 0, ignored: int = 0) -> None:
+        """Count a tenant's frame that its volume's limits do not; a large one counts as several."""
+        frames = 1 + decoded // _DECODED_BYTES + ignored // _IGNORED_BYTES
+        since = trio.current_time() - FREE_FRAMES_BURST_S
+        self.read_at = max(self.read_at, since) + frames / FREE_FRAMES_PER_S
 
     def begin(self, size: int) -> bool:
         """Charge an RPC request to its caller's limits; return False if it would exceed them."""

@@ -86,6 +86,12 @@ def member_uri(cluster_id: bytes, role: str, name: str, scope: Scope = DEFAULT_S
     return f"{uri}?{_ALL_VOLUMES}" if scope == WHOLE_CLUSTER else uri
 
 
+def member_of(uri: str) -> tuple[str, Scope]:
+    """Return the name and the scope in the URI of a verified certificate."""
+    parts = urlsplit(uri)
+    return unquote(parts.path.rpartition("/")[2]), _scope_of(parts.query)
+
+
 def _scope_of(query: str) -> Scope:
     """Parse the query of a member's URI. Raises ValueError."""
     if not query:

@@ -16,6 +16,7 @@ import msgspec
 from cfs.core import levels
 from cfs.core.api.methods import BY_NAME, METHODS, Method, ReplyT, RequestT
 from cfs.net.frame import Received
+from cfs.net.meter import Meter
 
 if TYPE_CHECKING:
     from cfs.net.peer import Peer
@@ -75,6 +76,7 @@ class Service:
     `epoch` returns the current map epoch. `on_epoch` is called for every frame with a newer epoch
     until `epoch` catches up. `refused` returns whether a serial is revoked. All three may run for
     every frame, so they must be cheap and never block. `level` returns the cluster's feature level.
+    `meter` counts the requests of tenants, and `on_reply` gets the size of each large reply.
     """
 
     def __init__(
@@ -85,6 +87,8 @@ class Service:
         on_epoch: Callable[[int], None],
         refused: Callable[[int], bool] = lambda _serial: False,
         level: Callable[[], int] = lambda: levels.OLDEST,
+        meter: Meter | None = None,
+        on_reply: Callable[[int], None] = lambda _size: None,
     ) -> None:
         unknown = set(handlers) - set(BY_NAME)
         assert not unknown, f"handlers for methods that are not in the table: {unknown}"
@@ -92,6 +96,8 @@ class Service:
         self.on_epoch = on_epoch
         self.refused = refused
         self.level = level
+        self.meter = meter
+        self.on_reply = on_reply
         self.table: dict[int, Served] = {
             m.number: Served(method=m, name=m.name, handler=handlers.get(m.name)) for m in METHODS
         }

@@ -20,6 +20,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.cluster import Role, effective_scope
+from cfs.core.api.loads import COUNTED_BYTES_MIN
 from cfs.core.api.methods import BY_NAME, BY_NUMBER, Method, ReplyT, RequestT
 from cfs.core.api.volumes import DEFAULT_SCOPE, Scope
 from cfs.core.errors import (
@@ -32,7 +33,7 @@ from cfs.core.errors import (
 )
 from cfs.core.formats import UNREADABLE
 from cfs.net import hello
-from cfs.net.accounts import Account
+from cfs.net.accounts import TENANT_BYTES_MAX, Account
 from cfs.net.calls import Call, Calls
 from cfs.net.certificates import Subject
 from cfs.net.clocks import SKEW_MS_MAX, describe_clocks, format_time
@@ -104,7 +105,8 @@ class Peer:
         self._outbox = Outbox(connection, self._send_failed)
         self._receiver = Receiver(connection, self._admit)
         self._calls = Calls()
-        self._serving = Serving(self, service, self._outbox, counters, account or Account())
+        self._account = account or Account()
+        self._serving = Serving(self, service, self._outbox, counters, self._account)
         self._silence = Silence()
         self._last_id = 0
         self._error: CfsError | None = None
@@ -123,6 +125,11 @@ class Peer:
     def data_at(self) -> float:
         """The monotonic (trio) time at which part of a large frame last arrived."""
         return self._receiver.data_at
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The bytes of the frames that are being received or wait to be sent."""
+        return self._receiver.large_bytes + self._outbox.bytes_queued
 
     @property
     def alive(self) -> bool:
@@ -361,7 +368,7 @@ class Peer:
             self._receiver.close()
 
     async def _read(self, nursery: trio.Nursery) -> None:
-        receiver, outbox = self._receiver, self._outbox
+        receiver, outbox, is_tenant = self._receiver, self._outbox, self.scope.tenant
         try:
             while self._error is None:
                 frame = await receiver.next()
@@ -377,6 +384,7 @@ class Peer:
                         # Only requests produce replies. A side that only calls never stops reading;
                         # otherwise two full queues would deadlock.
                         full = frame[0].kind == _REQUEST and outbox.full
+                        full = full or (is_tenant and self._account.read_at > trio.current_time())
                         frame = None if full else receiver.next_buffered()
                 finally:
                     outbox.uncork()
@@ -395,7 +403,14 @@ class Peer:
             self.hung_up_at = trio.current_time()
 
     async def _stall(self) -> None:
-        """Apply backpressure: stop reading requests from a peer that leaves RPC replies unread."""
+        """Apply backpressure: stop reading requests from a peer that leaves RPC replies unread.
+
+        A tenant that sends too many uncounted frames is read more slowly.
+        """
+        if self._account.read_at > trio.current_time():
+            await trio.sleep_until(self._account.read_at)
+        if not self._outbox.full:
+            return
         with trio.move_on_after(STALL_LIMIT_S) as scope:
             await self._outbox.wait_for_space()
         if scope.cancelled_caught:
@@ -459,6 +474,8 @@ class Peer:
         Raises Malformed, Refused.
         """
         kind = header.kind
+        if self.scope.tenant:
+            self._admit_tenant(header)
         if kind in (_REQUEST, _ONEWAY) and self._greeted:
             served = self._service.table.get(header.method)
             if served is None:
@@ -476,6 +493,15 @@ class Peer:
             raise Malformed("a second hello", reason="hello")
         elif kind not in (_REPLY, _ERROR) and _is_large(header):
             raise Malformed(f"a {Kind(kind).name} frame is too large", reason="oversized")
+
+    def _admit_tenant(self, header: Header) -> None:
+        size = header.message_bytes + header.payload_bytes
+        if self._account.memory_bytes() + size > TENANT_BYTES_MAX:
+            text = f"{self.name} has more than {TENANT_BYTES_MAX >> 20} MiB in transit to this node"
+            raise Unavailable(text, reason="crowded")
+        is_awaited = header.kind in (_REPLY, _ERROR) and len(self._calls) and not _is_large(header)
+        if header.kind not in (_REQUEST, _ONEWAY) and not is_awaited:
+            self._account.count_free_frame(decoded=header.message_bytes, ignored=size)
 
     def _note_epoch(self, epoch: int) -> None:
         if epoch > self._service.epoch():
@@ -508,6 +534,8 @@ class Peer:
             text = f"the reply to {name} cannot be read: {error}"
             self._calls.fail(call, Malformed(text))
             _reject_undecodable(text)
+        if len(message) >= COUNTED_BYTES_MIN:
+            self._service.on_reply(len(message))
         self._calls.succeed(call, (reply, payload))
 
     def _dispatch_error(self, request_id: int, message: Received) -> None:

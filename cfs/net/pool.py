@@ -3,8 +3,8 @@
 After a failed attempt a node is considered down for a back-off of 50 ms, doubling up to 1 s, during
 which calls raise Unavailable immediately. A slow node gets a longer timeout with each attempt;
 otherwise it might never be reached. Bulk methods (fragments, snapshots) use their own connection,
-so that a small call never waits behind megabytes. The pool never retries a call, because only the
-caller knows whether that is safe.
+so that a small call never waits behind megabytes. Only the caller knows whether a retry is safe,
+so the pool repeats only a tenant's calls that a server has not started (`pacer`, `meter`).
 """
 
 from __future__ import annotations
@@ -19,10 +19,19 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.methods import Method, ReplyT, RequestT
-from cfs.core.errors import CfsError, DeadlineExceeded, Refused, Revoked, TooSlow, Unavailable
+from cfs.core.errors import (
+    CfsError,
+    DeadlineExceeded,
+    Refused,
+    Revoked,
+    Throttled,
+    TooSlow,
+    Unavailable,
+)
 from cfs.net.counters import Counters
 from cfs.net.frame import Buffer, Received
 from cfs.net.handlers import Handler, Service
+from cfs.net.pacer import Pacer
 from cfs.net.peer import Peer
 from cfs.net.ports import ReplyCallback, Transport
 from cfs.net.tasks import try_start
@@ -49,6 +58,10 @@ POSTS_MAX = 256
 """One-way messages kept per node while its connection is being made."""
 LIMIT_WAIT_S = 2.0
 """How long a starting process retries at a limit of its member; short commands end within it."""
+THROTTLED_S_MIN, THROTTLED_S_MAX = 0.25, 2.0
+"""The pause before a throttled call is repeated; the limit may be raised meanwhile."""
+THROTTLED_TRIES = 14_400
+"""A call that is throttled for at least an hour fails as if its node were down."""
 _SERVING = ("meta", "storage")
 
 
@@ -102,12 +115,18 @@ class Pool:
         counters: Counters | None = None,
     ) -> None:
         self.counters = counters or Counters()
+        self.pacer = Pacer()
         self._transport = transport
         self._ready = getattr(transport, "ready", None)
         self._resolve = resolve
         self._name_of = name_of
         self._service = Service(
-            handlers=handlers or {}, epoch=epoch, on_epoch=on_epoch, refused=refused, level=level
+            handlers=handlers or {},
+            epoch=epoch,
+            on_epoch=on_epoch,
+            refused=refused,
+            level=level,
+            on_reply=self.pacer.count_bytes,
         )
         self._refused = refused
         self._on_connect = on_connect
@@ -177,8 +196,30 @@ class Pool:
 
         Raises the errors of `Peer.call`, and Unavailable immediately during a back-off. On that
         error, `is_turned_away` means that one side refused the other, and `is_outdated` that the
-        local software is too old for the cluster.
+        local software is too old for the cluster. `timeout_s` does not include the waits for the
+        limits of a tenant's volume.
         """
+        if self.pacer.is_limited:
+            await self.pacer.before_call(method, request)
+        tries = 0
+        while True:
+            try:
+                return await self._call(node, method, request, payload, timeout_s)
+            except Throttled as error:
+                if (tries := tries + 1) >= THROTTLED_TRIES:
+                    raise
+                wait_s = error.detail.get("wait_s", 0.0)
+            await trio.sleep(min(max(wait_s, THROTTLED_S_MIN), THROTTLED_S_MAX))
+            self.pacer.note_throttled()
+
+    async def _call(
+        self,
+        node: int,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        payload: Buffer,
+        timeout_s: float,
+    ) -> tuple[ReplyT, Received]:
         link = self._links.get((node, method in BULK_METHODS))
         try:
             if link is not None and link.peer is not None and link.peer.alive:
@@ -213,6 +254,8 @@ class Pool:
         if (peer := self.peer(node)) is not None:
             with contextlib.suppress(CfsError):  # `call` below waits, connects or reports why
                 peer.start_call(method, request, b"", on_reply, trio.current_time() + timeout_s)
+                if self.pacer.is_limited:
+                    self.pacer.count_call(request)
                 return
 
         async def call() -> None:

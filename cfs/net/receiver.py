@@ -39,6 +39,8 @@ class Receiver:
         self.last_heard = trio.current_time()
         self.data_at = -math.inf
         """When part of a large frame last arrived."""
+        self.large_bytes = 0
+        """The size of the large frame that is being received."""
 
     def close(self) -> None:
         """Free the RPC connection's receive buffer after the last read.
@@ -101,8 +103,10 @@ class Receiver:
     async def _next_large(self, header: Header) -> tuple[Header, Received, Received]:
         self._admit(header)
         self._start += HEADER_BYTES
+        self.large_bytes = header.message_bytes + header.payload_bytes
         message = await self._take(header.message_bytes)
         payload = await self._take(header.payload_bytes)
+        self.large_bytes = 0
         return header, message, payload
 
     async def _take(self, count: int) -> memoryview:

@@ -15,6 +15,7 @@ from cfs.net.accounts import BOUNDS, Accounts
 from cfs.net.counters import Counters
 from cfs.net.frame import Buffer, Received
 from cfs.net.handlers import Context, Handler, Service
+from cfs.net.meter import Meter
 from cfs.net.peer import Peer
 from cfs.net.ports import Connection, Listener
 
@@ -65,6 +66,7 @@ class Server:
         counters: Counters | None = None,
         connections_max: int = BOUNDS.connections,
         outgrown: OutdatedPeers | None = None,
+        meter: Meter | None = None,
         on_connect: Callable[[Peer], None] | None = None,
         on_disconnect: Callable[[Peer], None] | None = None,
     ) -> None:
@@ -77,7 +79,12 @@ class Server:
         self._accounts = Accounts(connections_max)
         self._refused = refused
         self._service = Service(
-            handlers=handlers, epoch=epoch, on_epoch=on_epoch, refused=refused, level=level
+            handlers=handlers,
+            epoch=epoch,
+            on_epoch=on_epoch,
+            refused=refused,
+            level=level,
+            meter=meter,
         )
         self._on_connect = on_connect
         self._on_disconnect = on_disconnect
@@ -111,10 +118,12 @@ class Server:
         except Unavailable as error:
             Peer(connection, self._service, self.counters).refuse(error)
             return
+        peer = Peer(connection, self._service, self.counters, account)
+        account.peers.append(peer)
         try:
-            peer = Peer(connection, self._service, self.counters, account)
             await self._serve_peer(peer)
         finally:
+            account.peers.remove(peer)
             account.connections -= 1
         if peer.denied:
             self.on_denied(peer)

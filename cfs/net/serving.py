@@ -2,7 +2,8 @@
 
 An immediate result is sent at once. An awaitable gets a task, which ends with its reply, the
 caller's cancellation or deadline, or the connection. Requests above the member's limits
-(`accounts`) get Unavailable; a correct caller stays below them (`cfs.net.calls`).
+(`accounts`) get Unavailable; a correct caller stays below them (`cfs.net.calls`). A tenant's
+requests are also counted against the limits of its volume (`meter`).
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, Unavailable
+from cfs.core.api import loads
+from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, Throttled, Unavailable
 from cfs.core.formats import UNREADABLE
-from cfs.net.accounts import BOUNDS, LIST_MAX, RATES, Account, check_lists
+from cfs.core.segment.container import SEGMENT_BYTES_MAX
+from cfs.net.accounts import BOUNDS, LIST_MAX, RATES, TENANT_BYTES_MAX, Account, check_lists
 from cfs.net.counters import Counters
 from cfs.net.frame import Header, Kind, Received, encode
 from cfs.net.handlers import DECODE_REQUEST, Context, Served, Service
@@ -51,6 +54,8 @@ class Serving:
         self._scopes: dict[int, trio.CancelScope] = {}
         self._tasks = 0
         self._account = account
+        self._scope = peer.scope
+        self._meter = service.meter if peer.scope.tenant and peer.scope.volume else None
 
     def start(
         self, nursery: trio.Nursery, header: Header, message: Received, payload: Received
@@ -61,8 +66,8 @@ class Serving:
         """
         served = self._service.table[header.method]
         request_id = header.request if header.kind == _REQUEST else 0
-        if self._peer.expired and served.name not in RENEWAL_METHODS:
-            self._reply_error(request_id, self._peer.expiry_error(for_peer=True))
+        if (refusal := self._refusal(served.name, header)) is not None:
+            self._reply_error(request_id, refusal)
             return
         try:
             request = DECODE_REQUEST[served.method.number](message)
@@ -70,6 +75,10 @@ class Serving:
             raise Malformed(
                 f"{served.name} cannot be read: {error}", reason="undecodable"
             ) from None
+        size = len(message) + len(payload)
+        if self._scope.tenant:
+            self._count(served.name, request, size)
+            size += min(loads.bytes_asked(request, SEGMENT_BYTES_MAX), SEGMENT_BYTES_MAX)
         wait_ms = header.deadline_ms
         context = Context(
             peer=self._peer,
@@ -93,13 +102,39 @@ class Serving:
         except Exception as error:  # noqa: BLE001 - our bug must not take every caller down
             self._reply_internal_error(request_id, served.name, error)
             return
-        self._spawn(nursery, request_id, context, answer, len(message) + len(payload))
+        self._spawn(nursery, request_id, context, answer, size)
 
     def cancel(self, request_id: int) -> None:
         """Cancel the handler of an RPC request whose caller has stopped waiting."""
         scope = self._scopes.pop(request_id, None)
         if scope is not None:
             scope.cancel()
+
+    def _refusal(self, method: str, header: Header) -> CfsError | None:
+        """Return why a request is not even decoded, if so."""
+        refusal: CfsError | None = None
+        if self._peer.expired and method not in RENEWAL_METHODS:
+            refusal = self._peer.expiry_error(for_peer=True)
+        if not self._scope.tenant:
+            return refusal
+        if refusal is None and method not in loads.UNMETERED:
+            if self._account.memory_bytes() > TENANT_BYTES_MAX // 2:
+                refusal = Throttled("this member has too much data in transit", wait_s=0.0)
+            elif self._meter is not None:
+                refusal = self._meter.refusal(self._scope.volume, method)
+        if refusal is not None or method in loads.UNMETERED:
+            self._account.count_free_frame(
+                decoded=header.message_bytes if refusal is None else 0,
+                ignored=header.message_bytes + header.payload_bytes,
+            )
+        return refusal
+
+    def _count(self, method: str, request: Any, size: int) -> None:
+        if self._meter is None:
+            return
+        operations = 0 if method in loads.UNMETERED else loads.operations_of(request)
+        if operations or size >= loads.COUNTED_BYTES_MIN:
+            self._meter.charge(self._scope.volume, operations, loads.bytes_of(request, size))
 
     def _spawn(
         self,
@@ -160,6 +195,8 @@ class Serving:
             payload_bytes=len(payload),
             epoch=self._service.epoch(),
         )
+        if self._meter is not None and len(head) + len(payload) >= loads.COUNTED_BYTES_MIN:
+            self._meter.charge(self._scope.volume, 0, len(head) + len(payload))
         self._outbox.push(head, payload, gather=self._tasks >= GATHER_TASKS)
 
     def _reply_error(self, request_id: int, error: CfsError) -> None:

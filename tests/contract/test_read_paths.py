@@ -17,8 +17,10 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
+from cfs.core.api.loads import Standing
 from cfs.core.api.meta import Extent
 from cfs.core.api.store import DeleteSegments, GetFragment, PutFragment
+from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER, Limits, Scope
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import Corrupt, NotFound, Unavailable
 from cfs.core.kv import MemoryStore
@@ -27,7 +29,7 @@ from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.native_reader import NativeReader
 from cfs.fs.data.nodes import Nodes
-from cfs.fs.data.uploader import Run, Uploader
+from cfs.fs.data.uploader import Run, Uploader, extent_of
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.store.fragment_server import FragmentServer
 from cfs.fs.store.service import DiskHandle, StorageService
@@ -35,6 +37,7 @@ from cfs.net import native
 from cfs.net.certificates import Authority, make_request, new_key
 from cfs.net.histogram import BOUNDS_S
 from cfs.net.identity import Identity
+from cfs.net.meter import Meter
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 from cfs.net.tls import TlsTransport
 from cfs.net.usage import Usage
@@ -48,6 +51,7 @@ CLUSTER = b"c" * 16
 DATA = random.Random(1).randbytes(1_500_000) + b"".join(b"%d," % n for n in range(300_000))
 PATHS = pytest.mark.parametrize("path", ["python", "engine", "engine without server"])
 TIMEOUT_S = 120
+RED = 1
 
 
 async def hold(_connection):
@@ -60,16 +64,20 @@ class Storage:
     def __init__(self, nursery):
         self.nursery = nursery
         self.authority = Authority.create(CLUSTER, now_s=int(time.time()))
-        self.cipher = ChunkCipher({1: bytes(32)}, 1, engine=native.volume_key)
+        self.cipher = ChunkCipher(
+            {1: bytes(32), RED << 16 | 1: b"r" * 32}, 1, engine=native.volume_key
+        )
         self.services, self.servers, self.trusts, self.identities, self.scopes = {}, {}, {}, {}, {}
-        self.usage = Usage()
+        self.usage, self.meter = Usage(), Meter()
         self.map = None
         self.rpc_reads = 0
 
-    def identity(self, role, name, *, age_s=0, authority=None):
+    def identity(self, role, name, *, age_s=0, authority=None, scope=DEFAULT_SCOPE):
         key, now_s = new_key(), int(time.time()) - age_s
         issuer = authority or self.authority
-        certificate = issuer.issue(make_request(key), role=role, name=name, now_s=now_s)
+        certificate = issuer.issue(
+            make_request(key), role=role, name=name, now_s=now_s, scope=scope
+        )
         return Identity(key, certificate, self.authority.bundle)
 
     async def run_node(self, number, directory, serves, task_status):
@@ -93,7 +101,11 @@ class Storage:
             if serves:
                 trust = self.trusts[number] = cfs_engine.Trust(identity, ())
                 self.servers[number] = FragmentServer(
-                    service=service, transport=transport, trust=trust, usage=self.usage
+                    service=service,
+                    transport=transport,
+                    trust=trust,
+                    usage=self.usage,
+                    meter=self.meter,
                 )
                 nursery.start_soon(self.servers[number].run)
             await nursery.start(service.run)
@@ -118,8 +130,8 @@ class Storage:
             answer = await answer
         return answer if isinstance(answer, tuple) else (answer, b"")
 
-    async def write(self):
-        uploader = Uploader(
+    async def write(self, volume=0):
+        uploader = self.uploader = Uploader(
             pool=self,
             cluster_map=lambda: self.map,
             cipher=self.cipher,
@@ -127,12 +139,12 @@ class Storage:
             session=lambda: 1,
             refresh=trio.lowlevel.checkpoint,
         )
-        [self.extents] = await uploader.write([Run(0, DATA)])
+        [self.extents] = await uploader.write([Run(0, DATA)], volume=volume)
         self.segment = self.extents[0].segment
         self.members = Nodes(lambda: self.map).members(self.segment)
 
-    def reader(self, revoked=()):
-        trust = cfs_engine.Trust(self.identity("client", "a client"), revoked)
+    def reader(self, revoked=(), scope=DEFAULT_SCOPE):
+        trust = cfs_engine.Trust(self.identity("client", "a client", scope=scope), revoked)
         reader = NativeReader(trust, lambda: self.cipher)
         reader.set_map(self.map)
         self.nursery.start_soon(reader.run)
@@ -421,8 +433,8 @@ def fuse_read(offset, size, opcode=15):
 
 
 @contextlib.contextmanager
-def lent(storage, extents):
-    reader = storage.reader()
+def lent(storage, extents, scope=DEFAULT_SCOPE):
+    reader = storage.reader(scope=scope)
     reader.share_keys()
     tables = reader.engine
     tables.renew(INO, tables.now() + 3600)
@@ -562,5 +574,81 @@ def test_a_panic_in_the_server_closes_one_connection(run):
                 with panicking("serve"):
                     assert await other() == b""
             assert len(await get()) == 101
+
+    run(test)
+
+
+# --- volumes
+
+
+def test_the_server_confines_members_to_their_volumes(run):
+    members = [
+        ("client", DEFAULT_SCOPE),
+        ("gateway", DEFAULT_SCOPE),
+        ("client", Scope(0, tenant=True)),
+        ("reader", Scope(RED, tenant=True)),
+        ("client", Scope(RED << 8, tenant=True)),
+        ("gateway", WHOLE_CLUSTER),
+        ("admin", DEFAULT_SCOPE),
+    ]
+
+    async def answers(storage):
+        lengths = []
+        for role, scope in members:
+            async with storage.connected(storage.identity(role, "a?b", scope=scope)) as get:
+                lengths.append(len(await get()))
+        return lengths
+
+    async def test(storage):
+        assert await answers(storage) == [101, 101, 101, 1, 1, 101, 101]
+        await storage.write(RED)
+        assert await answers(storage) == [1, 1, 1, 101, 1, 101, 101]
+
+    run(test)
+
+
+def test_a_tenant_s_native_reads_are_counted_and_stop_beyond_the_limit(run):
+    async def test(storage):
+        await storage.write(RED)
+        storage.meter.adopt(RED, Standing(limits=Limits(bytes_per_s=1000)))
+        tenant = storage.identity("client", "c", scope=Scope(RED, tenant=True))
+        async with storage.connected(tenant) as get:
+            for _ in range(3):
+                assert len(await get(length=8000)) == 8001
+            storage.servers[storage.members[0]].collect()
+            assert len(await get()) == 1
+        assert storage.meter.take()[RED].bytes == 24_000
+        async with storage.connected(storage.identity("admin", "a")) as get:
+            assert len(await get()) == 101
+
+    run(test)
+
+
+def test_the_engine_waits_for_its_pace_until_that_is_lifted(run):
+    async def test(storage):
+        await storage.write(RED)
+        reader = storage.reader(scope=Scope(RED, tenant=True))
+        first = storage.extents[0]
+        reader.engine.set_pace(0, 1)
+        assert await reader.read([(first, 0, first.raw)]) == [DATA[: first.raw]]
+        with trio.move_on_after(0.3) as waited:
+            await reader.read([(first, 0, first.raw)])
+        assert waited.cancelled_caught
+        reader.engine.set_pace(0, 0)
+        assert await reader.read([(first, 0, first.raw)]) == [DATA[: first.raw]]
+
+    run(test)
+
+
+def test_a_forged_chunk_id_gets_none_of_another_volume_s_plaintext(run):
+    async def test(storage):
+        used = [e for e in storage.extents if e.offset < 1 << 20]
+        victim, cipher = used[-1], storage.cipher.of(RED)
+        [ref] = await storage.uploader.pack([cipher.encrypt(bytes(victim.raw), victim.chunk_id)])
+        forged = extent_of(used[-1].offset + victim.length, ref)
+        with lent(storage, [*used, forged], WHOLE_CLUSTER) as (_, device, kernel):
+            assert device.offer(fuse_read(forged.offset - 10, 20))
+            expected = DATA[forged.offset - 10 : forged.offset] + bytes(10)
+            assert (await kernel.recv(100))[16:] == expected
 
     run(test)

@@ -19,6 +19,7 @@ from typing import Any
 import trio
 from msgspec import structs
 
+from cfs.core.api.volumes import DEFAULT_SCOPE
 from cfs.core.errors import CfsError
 from cfs.fs.meta.log.log_owner import NOTE_NAME
 from cfs.fs.node.configuration import ClientSection, Configuration, MetaSection, StorageSection
@@ -181,6 +182,7 @@ class Machine:
         self.name = name
         self.role = role
         self.serial = serial
+        self.scope = DEFAULT_SCOPE
         self.network = network
         self.trace = trace
         self.rng = random.Random(f"{seed}/{name}")

@@ -97,6 +97,7 @@ class SimConnection(memory.MemoryConnection):
 
     def __init__(self, peer: Any, inbound: SimPipe, outbound: SimPipe) -> None:
         super().__init__(peer.role, peer.name, peer.serial, inbound, outbound)
+        self.peer_scope = peer.scope
 
     def _refused(self) -> bool:
         return self._inbound.reset or self._outbound.reset
@@ -129,6 +130,7 @@ class SimTransport:
         self.role = process.role
         self.name = process.name
         self.serial = process.serial
+        self.scope = process.scope
 
     def reload(self, identity: Any) -> None:
         del identity

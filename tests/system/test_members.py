@@ -382,7 +382,7 @@ def test_a_false_entry_of_the_dedupe_index_loses_nothing(cluster):
         refs = [
             store.ChunkRef(
                 chunk_id=cipher.chunk_id(piece),
-                segment=b"\1" * 15 + b"%c" % number,
+                segment=b"\1" * 8 + bytes(7) + b"%c" % number,
                 data=2,
                 parity=1,
                 segment_length=200_000,
@@ -423,7 +423,7 @@ def test_a_forged_segment_from_a_storage_node_is_not_used_for_deduplication(clus
             ]
         )
         cluster_map = storage.process.view.map
-        name = b"\2" * 16
+        name = b"\2" * 8 + bytes(8)
         put = store.PutFragment(
             segment=name, index=0, data=1, parity=1, segment_length=len(segment), repair=True
         )

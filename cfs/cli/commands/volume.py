@@ -35,7 +35,10 @@ Quota = Annotated[
 Inodes = Annotated[str, typer.Option(help="Limit on files, directories and links: 2M, or none.")]
 Stored = Annotated[
     str,
-    typer.Option(help="Limit on raw space, with snapshots and uncommitted data: 2T, or none."),
+    typer.Option(
+        help="Limit on raw space, with snapshots and uncommitted data: 2T, or none. A volume "
+        "with a quota has a default."
+    ),
 ]
 Operations = Annotated[
     str, typer.Option(help="Limit on the requests a second of all its tenants: 2000, or none.")
@@ -114,7 +117,7 @@ def list_volumes(*, directory: Directory = ADMIN, as_json: Json = False) -> None
     if not rows:
         typer.echo("There are no volumes. Create one with: cfs volume create NAME")
         return
-    columns = "volume", "state", "class", "used", "quota", "inodes", "other limits", "clients"
+    columns = "volume", "state", "class", "used", "quota", "inodes", "stored", "rates", "clients"
     cells = [
         (
             row.name,
@@ -123,7 +126,9 @@ def list_volumes(*, directory: Directory = ADMIN, as_json: Json = False) -> None
             size(row.bytes),
             "none" if row.bytes_max is None else size(row.bytes_max),
             f"{row.inodes:,}" + ("" if row.inodes_max is None else f" of {row.inodes_max:,}"),
-            ", ".join(_other_limits(row)) or "none",
+            size(row.stored_bytes)
+            + (f" of {size(row.stored_bytes_allowed)}" if row.stored_bytes_allowed else ""),
+            ", ".join(_rates(row)) or "none",
             str(row.clients),
         )
         for row in rows
@@ -173,12 +178,12 @@ def _apply(
 def _describe(row: admin.VolumeRow) -> str:
     limits = [] if row.bytes_max is None else [f"a quota of {size(row.bytes_max)}"]
     limits += [] if row.inodes_max is None else [f"{row.inodes_max:,} inodes"]
-    described = ", ".join(limits + _other_limits(row)) or "no limits"
+    limits += [f"{size(row.stored_bytes_max)} stored"] if row.stored_bytes_max else []
+    described = ", ".join(limits + _rates(row)) or "no limits"
     in_class = "" if row.storage_class == DEFAULT else f", in the class {row.storage_class}"
     return described + in_class
 
 
-def _other_limits(row: admin.VolumeRow) -> list[str]:
-    limits = [f"{size(row.stored_bytes_max)} stored"] if row.stored_bytes_max else []
-    limits += [f"{row.operations_per_s:,} operations/s"] if row.operations_per_s else []
+def _rates(row: admin.VolumeRow) -> list[str]:
+    limits = [f"{row.operations_per_s:,} operations/s"] if row.operations_per_s else []
     return limits + ([f"{size(row.bytes_per_s)}/s"] if row.bytes_per_s else [])

@@ -31,6 +31,7 @@
     trees         cloning and restoring directory trees (client -> root leader)
     volumes       volumes, and the scope of a certificate
     claims        the names and directories of Kubernetes claims
+    loads         the load and stored bytes of volumes (any node or client -> root leader)
     quota         quota reservations, limits and usage
     locking       advisory file locks
     xattr         reading extended attributes

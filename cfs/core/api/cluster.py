@@ -45,6 +45,10 @@ def effective_scope(role: str, named: Scope) -> Scope:
     return WHOLE_CLUSTER if role in (Role.META, Role.STORAGE, Role.ADMIN, Role.SITE) else named
 
 
+FRAGMENTS_MAX = 32
+"""The most fragments of a segment in any erasure profile."""
+
+
 class Profile(msgspec.Struct, frozen=True, array_like=True):
     """Erasure profile: `data` fragments carry the bytes, any `parity` of all may be lost."""
 

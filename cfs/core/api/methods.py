@@ -34,6 +34,7 @@ from cfs.core.api import (
     journal,
     layout,
     links,
+    loads,
     meta,
     moving,
     quota,
@@ -255,8 +256,11 @@ ROOT_WEB = _row(
     _DENIED,
 )
 ROOT_VOLUMES = _row(
-    250, "root.volumes", _E, volumes.Volumes, _NODES | {_ADMIN, Role.SITE, Role.GATEWAY}
+    250, "root.volumes", _E, volumes.Volumes, _NODES | {_ADMIN, Role.SITE, Role.GATEWAY}, _DENIED
 )
+ROOT_LOAD = _row(251, "root.load", loads.ReportLoad, loads.Standings, _NODES)
+ROOT_STANDING = _row(252, "root.standing", loads.GetStanding, loads.Standing, _READERS, _OWN)
+ROOT_WRITER = _row(253, "root.writer", store.Writer, store.IsWriter, frozenset({_STORAGE}))
 RAFT_DISCARD = _row(195, "raft.discard", DiscardReplica, _E, _metas)
 ROOT_MASTER = _row(
     15, "root.master", root.MasterKeys, root.MasterKeys, MASTER_KEY.receivers | _metas

@@ -14,11 +14,15 @@ import msgspec
 from cfs.core.api.tier import TierStat
 from cfs.core.levels import Since
 
+CHUNKS_MAX = 1024
+"""The most chunks in one request to the dedupe index."""
+
 
 class PutFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Store the payload as fragment `index` of `segment`; durable when answered.
 
-    Raises NoSpace, StaleEpoch (not a member of the placement group at this epoch), Malformed.
+    Raises NoSpace, StaleEpoch (not a member of the placement group at this epoch), Malformed, and
+    EDQUOT if the segment's volume is full.
     """
 
     segment: bytes
@@ -44,6 +48,20 @@ class PutFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     A repair uses no map.
     """
+
+
+class Writer(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Ask a metadata node whether the session in a segment id was issued to a member."""
+
+    session: int
+    role: str
+    name: str
+
+
+class IsWriter(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The reply to `Writer`."""
+
+    is_owner: bool
 
 
 class GetFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -129,9 +147,10 @@ class ChunkRef(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class FindChunks(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Look chunks up in this node's part of the dedupe index. Best effort."""
+    """Look the chunks of one volume up in this node's part of the dedupe index. Best effort."""
 
     chunk_ids: tuple[bytes, ...]
+    volume: int = 0
 
 
 class FindChunksReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

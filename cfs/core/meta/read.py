@@ -235,10 +235,12 @@ def write_leases(kv: Reader, limit: int) -> tuple[int, ...]:
     return tuple(_numbers(kv, b"w", -1, limit))
 
 
-def inline_candidates(kv: Reader, older_than_ns: int, limit: int) -> tuple[InlineCandidate, ...]:
-    """List inline chunks committed before `older_than_ns`, oldest first."""
+def inline_candidates(
+    kv: Reader, older_than_ns: int, limit: int, first_id: int = 0
+) -> tuple[InlineCandidate, ...]:
+    """List inline chunks committed before `older_than_ns`, oldest first, from an id on."""
     chunks: list[InlineCandidate] = []
-    for key, _ in kv.scan(b"n", keys.mark(older_than_ns, 0)):
+    for key, _ in kv.scan(keys.mark(min(first_id, older_than_ns), 0), keys.mark(older_than_ns, 0)):
         if len(chunks) >= limit:
             break
         inline_id, ino = keys.number_at(key, 1), keys.number_at(key, 9)

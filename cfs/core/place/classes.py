@@ -63,6 +63,11 @@ def check_name(name: str, noun: str) -> str:
     return name
 
 
+def expansion(cluster: Cluster) -> float:
+    """Return the most raw bytes that a byte of data takes in any storage class."""
+    return max(p.total / p.data for p in (cluster.profile, *(c.profile for c in cluster.classes)))
+
+
 def shown(name: str) -> str:
     """Return a storage class's stored name as operators see it."""
     return name or DEFAULT

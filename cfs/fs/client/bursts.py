@@ -143,6 +143,7 @@ class Bursts:
         file = handle.file
         return (
             self._client.router.level() >= levels.JOURNAL_LINKS
+            and not self._client.pacer.is_limited
             and handle.writes
             and file.dirty.gapless
             and file.dirty.size <= journal.bytes_left

@@ -30,6 +30,7 @@ from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.quotas import Quotas
 from cfs.fs.client.buffers.space import Space
 from cfs.fs.client.buffers.unlinked import Unlinked
+from cfs.fs.client.buffers.volume_space import VolumeSpace
 from cfs.fs.client.buffers.writeback import RETRY_S, Writeback
 from cfs.fs.client.inodes.access_times import AccessTimes
 from cfs.fs.client.inodes.cache import Cache
@@ -55,6 +56,7 @@ from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S, Session
 from cfs.fs.client.volume_rates import VolumeRates
 from cfs.fs.data.waits import Waits
 from cfs.net.log import LOG
+from cfs.net.pacer import Pacer
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import EagerCalls, WallClock
 from cfs.net.tasks import try_start
@@ -101,6 +103,7 @@ class Client:
         name: str,
         limits: Limits | None = None,
         expiry_clock: WallClock | None = None,
+        pacer: Pacer | None = None,
     ) -> None:
         self.limits = limits or Limits()
         self.name = name
@@ -111,8 +114,9 @@ class Client:
         self.inodes = Inodes(self.limits.inodes)
         self.fences = Fences()
         self.router = Router(pool, view, self.limits)
-        self.queue = Queue(self.inodes, self.limits, self.recovery_log)
-        self.session = Session(self.router, self.fences, self, self.queue, self.limits)
+        self.pacer = pacer or Pacer()
+        self.queue = Queue(self.inodes, self.limits, self.recovery_log, self.pacer)
+        self.session = Session(self.router, self.fences, self, self.queue, self.limits, self.pacer)
         self.leases = Leases(self.inodes, self.session, self.fences, self.limits)
         self.leases.let_go = self._prepare_release
         self.buffer = Buffer(self.limits.dirty)
@@ -121,6 +125,7 @@ class Client:
             bytes_max=self.limits.dirty + self.limits.receive_spare,
         )
         self.space = Space(self.router, self.buffer, self.limits, uploader.spare)
+        self.volume_space = VolumeSpace(self.router, lambda: self.ownership.unclean)
         self.cache = Cache(
             self.inodes, self.session, self.leases, self.fences, self.limits, self.queue.in_flight
         )
@@ -138,6 +143,7 @@ class Client:
             buffer=self.buffer,
             receive_buffer=self.receive_buffer,
             space=self.space,
+            volume_space=self.volume_space,
             uploads=uploader,
             router=self.router,
             limits=self.limits,

@@ -1,7 +1,8 @@
 """Client operations that open, write, sync and close files, including unnamed files.
 
 A write is buffered and returns immediately. It requires the WRITE lease, space under the client's
-dirty-data limit, and known free space in the cluster.
+dirty-data limit, and known free space in the cluster and the volume. A tenant's write first waits
+for its volume's rate limits.
 """
 
 from __future__ import annotations
@@ -383,6 +384,9 @@ class Contents:
         handle = self.handles.handle(fh)
         flags = handle.flags if flags is None else flags
         at = None if flags & _APPEND and not placed else offset
+        if self.client.pacer.is_limited:
+            continues = self.client.ownership.split_appends.is_open(handle.file.ino)
+            await self.client.pacer.wait_write(is_mapped=placed, continues=continues)
         while (count := self._buffer(handle, at, data, placed=placed)) is None:
             await self.prepare_write(handle.file, at, len(data))
             if placed and handle.file.protection is not None:
@@ -427,7 +431,7 @@ class Contents:
         """
         handle = self.handles.handle(fh)
         flags = handle.flags if flags is None else flags
-        if flags & SYNCED:
+        if flags & SYNCED or not self.client.pacer.admits_write():
             return None
         at = None if flags & _APPEND and not placed else offset
         return self._buffer(handle, at, data, landing, placed=placed)
@@ -470,6 +474,7 @@ class Contents:
             data = landing.keep(count) or data
         client.volume_rates.wrote(file.volume, count)
         client.writeback.wrote(file, file.write(offset, data, client.clock.time_ns()))
+        client.pacer.count_bytes(count)
         return count
 
     def _report(self, handle: Handle, *, placed: bool) -> None:
@@ -493,12 +498,15 @@ class Contents:
                 or (
                     client.uploads.has_key(file.volume)
                     and client.volume_rates.may_write(file.volume)
+                    and client.volume_space.admits(file.volume, count)
                 )
             )
         )
 
     async def wait_writable(self, fh: int, offset: int, count: int) -> None:
         """Wait until `try_write` accepts `count` bytes at `offset`."""
+        if self.client.pacer.is_limited:
+            await self.client.pacer.wait_write()
         await self.prepare_write(self.handles.handle(fh).file, offset, count)
 
     async def prepare_write(self, file: File, at: int | None, count: int) -> None:
@@ -511,6 +519,7 @@ class Contents:
                 await client.volume_rates.transfer(file.volume, 0)
                 deadline = client.deadline()  # the cluster was not at fault
                 continue
+            deadline = client.pacer.extend(deadline, client.limits.timeout_s)
             if trio.current_time() >= deadline:
                 raise FsError(errno.ETIMEDOUT)
             if not client.session.trusted(file.inode.shard):
@@ -534,6 +543,8 @@ class Contents:
         client = self.client
         if file.volume and not client.uploads.has_key(file.volume):
             await client.uploads.fetch_key(file.volume)
+        elif file.volume and not client.volume_space.admits(file.volume, count):
+            await client.volume_space.refresh(file.volume, count)
         elif not await client.space.check(count, file.storage_class):
             raise FsError(errno.ENOSPC)
 

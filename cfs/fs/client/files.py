@@ -43,6 +43,7 @@ from cfs.fs.client.snapshot_view import Naming
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trees import Trees
 from cfs.fs.data.native_reader import NativeReader
+from cfs.net.pacer import Pacer
 from cfs.net.ports import EagerCalls, WallClock
 
 
@@ -71,6 +72,7 @@ class Files:
         name: str,
         limits: Limits | None = None,
         expiry_clock: WallClock | None = None,
+        pacer: Pacer | None = None,
     ) -> None:
         client = self.client = Client(
             pool=pool,
@@ -81,6 +83,7 @@ class Files:
             name=name,
             limits=limits,
             expiry_clock=expiry_clock,
+            pacer=pacer,
         )
         self._recalls = Recalls(client)
         self.beside_exclusive = False

@@ -24,6 +24,7 @@ import msgspec
 
 from cfs.core.errors import FsError
 from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.losses import loss_error
 from cfs.fs.client.recovery_log import Event, RecoveryLog
 
 
@@ -60,7 +61,7 @@ class Handle(msgspec.Struct):
         """Raise EIO after a lost lock, or if a writer could mistake old data for its own."""
         self.check_fence()
         if self.file.rolled_back and self.writes:
-            raise FsError(errno.EIO, str(self.file.error))
+            raise loss_error(self.file.error)
 
     def see_errors(self) -> bool:
         """Count the file's losses as reported by this handle; return whether any was new."""
@@ -75,7 +76,7 @@ class Handle(msgspec.Struct):
         unreported = self.see_errors()
         self.check_fence()
         if unreported:
-            raise FsError(errno.EIO, str(self.file.error))
+            raise loss_error(self.file.error)
 
     def report_at_close(self) -> None:
         """Raise EIO for a lost lock or lost data that this handle has not yet reported."""

@@ -3,7 +3,7 @@
 The index is queried before a chunk is encrypted and updated once the chunk is durable. It is
 sharded by chunk id: the owner is the first live member of the placement group of the id's first 16
 bytes. A failed or slow call is a miss, and its node is skipped for a few seconds. A miss costs
-space, never correctness.
+space, never correctness. Each volume has its own entries.
 
 A hit is used only after verification (`references`), and the commit may still reject it. When the
 shard returns Condemned, the caller passes the segments to `forget`, and they are never offered
@@ -19,9 +19,10 @@ import msgspec
 import trio
 
 from cfs.core import levels
-from cfs.core.api.store import ChunkRef
+from cfs.core.api.store import CHUNKS_MAX, ChunkRef
 from cfs.core.data.encryption import index_fits
 from cfs.core.errors import CfsError
+from cfs.core.ids import chunk_key, first_key_version, volume_of_key, volume_of_segment
 from cfs.core.place import classes
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.nodes import Nodes
@@ -40,7 +41,6 @@ FORGOTTEN_MAX = 65536
 FIND_TIMEOUT_S = 0.25
 PUBLISH_TIMEOUT_S = 2.0
 MUTE_S = 5.0
-_BATCH_MAX = 1024
 _UNKNOWN: tuple[None, float] = None, 0.0
 
 
@@ -59,9 +59,9 @@ class Dedupe:
         self.failures = 0
 
     async def find(
-        self, chunk_ids: Sequence[bytes], avoid: Collection[bytes] = ()
+        self, chunk_ids: Sequence[bytes], avoid: Collection[bytes] = (), volume: int = 0
     ) -> dict[bytes, ChunkRef]:
-        """Return the locations of those chunks that are already stored, for deduplication.
+        """Return the locations of those chunks that a volume has already, for deduplication.
 
         Segments in `avoid` are ignored.
         """
@@ -71,9 +71,9 @@ class Dedupe:
         oldest = trio.current_time() - RECENT_S
         while self._recent and next(iter(self._recent.values()))[1] < oldest:
             self._recent.popitem(last=False)
-        owner_of = self._owners()
+        owner_of, version = self._owners(), first_key_version(volume)
         for chunk_id in chunk_ids:
-            ref, _ = self._recent.get(chunk_id, _UNKNOWN)
+            ref, _ = self._recent.get(chunk_key(chunk_id, version), _UNKNOWN)
             if ref is not None and ref.segment not in avoid:
                 hits[chunk_id] = ref
                 continue
@@ -82,11 +82,11 @@ class Dedupe:
                 queries.setdefault(owner, []).append(chunk_id)
         if len(queries) == 1:
             [(node, ids)] = queries.items()
-            await self._query(node, ids, avoid, hits)
+            await self._query(node, ids, volume, avoid, hits)
         elif queries:
             async with open_tasks() as nursery:
                 for node, ids in queries.items():
-                    nursery.start_soon(self._query, node, ids, avoid, hits)
+                    nursery.start_soon(self._query, node, ids, volume, avoid, hits)
         self.hits += len(hits)
         return hits
 
@@ -104,8 +104,9 @@ class Dedupe:
         now = trio.current_time()
         for ref in refs:
             if ref.segment not in self._forgotten:
-                self._recent[ref.chunk_id] = ref, now
-                self._recent.move_to_end(ref.chunk_id)
+                key = chunk_key(ref.chunk_id, ref.key_version)
+                self._recent[key] = ref, now
+                self._recent.move_to_end(key)
         while len(self._recent) > RECENT_MAX:
             self._recent.popitem(last=False)
 
@@ -116,8 +117,8 @@ class Dedupe:
             self._forgotten[segment] = None
         while len(self._forgotten) > FORGOTTEN_MAX:
             self._forgotten.popitem(last=False)
-        for chunk_id in [c for c, (ref, _) in self._recent.items() if ref.segment in condemned]:
-            del self._recent[chunk_id]
+        for key in [key for key, (ref, _) in self._recent.items() if ref.segment in condemned]:
+            del self._recent[key]
 
     async def publish(self, refs: Sequence[ChunkRef]) -> None:
         """Add durable chunks to the dedupe index, ignoring failures."""
@@ -132,17 +133,23 @@ class Dedupe:
                 nursery.start_soon(self._publish_to, node, batch)
 
     async def _query(
-        self, node: int, ids: list[bytes], avoid: Collection[bytes], hits: dict[bytes, ChunkRef]
+        self,
+        node: int,
+        ids: list[bytes],
+        volume: int,
+        avoid: Collection[bytes],
+        hits: dict[bytes, ChunkRef],
     ) -> None:
         try:
-            for start in range(0, len(ids), _BATCH_MAX):
-                part = ids[start : start + _BATCH_MAX]
-                refs = await self._client.find(node, part, timeout_s=FIND_TIMEOUT_S)
+            for start in range(0, len(ids), CHUNKS_MAX):
+                part = ids[start : start + CHUNKS_MAX]
+                refs = await self._client.find(node, part, volume, timeout_s=FIND_TIMEOUT_S)
                 offered = [
                     ref
                     for chunk_id, ref in zip(part, refs, strict=False)
                     if ref is not None
                     and ref.chunk_id == chunk_id
+                    and volume_of_key(ref.key_version) == volume_of_segment(ref.segment) == volume
                     and ref.segment not in avoid
                     and ref.segment not in self._forgotten
                 ]
@@ -156,9 +163,9 @@ class Dedupe:
 
     async def _publish_to(self, node: int, batch: Sequence[ChunkRef]) -> None:
         try:
-            for start in range(0, len(batch), _BATCH_MAX):
+            for start in range(0, len(batch), CHUNKS_MAX):
                 await self._client.publish(
-                    node, batch[start : start + _BATCH_MAX], timeout_s=PUBLISH_TIMEOUT_S
+                    node, batch[start : start + CHUNKS_MAX], timeout_s=PUBLISH_TIMEOUT_S
                 )
         except CfsError:
             self._mute(node)

@@ -21,6 +21,7 @@ from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.data import encryption, frames
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError, Corrupt
+from cfs.core.ids import chunk_key
 from cfs.fs.data.cache_directory import Range
 from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
@@ -154,7 +155,7 @@ class Fetcher:
             bytes_left -= extent.raw
             if bytes_left < 0:
                 break
-            if extent.kind == ExtentKind.CHUNK and extent.chunk_id not in self._cache:
+            if extent.kind == ExtentKind.CHUNK and _key(extent) not in self._cache:
                 chosen.append(extent)
         try:
             await self._gather(chosen)
@@ -187,11 +188,11 @@ class Fetcher:
                 nursery.start_soon(load, self.disk, span)
         return fetched, sum(extent.stored for extent in chunks) - fetched
 
-    def keep(self, chunk_id: bytes, plain: bytes) -> None:
-        """Add a chunk's plaintext to the cache."""
-        if chunk_id in self._cache or len(plain) > self._cache_bytes_max:
+    def keep(self, key: bytes, plain: bytes) -> None:
+        """Add a chunk's plaintext to the cache, under its `chunk_key`."""
+        if key in self._cache or len(plain) > self._cache_bytes_max:
             return
-        self._cache[chunk_id] = plain
+        self._cache[key] = plain
         self.cache_bytes += len(plain)
         while self.cache_bytes > self._cache_bytes_max:
             _, oldest = self._cache.popitem(last=False)
@@ -205,7 +206,7 @@ class Fetcher:
         if length > frames.FRAME_BYTES or not offset or len(used) != 1:
             return None
         extent = used[0]
-        if extent.chunk_id in self._cache or extent.chunk_id in self._flights:
+        if _key(extent) in self._cache or _key(extent) in self._flights:
             return None
         start = extent.skip + offset - extent.offset
         usable = (
@@ -264,7 +265,7 @@ class Fetcher:
         return plains
 
     async def _gather(self, extents: Sequence[Extent]) -> dict[bytes, bytes]:
-        """Return the plaintext of each extent's chunk, by chunk id."""
+        """Return the plaintext of each extent's chunk, by `_key`."""
         if self._keys is not None and not self._has_keys(extents):
             self.cipher.learn(await self._keys())
         plains, wanted = self._split_cached(extents)
@@ -286,15 +287,15 @@ class Fetcher:
         plains: dict[bytes, bytes] = {}
         wanted: dict[bytes, Extent] = {}
         for extent in extents:
-            if extent.kind == ExtentKind.HOLE or extent.chunk_id in plains:
+            if extent.kind == ExtentKind.HOLE or _key(extent) in plains:
                 continue
-            cached = self._cached(extent.chunk_id)
+            cached = self._cached(_key(extent))
             if cached is not None:
-                plains[extent.chunk_id] = cached
+                plains[_key(extent)] = cached
             elif extent.kind == ExtentKind.INLINE:
-                plains[extent.chunk_id] = self._decrypt_inline(extent)
+                plains[_key(extent)] = self._decrypt_inline(extent)
             else:
-                wanted[extent.chunk_id] = extent
+                wanted[_key(extent)] = extent
         return plains, wanted
 
     async def _join(self, wanted: dict[bytes, Extent], plains: dict[bytes, bytes]) -> None:
@@ -303,22 +304,22 @@ class Fetcher:
         Some may remain in `wanted`.
         """
         joined = {c: flight for c in wanted if (flight := self._flights.get(c)) is not None}
-        own = [extent for chunk_id, extent in wanted.items() if chunk_id not in joined]
+        own = [extent for key, extent in wanted.items() if key not in joined]
         if own:
             plains.update(await self._fetch(own))
             for extent in own:
-                del wanted[extent.chunk_id]
-        for chunk_id, flight in joined.items():
+                del wanted[_key(extent)]
+        for key, flight in joined.items():
             await flight.done.wait()
             if flight.error is not None:
                 raise flight.error
             if flight.plain is not None:
-                plains[chunk_id] = flight.plain
-                del wanted[chunk_id]
+                plains[key] = flight.plain
+                del wanted[key]
 
     async def _fetch(self, extents: Sequence[Extent]) -> dict[bytes, bytes]:
         """Fetch chunks from the storage nodes; no other task may already be fetching them."""
-        flights = {extent.chunk_id: _Flight(trio.Event()) for extent in extents}
+        flights = {_key(extent): _Flight(trio.Event()) for extent in extents}
         self._flights.update(flights)
         self.cache_misses += len(flights)
         errors: list[CfsError] = []
@@ -332,9 +333,9 @@ class Fetcher:
 
         def finish(finished: Sequence[Extent]) -> None:
             for extent in finished:
-                flight = flights[extent.chunk_id]
+                flight = flights[_key(extent)]
                 if not flight.done.is_set():
-                    del self._flights[extent.chunk_id]
+                    del self._flights[_key(extent)]
                     flight.done.set()
 
         try:
@@ -360,17 +361,17 @@ class Fetcher:
         if plains is None:
             return False
         for extent, plain in zip(span.extents, plains, strict=True):
-            flights[extent.chunk_id].plain = plain
-            self.keep(extent.chunk_id, plain)
+            flights[_key(extent)].plain = plain
+            self.keep(_key(extent), plain)
         return True
 
     async def _fetch_span(self, span: _Span, flights: dict[bytes, _Flight]) -> None:
         def deliver(extent: Extent, result: bytes | CfsError) -> None:
             if isinstance(result, CfsError):
-                flights[extent.chunk_id].error = result
+                flights[_key(extent)].error = result
             else:
-                flights[extent.chunk_id].plain = result
-                self.keep(extent.chunk_id, result)
+                flights[_key(extent)].plain = result
+                self.keep(_key(extent), result)
 
         async with self._ranges:
             if await self._fetch_natively(span, flights):
@@ -447,10 +448,10 @@ class Fetcher:
     def _decrypt_inline(self, extent: Extent) -> bytes:
         return self._decrypt(extent, extent.inline)
 
-    def _cached(self, chunk_id: bytes) -> bytes | None:
-        plain = self._cache.get(chunk_id)
+    def _cached(self, key: bytes) -> bytes | None:
+        plain = self._cache.get(key)
         if plain is not None:
-            self._cache.move_to_end(chunk_id)
+            self._cache.move_to_end(key)
             self.cache_hits += 1
         return plain
 
@@ -493,18 +494,19 @@ def _spans(extents: Sequence[Extent]) -> list[_Span]:
         end = extent.at + extent.stored
         if end > extent.segment_length or extent.data < 1:
             raise Corrupt(f"extent at {extent.offset} refers to bytes outside its segment")
+        segment = Segment(
+            extent.segment, Profile(extent.data, extent.parity), extent.segment_length
+        )
         last = spans[-1] if spans else None
         if (
             last is not None
-            and last.segment.segment_id == extent.segment
+            and last.segment == segment
             and extent.at - last.end <= GAP_BYTES_MAX
             and end - last.at <= RANGE_BYTES_MAX
         ):
             last.end = max(last.end, end)
             last.extents.append(extent)
         else:
-            profile = Profile(extent.data, extent.parity)
-            segment = Segment(extent.segment, profile, extent.segment_length)
             spans.append(_Span(segment, extent.at, end, [extent]))
     return spans
 
@@ -529,9 +531,14 @@ def _overlapping(extents: Sequence[Extent], offset: int, length: int) -> list[Ex
     return used
 
 
+def _key(extent: Extent) -> bytes:
+    """Return a chunk's key in the plaintext cache, which no other volume's extent can name."""
+    return chunk_key(extent.chunk_id, extent.key_version)
+
+
 def _frame_key(extent: Extent, number: int) -> bytes:
-    """Return a frame's key in the plaintext cache, which is one byte longer than any chunk's."""
-    return extent.chunk_id + bytes([number])
+    """Return a frame's key in the plaintext cache, whose length, unlike a chunk's, is odd."""
+    return _key(extent) + bytes([number])
 
 
 def _cut_frames(extent: Extent, plains: Sequence[bytes], offset: int, length: int) -> bytes:
@@ -552,7 +559,7 @@ def _assemble(
         if extent.kind == ExtentKind.HOLE:
             parts.append(bytes(stop - start))
             continue
-        plain = chunks[extent.chunk_id]
+        plain = chunks[_key(extent)]
         first, last = extent.skip + start, extent.skip + stop
         if last > len(plain):
             raise Corrupt(f"extent at {extent.offset} reaches past the end of its chunk")

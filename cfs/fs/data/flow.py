@@ -7,8 +7,8 @@ A write is processed in batches of up to `Limits.batch_bytes` of plaintext:
 
 Chunking a batch overlaps with encrypting the previous one and sending earlier segments. Chunk order
 is preserved, so chunks adjacent in a file are adjacent in a segment. Each expensive step is
-offloaded to a thread once per batch, not per chunk; small batches run on the event loop. A segment
-holds chunks of one volume.
+offloaded to a thread once per batch, not per chunk; small batches run on the event loop. A flow
+belongs to one volume.
 
 All flows of an `Engine` share two limits: plaintext that is not yet durable, and segments being
 sent. A flow sends the data it holds before it waits for budget, so flows cannot starve each other.
@@ -166,19 +166,20 @@ class Flow:
     ) -> None:
         """Store encrypted chunks, deduplicating them against chunks that are already stored.
 
-        Only duplicates that `accept` allows are reused.
+        They are of one volume, and equal ids are equal chunks. Only duplicates that `accept` allows
+        are reused.
 
         Raises NoSpace.
         """
         unique = list({chunk.chunk_id: chunk for chunk in sealed}.values())
-        hits = await self._duplicates([c.chunk_id for c in unique])
+        volume = volume_of_key(unique[0].key_version)
+        hits = await self._duplicates([c.chunk_id for c in unique], volume)
         for chunk in unique:
             ref = hits.get(chunk.chunk_id)
             same = ref is not None and (ref.raw, ref.key_version) == (chunk.raw, chunk.key_version)
             if ref is not None and same and accept(ref):
                 self.refs[chunk.chunk_id] = ref
         missing = [chunk for chunk in unique if chunk.chunk_id not in self.refs]
-        missing.sort(key=lambda chunk: volume_of_key(chunk.key_version))
         try:
             async with open_tasks() as self._nursery:
                 for chunk in missing:
@@ -190,10 +191,10 @@ class Flow:
             self._end()
         self._raise()
 
-    async def _duplicates(self, chunk_ids: Sequence[bytes]) -> dict[bytes, ChunkRef]:
+    async def _duplicates(self, chunk_ids: Sequence[bytes], volume: int) -> dict[bytes, ChunkRef]:
         """Find the chunks that are stored already, with the protection that this upload needs."""
         dedupe = self._engine.dedupe
-        hits = await dedupe.find(chunk_ids, self._avoid)
+        hits = await dedupe.find(chunk_ids, self._avoid, volume)
         return {c: ref for c, ref in hits.items() if dedupe.protects(ref, self._storage_class)}
 
     def _end(self) -> None:
@@ -246,11 +247,13 @@ class Flow:
             self._gathered = _Batch([], 0)
 
     async def _encrypt(self, cipher: ChunkCipher, batch: _Batch) -> None:
-        hits = await self._duplicates([c.chunk_id for c in batch.cuts])
+        hits = await self._duplicates(
+            [c.chunk_id for c in batch.cuts], volume_of_key(cipher.current)
+        )
         missing = []
         for cut in batch.cuts:
             ref = hits.get(cut.chunk_id)
-            if ref is not None and ref.raw == len(cut.plain) and _can_share(cipher, ref):
+            if ref is not None and ref.raw == len(cut.plain) and cipher.knows(ref.key_version):
                 self.refs[cut.chunk_id] = ref
             else:
                 missing.append(cut)
@@ -282,9 +285,7 @@ class Flow:
 
     async def _add(self, chunk: EncryptedChunk) -> None:
         grown = built_length(len(self._open) + 1, self._open_bytes + len(chunk.blob))
-        is_full = grown > SEGMENT_BYTES_MAX or len(self._open) == CHUNK_COUNT_MAX
-        first = self._open[0] if self._open else chunk
-        if is_full or volume_of_key(first.key_version) != volume_of_key(chunk.key_version):
+        if grown > SEGMENT_BYTES_MAX or len(self._open) == CHUNK_COUNT_MAX:
             await self._dispatch()
         self._open.append(chunk)
         self._open_bytes += len(chunk.blob)
@@ -323,12 +324,6 @@ class _Batch:
     held: int
     sealed: Sequence[EncryptedChunk] = ()
     ready: trio.Event = field(default_factory=trio.Event)
-
-
-def _can_share(cipher: ChunkCipher, ref: ChunkRef) -> bool:
-    """Return whether a file of the cipher's volume may refer to a stored chunk."""
-    same_volume = volume_of_key(ref.key_version) == volume_of_key(cipher.current)
-    return same_volume and cipher.knows(ref.key_version)
 
 
 def _chunk_and_hash(cipher: ChunkCipher, pieces: Sequence[Piece]) -> tuple[list[Cut], int]:

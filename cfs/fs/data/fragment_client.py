@@ -74,10 +74,10 @@ class FragmentClient:
         return info, payload
 
     async def find(
-        self, node: int, chunk_ids: Sequence[bytes], *, timeout_s: float
+        self, node: int, chunk_ids: Sequence[bytes], volume: int, *, timeout_s: float
     ) -> Sequence[ChunkRef | None]:
         """Query the node's part of the dedupe index; return one result per chunk, in order."""
-        request = FindChunks(chunk_ids=tuple(chunk_ids))
+        request = FindChunks(chunk_ids=tuple(chunk_ids), volume=volume)
         reply, _ = await self._pool.call(node, STORE_FIND, request, timeout_s=timeout_s)
         assert isinstance(reply, FindChunksReply)
         return reply.refs

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from cfs.core.api.cluster import Profile
+from cfs.core.api.cluster import FRAGMENTS_MAX, Profile
 from cfs.core.code import erasure
 from cfs.core.errors import (
     BucketUnavailable,
@@ -110,6 +110,10 @@ class Fragments:
         Raises Unavailable if nodes did not respond (retry later), and Corrupt or NotFound if all
         responded but too few fragments are intact.
         """
+        if segment.profile.total > FRAGMENTS_MAX or at + length > segment.length:
+            raise Corrupt(
+                f"segment {segment.segment_id.hex()} cannot be as its extents describe it"
+            )
         pieces = erasure.locate(at, length, segment.profile, segment.length)
         if len(pieces) == 1:
             return await self._piece(segment, *pieces[0])
@@ -154,7 +158,7 @@ class Fragments:
             for _, offset, count in pieces
         ]
         direct = sorted({index for index, _, _ in pieces})
-        order = direct + [i for i in range(profile.total) if i not in direct]
+        order = direct + sorted({i for column in columns for i in column}.difference(direct))
         for size in range(1, profile.parity + 1):
             for excluded in itertools.combinations(order, size):
                 yield lambda without=excluded: _assemble(pieces, columns, without, profile)  # type: ignore[misc]

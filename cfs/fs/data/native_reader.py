@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -22,6 +23,7 @@ from cfs.fs.data.nodes import SERVING
 from cfs.net import engine_events
 from cfs.net.certificates import member_uri
 from cfs.net.log import LOG
+from cfs.net.pacer import Pacer
 from cfs.net.periodic import REPEAT_LOG_S
 
 if TYPE_CHECKING:
@@ -79,6 +81,18 @@ class NativeReader:
             self.engine.set_map(nodes, cluster_map.placement, classes.numbers(cluster_map))
         else:
             self.engine.set_map(nodes, cluster_map.placement)
+
+    @contextmanager
+    def paced_by(self, pacer: Pacer) -> Iterator[None]:
+        """Keep the engine's fetches within the rates of a tenant's process."""
+        self.on_report.append(lambda _report: pacer.note_busy())
+        self.engine.set_pace(*pacer.rates)
+        pacer.on_change.append(self.engine.set_pace)
+        try:
+            yield
+        finally:
+            pacer.on_change.remove(self.engine.set_pace)
+            self.engine.set_pace(0, 0)
 
     def share_keys(self) -> None:
         """Pass the client's current volume keys to the engine."""

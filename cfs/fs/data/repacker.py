@@ -17,6 +17,7 @@ from cfs.core.api.repack import SOURCES_MAX, Repack, Repacked, Unreadable
 from cfs.core.api.store import PutFragment
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt, Malformed, NoSpace
+from cfs.core.ids import volume_of_segment
 from cfs.core.segment import container
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
@@ -60,6 +61,8 @@ class Repacker:
             or min(source.size for source in sources) <= 0
             or container.built_length(0, sum(s.size for s in sources)) > container.SEGMENT_BYTES_MAX
             or len(request.nodes) != request.profile.total
+            or {volume_of_segment(s.segment) for s in sources}
+            != {volume_of_segment(request.segment)}
         ):
             raise Malformed("the segment to build has invalid parameters")
         async with self._slots:

@@ -10,7 +10,8 @@ from cfs.core.api.cluster import Profile
 from cfs.core.api.repack import Source, Unreadable
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
-from cfs.core.errors import BucketUnavailable, Corrupt, NotFound
+from cfs.core.errors import BucketUnavailable, Corrupt, Malformed, NotFound
+from cfs.core.ids import volume_of_key, volume_of_segment
 from cfs.core.levels import Newer
 from cfs.core.segment import container
 from cfs.core.segment.container import Row
@@ -68,13 +69,13 @@ class SegmentReader:
         Raises Corrupt or NotFound when too few fragments are left, Unavailable.
         """
         if wanted is None:
-            whole = await self._reader.read(segment, 0, segment.length)
-            rows = container.parse_table(memoryview(whole)[: container.table_length(whole)])
+            whole = await self._read(segment, 0, segment.length)
+            rows = _rows_of(segment, memoryview(whole)[: container.table_length(whole)])
             return [container.extract(whole, row) for row in rows]
         chunks: list[EncryptedChunk] = []
         for run in _runs([row for row in await self.table(segment) if row.at in wanted]):
             start = run[0].at
-            data = await self._reader.read(segment, start, run[-1].at + run[-1].stored - start)
+            data = await self._read(segment, start, run[-1].at + run[-1].stored - start)
             blobs = memoryview(data)
             chunks += [
                 container.chunk_from_row(row, blobs[row.at - start : row.at - start + row.stored])
@@ -91,7 +92,7 @@ class SegmentReader:
             for row in await self.table(segment):
                 if row.at in wanted:
                     with suppress(Corrupt):
-                        blob = await self._reader.read(segment, row.at, row.stored)
+                        blob = await self._read(segment, row.at, row.stored)
                         chunks.append(container.chunk_from_row(row, memoryview(blob)))
         return chunks
 
@@ -112,11 +113,25 @@ class SegmentReader:
 
     async def table(self, segment: Segment) -> list[Row]:
         """Read a data segment's chunk table. Raises the same errors as `read`."""
-        head = await self._reader.read(segment, 0, min(HEAD_BYTES, segment.length))
+        head = await self._read(segment, 0, min(HEAD_BYTES, segment.length))
         length = container.table_length(head)
         if length > len(head):
-            head = await self._reader.read(segment, 0, length)
-        return container.parse_table(memoryview(head)[:length])
+            head = await self._read(segment, 0, length)
+        return _rows_of(segment, memoryview(head)[:length])
+
+    async def _read(self, segment: Segment, at: int, length: int) -> Any:
+        try:
+            return await self._reader.read(segment, at, length)
+        except Malformed as error:  # a fragment is shorter than the extents or the table claim
+            raise Corrupt(f"segment {segment.segment_id.hex()}: {error}") from None
+
+
+def _rows_of(segment: Segment, table: memoryview) -> list[Row]:
+    """Decode a table, whose chunks must not leave their volume when copied. Raises Corrupt."""
+    rows, volume = container.parse_table(table), volume_of_segment(segment.segment_id)
+    if any(not row.stored or volume_of_key(row.key_version) != volume for row in rows):
+        raise Corrupt(f"segment {segment.segment_id.hex()} lists an empty or foreign chunk")
+    return rows
 
 
 def _runs(rows: Iterable[Row]) -> list[list[Row]]:

@@ -26,6 +26,7 @@ from cfs.core.data.encryption import frame_index
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import (
     CfsError,
+    FsError,
     Malformed,
     NoSpace,
     Refused,
@@ -61,6 +62,7 @@ PUT_RETRY_S = 0.1
 """Delay before the single retry on an unavailable node, which may have been briefly busy."""
 LOG_INTERVAL_S = 60.0
 """Interval between log warnings that writes are waiting for storage nodes."""
+_FINAL = (Refused, Malformed, FsError)
 _RETRY_S_MIN = 0.05
 _RETRY_S_MAX = 1.0
 _OFFLOAD_BYTES = 256 << 10
@@ -126,7 +128,7 @@ class Sender:
     ) -> list[ChunkRef]:
         """Store chunks of one volume durably as a segment, and return their references in order.
 
-        Raises NoSpace. A cancelled send leaves fragments that nothing refers to.
+        Raises NoSpace, EDQUOT. A cancelled send leaves fragments that nothing refers to.
         """
         with self.waits.waiting():
             return await self._send(chunks, storage_class, repair=repair)
@@ -258,7 +260,7 @@ class Sender:
         if not failed:
             return True
         self.counters.abandoned += 1
-        final = [error for error in failed if isinstance(error, Refused | Malformed)][:1]
+        final = [error for error in failed if isinstance(error, _FINAL)][:1]
         is_stale = any(isinstance(error, StaleEpoch) for error in failed)
         failed.clear()  # the errors would keep the fragments alive; see `cfs.net.tasks`
         if final:
@@ -272,7 +274,7 @@ class Sender:
         match error:
             case NoSpace():
                 self._nodes.full(node, class_of_segment(plan.segment))
-            case StaleEpoch() | Refused() | Malformed():
+            case StaleEpoch() | Refused() | Malformed() | FsError():
                 pass
             case _:
                 self._nodes.suspect(node)

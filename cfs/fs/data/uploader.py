@@ -8,8 +8,9 @@ to the constructor, or else before `write` returns.
 from __future__ import annotations
 
 import errno
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -19,7 +20,8 @@ from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
-from cfs.core.errors import FsError
+from cfs.core.errors import CfsError, FsError
+from cfs.core.ids import chunk_key, volume_of_key
 from cfs.core.place import classes
 from cfs.fs.data.dedupe import Dedupe
 from cfs.fs.data.flow import Cut, Engine, Flow, Limits
@@ -30,11 +32,13 @@ from cfs.fs.data.sender import Sender
 from cfs.fs.data.source import Feed, Run, Runs, Stream
 from cfs.fs.data.write_batcher import SMALL_BYTES_MAX, WriteBatcher
 from cfs.net.ports import Calls, Threads
+from cfs.net.tasks import run_until_error
 
 __all__ = ["Limits", "Run", "Uploader", "extent_of"]
 
 _STREAM_BYTES = 4 << 20
 """Writes of at least this size are treated as streams and use fast compression."""
+_VOLUMES_AT_ONCE = 8
 _PUBLISHING_MAX = 64
 """Maximum concurrent dedupe index updates; more are dropped, which only costs space."""
 
@@ -54,12 +58,12 @@ class Uploader:
         limits: Limits | None = None,
         nodes: Nodes | None = None,
         nursery: trio.Nursery | None = None,
-        keep: Callable[[bytes, bytes], None] = lambda _chunk_id, _plain: None,
+        keep: Callable[[bytes, bytes], None] = lambda _key, _plain: None,
         keys: Callable[[], Awaitable[Mapping[int, bytes]]] | None = None,
     ) -> None:
         """Create an uploader; without the keys in `cipher` it can only store encrypted chunks.
 
-        `keep` receives the plaintext chunks of small writes, because fresh data is often read next.
+        `keep` receives the chunks of small writes, by `chunk_key`, as they are often read next.
         `session` returns a session id under which no other writer has ever stored segments; it may
         change to another such id. `cipher` may be replaced when a volume key changes, and
         `keys` fetches those of a new volume.
@@ -90,6 +94,7 @@ class Uploader:
         self._nursery = nursery
         self._keep = keep
         self._keys = keys
+        self._keys_epoch = 0
         self._publishing = 0
 
     def has_key(self, volume: int) -> bool:
@@ -154,7 +159,7 @@ class Uploader:
             extent = extent_of(cut.offset, flow.refs[cut.chunk_id])
             extents[cut.run].append(extent)
             if len(runs[cut.run].data) <= SMALL_BYTES_MAX:
-                self._keep(cut.chunk_id, bytes(cut.plain))
+                self._keep(chunk_key(cut.chunk_id, extent.key_version), bytes(cut.plain))
         return extents
 
     async def stream(
@@ -201,21 +206,40 @@ class Uploader:
         Needs no key. Compaction passes the segments that it is emptying in `avoid`. A dedupe hit is
         used only if `accept` allows it. Raises as `write`.
         """
-        flow = Flow(
-            self._engine, avoid, repair=True, storage_class=await self._known(storage_class)
-        )
-        await flow.pack(encrypted, accept)
-        return [flow.refs[chunk.chunk_id] for chunk in encrypted]
+        name = await self._known(storage_class)
+        await self._learn_keys({chunk.key_version for chunk in encrypted})
+        refs: dict[tuple[bytes, int, int], ChunkRef] = {}
 
-    async def find(self, chunk_ids: Sequence[bytes]) -> dict[bytes, ChunkRef]:
-        """Look up chunks in the dedupe index; a miss does not prove that a chunk is absent."""
-        return await self.dedupe.find(chunk_ids)
+        async def store(group: list[EncryptedChunk]) -> None:
+            flow = Flow(self._engine, avoid, repair=True, storage_class=name)
+            await flow.pack(group, accept)
+            refs.update((_identity(chunk), flow.refs[chunk.chunk_id]) for chunk in group)
+
+        await run_until_error(store, _groups(encrypted), at_once=_VOLUMES_AT_ONCE)
+        return [refs[_identity(chunk)] for chunk in encrypted]
+
+    async def _learn_keys(self, versions: Iterable[int]) -> None:
+        """Try to fetch the keys with which the dedupe hits of new volumes are verified."""
+        cipher, epoch = self.cipher, self.nodes.map.volume_epoch
+        if (
+            cipher
+            and self._keys
+            and epoch != self._keys_epoch
+            and not all(map(cipher.knows, versions))
+        ):
+            self._keys_epoch = epoch
+            with suppress(CfsError):
+                cipher.learn(await self._keys())
+
+    async def find(self, chunk_ids: Sequence[bytes], volume: int = 0) -> dict[bytes, ChunkRef]:
+        """Look up a volume's chunks in the dedupe index; a miss does not prove their absence."""
+        return await self.dedupe.find(chunk_ids, volume=volume)
 
     def inline(self, offset: int, data: Buffer, volume: int = 0) -> Extent:
         """Encrypt up to 256 KiB (normally 16 KiB) into an extent embedded in metadata."""
         assert self.cipher is not None
         encrypted = self.cipher.of(volume).encrypt(data)
-        self._keep(encrypted.chunk_id, bytes(data))
+        self._keep(chunk_key(encrypted.chunk_id, encrypted.key_version), bytes(data))
         return Extent(
             offset=offset,
             length=encrypted.raw,
@@ -252,6 +276,21 @@ class Uploader:
             await self.dedupe.publish(refs)
         finally:
             self._publishing -= 1
+
+
+def _identity(chunk: EncryptedChunk) -> tuple[bytes, int, int]:
+    return chunk.chunk_id, chunk.key_version, chunk.raw
+
+
+def _groups(chunks: Iterable[EncryptedChunk]) -> list[list[EncryptedChunk]]:
+    """Divide chunks by volume. Different chunks to which a client gave one id are kept apart."""
+    groups: dict[tuple[int, int], list[EncryptedChunk]] = {}
+    uses: Counter[bytes] = Counter()
+    for chunk in {_identity(chunk): chunk for chunk in chunks}.values():
+        key = chunk_key(chunk.chunk_id, chunk.key_version)
+        groups.setdefault((volume_of_key(chunk.key_version), uses[key]), []).append(chunk)
+        uses[key] += 1
+    return list(groups.values())
 
 
 def extent_of(offset: int, ref: ChunkRef) -> Extent:

@@ -16,10 +16,18 @@ from pathlib import Path
 import trio
 
 from cfs.core.api import root
+from cfs.core.api.cluster import Role
+from cfs.core.api.loads import GetStanding, Standing
 from cfs.core.api.meta import Empty, Recall
-from cfs.core.api.methods import CLIENT_RECALL, META_ACCESSED, ROOT_KEYS, ROOT_SESSION
+from cfs.core.api.methods import (
+    CLIENT_RECALL,
+    META_ACCESSED,
+    ROOT_KEYS,
+    ROOT_SESSION,
+    ROOT_STANDING,
+)
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Refused, Unavailable
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ROOT_INO, volume_of_key
 from cfs.fs.client.claim import Claim
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
@@ -44,6 +52,7 @@ from cfs.net.ports import Calls
 PROBE_S = 10.0
 """How long one attempt to reach the cluster leader may take: several elections."""
 RETRY_S = 0.5
+STANDING_S = 3.0
 
 
 class ClientNode:
@@ -178,6 +187,8 @@ async def connect(
     cipher = await keys.cipher()
     if exclusive and keys.root != ROOT_INO:
         raise Refused("only the default volume can be mounted exclusively; omit --exclusive")
+    if keys.root != ROOT_INO and not beside:
+        await _follow_limits(process, nursery, volume_of_key(cipher.current))
     session = await process.leader.call(
         ROOT_SESSION, root.NewSession(client=process.member.name), timeout_s=60
     )
@@ -216,12 +227,14 @@ async def connect(
         clock=process.file_clock,
         expiry_clock=process.time.earliest,
         name=process.member.name,
+        pacer=process.pool.pacer,
         limits=Limits(
             dirty=section.dirty_bytes, flush_age_s=section.flush_s / 2, delegate=delegate
         ),
     )
     # Calling a method that the role may not use closes the connection.
     files.client.access_times.enabled = process.member.role in META_ACCESSED.callers
+    files.client.volume_space.enabled = process.member.role != Role.META
     files.client.root, files.client.volume_name = keys.root, keys.name
     files.client.reaches_volumes = keys.all_volumes and not exclusive
     nursery.start_soon(keys.follow, uploader, fetcher)
@@ -231,6 +244,17 @@ async def connect(
     await files.start(nursery, session=own)
     await _enter(files, nursery, handed, exclusive=exclusive, beside=beside)
     return files
+
+
+async def _follow_limits(process: Process, nursery: trio.Nursery, volume: int) -> None:
+    """Keep a tenant's process within the limits of its volume."""
+
+    async def fetch(timeout_s: float = STANDING_S) -> Standing:
+        request = GetStanding(volume=volume)
+        return await process.leader.call(ROOT_STANDING, request, timeout_s=timeout_s)
+
+    process.pool.pacer.adopt(await fetch(60))
+    nursery.start_soon(process.pool.pacer.follow, fetch, lambda: process.view.map.volume_epoch)
 
 
 async def _enter(
@@ -264,7 +288,7 @@ def _start_engine(process: Process, nursery: trio.Nursery, fetcher: Fetcher) -> 
     """Let the native engine serve a client's healthy reads, if it is available."""
 
     async def run(reader: NativeReader) -> None:
-        with process.view.watching(reader.set_map):
+        with process.view.watching(reader.set_map), reader.paced_by(process.pool.pacer):
             await reader.run()
 
     if process.trust is not None:

@@ -13,7 +13,14 @@ from cfs.core import levels
 from cfs.core.api import root
 from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Empty, Recall
-from cfs.core.api.methods import CLIENT_RECALL, RAFT_MESSAGES, RAFT_SNAPSHOT, ROOT_SESSION
+from cfs.core.api.methods import (
+    CLIENT_RECALL,
+    RAFT_MESSAGES,
+    RAFT_SNAPSHOT,
+    ROOT_SESSION,
+    ROOT_WRITER,
+)
+from cfs.core.api.store import IsWriter, Writer
 from cfs.core.errors import Corrupt
 from cfs.core.formats import UNREADABLE
 from cfs.core.ids import ROOT_GROUP
@@ -105,6 +112,7 @@ class MetaNode:
             threads=process.threads,
             session=lambda: self._session,
             refresh=process.view.refresh,
+            keys=VolumeKeys(process).fetch,
         )
         pack_after_s = process.configuration.meta.pack_after_s
         self.packer = Packer(uploader=uploader, clock=process.time.latest, after_s=pack_after_s)
@@ -225,6 +233,7 @@ class MetaNode:
             **self.root_server.handlers,
             **self.examiner.handlers,
             **self.exporter.handlers,
+            **handles(ROOT_WRITER, self._is_writer),
             **handles(RAFT_MESSAGES, self.host.on_raft_messages),
             **handles(RAFT_SNAPSHOT, self.host.on_snapshot_chunk),
         }
@@ -268,6 +277,7 @@ class MetaNode:
         if process.metrics:
             nursery.start_soon(self._cluster.run)
         nursery.start_soon(reporter.run)
+        nursery.start_soon(process.load_reporter().run)
         self._start_node_services(nursery)
         nursery.start_soon(self.exporter.run)
         nursery.start_soon(self.journals.run, self.leaders)
@@ -324,6 +334,10 @@ class MetaNode:
             if files.client.session.id == request.session:
                 return await files.on_recall(context, request, payload)
         return Empty()
+
+    def _is_writer(self, _context: object, request: Writer, _payload: object) -> IsWriter:
+        is_owner = self._numbers.belongs(request.session, request.role, request.name, proven=True)
+        return IsWriter(is_owner=is_owner)
 
     def _machine(self, group: int) -> StateMachine:
         if group == ROOT_GROUP:

@@ -22,6 +22,7 @@ from cfs.core.api.cluster import Role
 from cfs.core.errors import NotFound, Unavailable, cause_of
 from cfs.fs.membership.directory import Membership
 from cfs.fs.membership.leader import RootLeader
+from cfs.fs.membership.load_reporter import LoadReporter
 from cfs.fs.membership.renewal import Renewal
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.node import processes, self_test
@@ -36,6 +37,7 @@ from cfs.net.accounts import BOUNDS
 from cfs.net.counters import Counters
 from cfs.net.handlers import Handler
 from cfs.net.log import LOG
+from cfs.net.meter import Meter
 from cfs.net.pool import Pool
 from cfs.net.rpc import OutdatedPeers, Server
 from cfs.net.tls import TlsTransport
@@ -73,6 +75,7 @@ class Process:
         self.counters = Counters()
         self.outgrown = OutdatedPeers()
         self.usage = Usage()
+        self.meter = Meter()
         self.workers = Workers(self.member.name)
         self.extra_handlers: dict[str, Handler] = {}
         """RPC handlers that `listen` serves besides those of the role."""
@@ -161,9 +164,20 @@ class Process:
             counters=self.counters,
             connections_max=BOUNDS.storage_connections if is_storage else BOUNDS.connections,
             outgrown=self.outgrown,
+            meter=self.meter,
         )
         self.view.watch(lambda _map: server.close_refused())
         return server
+
+    def load_reporter(self, stored: Callable[[], Mapping[int, int]] | None = None) -> LoadReporter:
+        """Create the worker that exchanges this server's `meter` with the root leader."""
+        return LoadReporter(
+            node_id=self.member.node_id,
+            meter=self.meter,
+            view=self.view,
+            leader=self.leader,
+            stored=stored,
+        )
 
     def connections(self) -> dict[str, int] | None:
         """Count the incoming connections by transport; None unless this node offers RDMA."""

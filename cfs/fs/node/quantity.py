@@ -13,14 +13,13 @@ import time
 import unicodedata
 from datetime import datetime
 
-from cfs.core.api.cluster import Profile
+from cfs.core.api.cluster import FRAGMENTS_MAX, Profile
 from cfs.core.errors import CfsError
 
 PORT_MAX = 65535
 HOST_MAX = 253
 NAME_MAX = 255
 """Maximum length of a member name in bytes, limited by `cfs.net.certificates`."""
-FRAGMENTS_MAX = 32
 _SCALE = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40, "P": 1 << 50}
 _TIMES_S = {
     "s": 1,

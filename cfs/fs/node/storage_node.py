@@ -8,7 +8,10 @@ import structlog
 import trio
 
 from cfs.core import levels
+from cfs.core.api.methods import ROOT_WRITER
 from cfs.core.api.moving import Encoding
+from cfs.core.api.store import Writer
+from cfs.core.errors import DeadlineExceeded, Unavailable
 from cfs.fs.data.repacker import Repacker
 from cfs.fs.data.sender import intended_encoding
 from cfs.fs.gateway import supervisor
@@ -53,7 +56,9 @@ class StorageNode:
             cluster_map=lambda: process.view.map,
             reserve_bytes=section.reserve_bytes or None,
             ledger=Ledger(process.ports.note(FILE_NAME), str(directory)),
+            is_writer=self._is_writer,
         )
+        self._loads = self.service.space.totals = process.load_reporter(self.service.space.stored)
 
         self.fragment_server = None
         if process.trust is not None and isinstance(process.transport, TlsTransport):
@@ -62,6 +67,7 @@ class StorageNode:
                 transport=process.transport,
                 trust=process.trust,
                 usage=process.usage,
+                meter=process.meter,
             )
 
         peers = Peers(
@@ -143,6 +149,7 @@ class StorageNode:
         await nursery.start(self.service.run)
         await nursery.start(self._heartbeat.run)
         nursery.start_soon(process.renew)
+        nursery.start_soon(self._loads.run)
         nursery.start_soon(self.scrubber.run)
         nursery.start_soon(track_encoding, self.service.committers, self._encoding, process.threads)
         sorter = DiskSorter(
@@ -158,6 +165,12 @@ class StorageNode:
         _LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)
         supervisor.notify_ready()
         await server.run()
+
+    async def _is_writer(self, writer: Writer) -> bool:
+        try:
+            return (await self.process.leader.call(ROOT_WRITER, writer)).is_owner
+        except DeadlineExceeded as error:
+            raise Unavailable(f"the session of {writer.name} cannot be verified: {error}") from None
 
     def _encoding(self) -> Encoding | None:
         cluster_map = self.process.view.map

@@ -1,6 +1,8 @@
 """The storage node: encrypted fragments on its disks, and its part of the dedupe index.
 
     service    serves `store.*` over all disks of the node and picks a disk for each put
+    confinement  confines callers to their volumes
+    volume_space  keeps each volume within its limit of stored bytes
     fragment_server  lets the native engine serve reads
     transfer   lists, fetches, fences and drops fragments for placement group moves
     sorter     moves fragments to the disks of their storage class

@@ -21,7 +21,7 @@ import trio
 from cfs.core.api.disks import DrainDisk, DrainedDisk
 from cfs.core.api.methods import STORE_DRAIN_DISK
 from cfs.core.errors import CfsError, NoSpace, Refused, Unavailable
-from cfs.core.ids import SegmentId
+from cfs.core.ids import SegmentId, chunk_key
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.entry import Entry
 from cfs.fs.store.jobs import Delete, Put, is_same
@@ -164,8 +164,8 @@ class Drainer:
         rows = await self._threads.run(index.entries, b"", STEP_SEGMENTS_MAX)
         for segment, refs in rows:
             for ref in refs:
-                is_current = index.find(ref.chunk_id) == ref
-                if is_current and not any(disk.index.find(ref.chunk_id) for disk in targets):
+                key = chunk_key(ref.chunk_id, ref.key_version)
+                if index.find(key) == ref and not any(disk.index.find(key) for disk in targets):
                     targets[ref.chunk_id[0] % len(targets)].index.publish((ref,))
             index.forget(segment)
         return bool(rows)

@@ -1,7 +1,8 @@
 """The Python side of the native engine's fragment server.
 
 The engine serves range reads on its own threads, on connections that the node's listener passes to
-it. This module tells it where fragments are, and adds its work to the statistics of `store.get`.
+it. This module tells it where fragments are, and adds its work to the statistics of `store.get`
+and to the load of the tenants' volumes.
 """
 
 from __future__ import annotations
@@ -9,13 +10,15 @@ from __future__ import annotations
 import resource
 import socket
 from typing import TYPE_CHECKING
-from urllib.parse import unquote
 
+from cfs.core.api.cluster import effective_scope
 from cfs.core.api.methods import BY_NAME
+from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER
 from cfs.fs.store.service import StorageService
 from cfs.net import engine_events
-from cfs.net.certificates import member_uri
+from cfs.net.certificates import member_of, member_uri
 from cfs.net.histogram import BOUNDS_S
+from cfs.net.meter import Meter
 from cfs.net.tls import TlsTransport
 from cfs.net.usage import Usage
 
@@ -26,6 +29,8 @@ CONNECTIONS_MAX = 512
 """Each connection takes a thread and up to 0.6 MiB. Further clients read through RPC."""
 DESCRIPTOR_SHARE = 8
 """Connections may use at most the limit of open files divided by this number."""
+THROTTLED_S_MAX = 10.0
+"""How long the engine leaves a tenant to RPC, which knows when a limit is raised."""
 _METHOD = "store.get"
 
 
@@ -39,17 +44,24 @@ class FragmentServer:
         transport: TlsTransport,
         trust: cfs_engine.Trust,
         usage: Usage,
+        meter: Meter,
     ) -> None:
         import cfs_engine  # noqa: PLC0415 - optional
 
         self._service = service
         self._counters = transport.counters
         self._usage = usage
+        self._meter = meter
         cluster_id = transport.subject.cluster_id
-        callers = [member_uri(cluster_id, role, "") for role in BY_NAME[_METHOD].callers]
+        callers = {role: member_uri(cluster_id, role, "") for role in BY_NAME[_METHOD].callers}
+        unconfined = [
+            uri
+            for role, uri in callers.items()
+            if effective_scope(role, DEFAULT_SCOPE) == WHOLE_CLUSTER
+        ]
         descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         limit = min(CONNECTIONS_MAX, descriptors // DESCRIPTOR_SHARE)
-        self._engine = cfs_engine.Server(trust, callers, limit, BOUNDS_S)
+        self._engine = cfs_engine.Server(trust, list(callers.values()), unconfined, limit, BOUNDS_S)
         service.on_changed = self._engine.invalidate
         service.on_removed = self._engine.trim
         transport.protocols[cfs_engine.FRAGMENTS_ALPN] = self._adopt
@@ -64,8 +76,13 @@ class FragmentServer:
     def collect(self) -> None:
         """Add the engine's recent reads to the node's statistics."""
         by_member, segments, refused = self._engine.report()
-        for uri, totals in by_member.items():
-            self._usage.add_served(_METHOD, unquote(uri.rpartition("/")[2]), *totals)
+        for uri, (counts, seconds, sent) in by_member.items():
+            name, scope = member_of(uri)
+            self._usage.add_served(_METHOD, name, counts, seconds, sent)
+            if scope.tenant and scope.volume:
+                self._meter.charge(scope.volume, sum(counts), sent)
+                if wait_s := min(self._meter.wait_s(scope.volume), THROTTLED_S_MAX):
+                    self._engine.throttle(scope.volume, round(1000 * wait_s))
         if refused:
             self._counters.add("engine_refused", refused)
         for segment in segments:  # only clients read natively

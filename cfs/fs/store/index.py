@@ -3,8 +3,9 @@
 Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
 
     F segment(16) index(2)       a fragment: `Entry`, byte table below
-    D chunk id(32)               a dedupe entry: msgpack `ChunkRef` after a version byte (1)
-    R segment(16) chunk id(32)   empty: the dedupe entries that point to a segment
+    D chunk key                  a dedupe entry: msgpack `ChunkRef` after a version byte (1)
+    R segment(16) chunk key      empty: the dedupe entries that point to a segment
+    U number(2)                  bytes(8) that a volume of the namespace takes (level 7)
     P volume(4) offset(8)        length(4): a dead record whose blocks are not known to be free
     V volume(4)                  use of a volume: fragments(4) stored(8) raw(8) sealed(8)
     H segment(16)                wall clock(8), s, of a client's last read; only with a tier
@@ -22,6 +23,9 @@ Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
     Entry: version 1 (1) volume(4) offset(8) payload length(4) data(2) parity(2) segment length(4)
            raw(8) sealed(8) written_ns(8) block checksums(4 each)
     Entry of a stub: the same with version 2, followed by the stub
+
+A chunk key is the chunk id(32), followed by the number(2) of its volume unless that is the default
+one. Elsewhere in this table, a volume is a log file.
 
 The block checksums are here too, so that a read costs one access to the disk, not two. Where values
 of a later version are written, `M format` has named it before. The store has every value under a
@@ -52,7 +56,7 @@ from cfs.core.api.moving import Encoding
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.formats import Format
-from cfs.core.ids import ChunkId
+from cfs.core.ids import chunk_key, volume_of_segment
 from cfs.core.kv import Store, prefix_end
 from cfs.core.levels import OLDEST, TIERING, packer
 from cfs.fs.store.entry import Entry, Use
@@ -62,6 +66,8 @@ _FORMAT = Format(
 )
 PENDING_MAX = 20_000
 """The number of buffered index changes at which a commit is due: 10 MB at 500 bytes each."""
+ENTRY_BYTES = 256
+"""The space that a dedupe entry counts as."""
 
 _entry = struct.Struct(">BIQIHHIQQQ")
 _use = struct.Struct(">IQQQ")
@@ -116,6 +122,12 @@ class FragmentIndex:
             _u32.unpack_from(key, 1)[0]: Use(*_use.unpack(value))
             for key, value in self._scan(b"V", b"W")
         }
+        self.space: dict[int, int] = {
+            _u16.unpack_from(key, 1)[0]: _u64.unpack(value)[0]
+            for key, value in self._scan(b"U", b"V")
+        }
+        """The bytes of fragments and dedupe entries of each volume but the default one."""
+        self.space_changes = 0
         self.dead: dict[tuple[int, int], int] = {
             _location.unpack_from(key, 1): _u32.unpack(value)[0]
             for key, value in self._scan(b"P", b"Q")
@@ -164,6 +176,7 @@ class FragmentIndex:
         with self._lock:
             self._pending[b"F" + segment + _u16.pack(index)] = value
             self._count(index, entry, 1)
+            self._count_space(segment, entry.span)
             if self._tracked and _differs(segment, entry, self._tracked[0]):
                 self._pending[b"O" + segment + _u16.pack(index)] = b""
 
@@ -183,6 +196,7 @@ class FragmentIndex:
             if was_read:
                 self._pending[b"H" + segment] = None
             self._count(index, entry, -1)
+            self._count_space(segment, -entry.span)
             if self._tracked and (self._tracked[1] or _differs(segment, entry, self._tracked[0])):
                 self._pending[b"O" + segment + _u16.pack(index)] = None
         if keep != (entry.volume, entry.offset):
@@ -283,9 +297,9 @@ class FragmentIndex:
 
     # --- dedupe --------------------------------------------------------------------------------
 
-    def find(self, chunk_id: bytes) -> ChunkRef | None:
-        """Look up a chunk in the dedupe index."""
-        value = self._get(b"D" + chunk_id)
+    def find(self, key: bytes) -> ChunkRef | None:
+        """Look up a chunk in the dedupe index, by `cfs.core.ids.chunk_key`."""
+        value = self._get(b"D" + key)
         if value is None:
             return None
         if value[0] != _VERSION:
@@ -296,8 +310,11 @@ class FragmentIndex:
         """Add chunks to the dedupe index; a chunk's newest entry wins."""
         with self._lock:
             for ref in refs:
-                self._pending[b"D" + ref.chunk_id] = b"\x01" + _encode_ref(ref)
-                self._pending[b"R" + ref.segment + ref.chunk_id] = b""
+                key = chunk_key(ref.chunk_id, ref.key_version)
+                if volume_of_segment(ref.segment) and self._get(b"R" + ref.segment + key) is None:
+                    self._count_space(ref.segment, ENTRY_BYTES)
+                self._pending[b"D" + key] = b"\x01" + _encode_ref(ref)
+                self._pending[b"R" + ref.segment + key] = b""
 
     def entries(self, after: bytes, limit: int) -> list[tuple[bytes, list[ChunkRef]]]:
         """List the dedupe index entries by segment, starting after the data segment `after`."""
@@ -321,12 +338,13 @@ class FragmentIndex:
         """Remove the dedupe entries that point to a data segment."""
         start = b"R" + segment
         for key, _ in list(self._scan(start, prefix_end(start))):
-            chunk_id = ChunkId(key[17:])
-            ref = self.find(chunk_id)
+            ref = self.find(key[17:])
             with self._lock:
+                if volume_of_segment(segment) and self._get(key) is not None:
+                    self._count_space(segment, -ENTRY_BYTES)
                 self._pending[key] = None
                 if ref is not None and ref.segment == segment:
-                    self._pending[b"D" + chunk_id] = None
+                    self._pending[b"D" + key[17:]] = None
 
     # --- the store -----------------------------------------------------------------------------
 
@@ -439,6 +457,17 @@ class FragmentIndex:
     def _number(self, key: bytes) -> int:
         value = self._get(key)
         return 0 if value is None else int(_u64.unpack(value)[0])
+
+    def _count_space(self, segment: bytes, change: int) -> None:
+        if not (volume := volume_of_segment(segment)):
+            return
+        self.space_changes += 1
+        if (total := self.space.get(volume, 0) + change) > 0:
+            self.space[volume] = total
+            self._pending[b"U" + _u16.pack(volume)] = _u64.pack(total)
+        else:
+            self.space.pop(volume, None)
+            self._pending[b"U" + _u16.pack(volume)] = None
 
     def _count(self, index: int, entry: Entry, sign: int) -> None:
         use = self.volumes.get(entry.volume, Use()).plus(index, entry, sign)

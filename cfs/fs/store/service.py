@@ -6,7 +6,7 @@ are considered.
 
 The node accepts a fragment if it is in the placement group, or if the put is a repair (a move
 copies data before the map changes). A failed disk is fenced or left out and reported in the
-warnings, while the others keep serving.
+warnings, while the others keep serving. Every caller is confined to its volumes (`confinement`).
 
 Requests that need no waiting are served inline. A read of up to `INLINE_BYTES_MAX` first tries the
 page cache (RWF_NOWAIT): 64 KiB take 14 us that way and 69 us through a thread. Longer reads would
@@ -37,6 +37,7 @@ from cfs.core.api.methods import (
 )
 from cfs.core.api.scrub import ForgetEntries
 from cfs.core.api.store import (
+    CHUNKS_MAX,
     DeleteSegments,
     FindChunks,
     FindChunksReply,
@@ -47,6 +48,7 @@ from cfs.core.api.store import (
     PublishChunks,
     PutFragment,
     StoreStat,
+    Writer,
 )
 from cfs.core.errors import (
     CfsError,
@@ -58,10 +60,20 @@ from cfs.core.errors import (
     StaleEpoch,
     Unavailable,
 )
-from cfs.core.ids import CHUNK_ID_BYTES, SEGMENT_ID_BYTES, SegmentId, class_of_segment
+from cfs.core.ids import (
+    ALL_VOLUMES,
+    CHUNK_ID_BYTES,
+    SEGMENT_ID_BYTES,
+    SegmentId,
+    chunk_key,
+    class_of_segment,
+    first_key_version,
+    volume_of_segment,
+)
 from cfs.core.place import classes
 from cfs.core.segment.record import PAYLOAD_BYTES_MAX, aligned, record_length
 from cfs.fs.store.committer import Committer
+from cfs.fs.store.confinement import Writers, check_tenant_put, may_publish, reaches, scope_of
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import Entry, recent_ns
 from cfs.fs.store.index import IndexDamaged
@@ -71,6 +83,7 @@ from cfs.fs.store.ledger import Ledger
 from cfs.fs.store.opener import DiskOpener
 from cfs.fs.store.stats import stat_of
 from cfs.fs.store.tier.heat import SegmentQueue
+from cfs.fs.store.volume_space import VolumeSpace
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Entropy, Threads, WallClock
 
@@ -103,7 +116,9 @@ class StorageService:
         cluster_map: Callable[[], ClusterMap | None],
         reserve_bytes: int | None = None,
         ledger: Ledger | None = None,
+        is_writer: Callable[[Writer], Awaitable[bool]] | None = None,
     ) -> None:
+        """Without `is_writer`, which asks the metadata nodes, no tenant can store a fragment."""
         self.handlers: dict[str, Handler] = {
             **handles(STORE_PUT, self._put),
             **handles(STORE_GET, self._get),
@@ -129,6 +144,8 @@ class StorageService:
             reserve_bytes=reserve_bytes,
         )
         self._committers: list[Committer] = []
+        self._writers = Writers(is_writer or _is_no_writer)
+        self.space = VolumeSpace(lambda: self._committers)
         self._draining_until = math.inf
         self.on_changed: Callable[[bytes], None] = lambda _segment: None
         """A callback for each segment that is written or deleted; set it before `run`."""
@@ -249,10 +266,39 @@ class StorageService:
             or not 0 <= request.index < request.data + request.parity <= 255
             or request.data < 1
             or min(request.parity, request.raw_bytes, request.sealed_bytes) < 0
+            or max(request.raw_bytes, request.sealed_bytes) >= 1 << 32
             or not 0 < len(payload) <= PAYLOAD_BYTES_MAX
             or not 0 < request.segment_length < 1 << 32
         ):
             raise Malformed("the fragment has invalid parameters")
+        if not reaches(context, request.segment):
+            raise Refused(f"segment {request.segment.hex()} is outside this member's volume")
+        if context is not None and context.peer.scope.tenant:
+            self._check_placement(SegmentId(request.segment), request.epoch)
+            check_tenant_put(self._require_map(), request, len(payload))
+            return self._put_in_volume(context, request, payload)
+        if (
+            context
+            and is_client(context)
+            and volume_of_segment(request.segment)
+            and not request.repair
+        ):
+            return self._put_in_volume(context, request, payload)
+        return self._queue(context, request, payload, stub=stub)
+
+    async def _put_in_volume(
+        self, context: Context, request: PutFragment, payload: Buffer
+    ) -> Empty:
+        """Store a client's fragment within the limits of its volume."""
+        if context.peer.scope.tenant:
+            await self._writers.check(context, request.segment)
+        span = aligned(record_length(len(payload)))
+        async with self.space.reserved(volume_of_segment(request.segment), span):
+            return await self._queue(context, request, payload, stub=False)
+
+    def _queue(
+        self, context: Context | None, request: PutFragment, payload: Buffer, *, stub: bool
+    ) -> Coroutine[Any, Any, Empty]:
         segment = SegmentId(request.segment)
         requester = "" if context is None or not request.replace else context.peer.name
         if requester and context is not None and context.peer.role != Role.STORAGE:
@@ -282,6 +328,11 @@ class StorageService:
 
     def _get(self, context: Context | None, request: GetFragment, _payload: Buffer) -> Any:
         _check_segment(request.segment)
+        if request.index > 255:
+            raise Malformed(f"a segment has no fragment {request.index}")
+        if not reaches(context, request.segment):
+            self.committers()
+            raise self._missing(request)
         disk, index, entry = self._locate(request)
         entry.require_local()
         if is_client(context) and not request.background:
@@ -343,22 +394,31 @@ class StorageService:
             end=len(rows) < limit,
         )
 
-    def _find(self, _context: Context, request: FindChunks, _payload: Buffer) -> FindChunksReply:
+    def _find(self, context: Context, request: FindChunks, _payload: Buffer) -> FindChunksReply:
         indexes = [c.disk.index for c in self.committers()]
+        if set(map(len, request.chunk_ids)) - {CHUNK_ID_BYTES}:
+            raise Malformed(f"a chunk id has {CHUNK_ID_BYTES} bytes")
+        _check_batch(context, len(request.chunk_ids))
+        if not 0 <= request.volume < ALL_VOLUMES or not scope_of(context).covers(request.volume):
+            return FindChunksReply(refs=(None,) * len(request.chunk_ids))
+        version = first_key_version(request.volume)
         return FindChunksReply(
             refs=tuple(
-                next((ref for index in indexes if (ref := index.find(chunk_id)) is not None), None)
-                for chunk_id in request.chunk_ids
+                next((ref for index in indexes if (ref := index.find(key)) is not None), None)
+                for key in (chunk_key(chunk_id, version) for chunk_id in request.chunk_ids)
             )
         )
 
-    def _publish(self, _context: Context, request: PublishChunks, _payload: Buffer) -> Empty:
+    def _publish(self, context: Context, request: PublishChunks, _payload: Buffer) -> Empty:
         usable = [c.disk for c in self.committers() if c.disk.usable and not c.draining]
         if not usable:
             return Empty()
+        _check_batch(context, len(request.refs))
+        if (scope := scope_of(context)).tenant and not self.space.has_room(scope.volume):
+            return Empty()
         for ref in request.refs:
-            if len(ref.chunk_id) != CHUNK_ID_BYTES or len(ref.segment) != SEGMENT_ID_BYTES:
-                raise Malformed("the dedupe entry has invalid ids")
+            if not may_publish(context, ref):
+                continue
             if not usable[ref.chunk_id[0] % len(usable)].checkpoint_due:  # best effort, bounded
                 usable[ref.chunk_id[0] % len(usable)].index.publish((ref,))
         return Empty()
@@ -402,9 +462,7 @@ class StorageService:
 
         Raises StaleEpoch unless this node and the writer agree on the placement group.
         """
-        cluster_map = self._cluster_map()
-        if cluster_map is None:
-            raise Unavailable("this node has no cluster map yet")
+        cluster_map = self._require_map()
         placement = cluster_map.placement
         number = class_of_segment(segment)
         is_removed_or_new = number != classes.by_number(cluster_map, number).number and (
@@ -420,6 +478,12 @@ class StorageService:
             f"at epoch {epoch}",
             epoch=cluster_map.epoch,
         )
+
+    def _require_map(self) -> ClusterMap:
+        cluster_map = self._cluster_map()
+        if cluster_map is None:
+            raise Unavailable("this node has no cluster map yet")
+        return cluster_map
 
     def _choose(
         self, among: list[Committer], segment: bytes, index: int, span: int, *, repair: bool
@@ -462,7 +526,10 @@ class StorageService:
                 continue
             if located is not None:
                 return committer.disk, *located
-        raise damaged or NotFound(
+        raise damaged or self._missing(request)
+
+    def _missing(self, request: GetFragment) -> NotFound:
+        return NotFound(
             f"fragment {request.segment.hex()}.{request.index} is not on node {self._node_id}"
         )
 
@@ -490,6 +557,16 @@ def _order(committer: Committer) -> tuple[bool, bool, bytes]:
 
 async def _refuse_replacement(_disk: Disk, segment: bytes, index: int, _by: str) -> None:
     raise Refused(f"fragment {segment.hex()}.{index}: this node cannot authorise replacing it")
+
+
+async def _is_no_writer(_writer: Writer) -> bool:
+    return False
+
+
+def _check_batch(context: Context | None, count: int) -> None:
+    """Refuse a tenant's request to the dedupe index that would hold up the event loop."""
+    if count > CHUNKS_MAX and scope_of(context).tenant:
+        raise Malformed(f"a request to the dedupe index names at most {CHUNKS_MAX} chunks")
 
 
 async def _try_delete(committer: Committer, delete: Delete) -> None:

@@ -16,11 +16,12 @@ from collections.abc import Iterable, Mapping
 import msgspec
 import structlog
 
-from cfs.core.api.cluster import Profile
+from cfs.core.api.cluster import FRAGMENTS_MAX, Profile
 from cfs.core.api.scrub import Chunk, Finding, Stripe
 from cfs.core.api.store import PutFragment
 from cfs.core.code import erasure
 from cfs.core.errors import CfsError, Corrupt, NotFound, Tiered
+from cfs.core.levels import Newer
 from cfs.core.segment import container
 from cfs.fs.store.peers import Peers, stub_among
 from cfs.net.ports import Threads
@@ -52,7 +53,15 @@ class StripeVerifier:
 
     async def verify(self, stripe: Stripe, *, repair: bool) -> StripeResult:
         """Verify one data segment. Damage becomes a finding; only retryable errors are raised."""
-        result = await self._verify(stripe, repair=repair)
+        total = stripe.data + stripe.parity
+        if total > FRAGMENTS_MAX or any(index >= total for _, index in stripe.holders):
+            detail = f"its fragments do not have the profile {stripe.data}+{stripe.parity}"
+            return StripeResult(findings=[self._finding(stripe, "extent", -1, "", detail)])
+        try:
+            result = await self._verify(stripe, repair=repair)
+        except Newer as error:  # any client can write such a table, so the scrub must go on
+            _LOG.warning("stripe_not_verified", segment=stripe.segment.hex(), error=str(error))
+            return StripeResult()
         if repair and any(finding.kind == "stripe" for finding in result.findings):
             await self._peers.forget_entries(stripe.segment)  # new writes must not depend on it
         return result

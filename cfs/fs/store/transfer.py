@@ -179,6 +179,8 @@ class Transfers:
         digest = await self._read_back(wanted)
         if digest:
             return Fetched(digest=digest)
+        if wanted.index >= wanted.data + wanted.parity:
+            raise Corrupt(f"{_name(wanted)} has another profile than the rest of its segment")
         payload = await self._obtain(wanted)
         header = PutFragment(
             segment=wanted.segment,

@@ -58,6 +58,10 @@ impl Reader {
         *self.inner.fetcher.keys.write() = keys.collect();
     }
 
+    fn set_pace(&self, requests_per_s: f64, bytes_per_s: f64) {
+        self.inner.fetcher.pace.set(requests_per_s, bytes_per_s);
+    }
+
     fn use_disk_cache(&self, prefix: OsString) -> PyResult<()> {
         let set = self.inner.fetcher.disk.set(DiskCache::new(prefix));
         set.map_err(|_| PyValueError::new_err("the reader has a disk cache already"))

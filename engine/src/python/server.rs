@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use pyo3::prelude::*;
 
@@ -21,10 +22,11 @@ impl Server {
     fn new(
         trust: &Trust,
         callers: Vec<String>,
+        unconfined: Vec<String>,
         connections_max: usize,
         latency_bounds_s: Vec<f64>,
     ) -> PyResult<Self> {
-        let settings = Settings { callers, connections_max, latency_bounds_s };
+        let settings = Settings { callers, unconfined, connections_max, latency_bounds_s };
         Ok(Self(Arc::new(serve::Server::new(trust.0.clone(), settings)?)))
     }
 
@@ -52,6 +54,10 @@ impl Server {
         if let Ok(segment) = segment.try_into() {
             self.0.locations.invalidate(segment);
         }
+    }
+
+    fn throttle(&self, volume: u16, milliseconds: u32) {
+        self.0.throttle(volume, Duration::from_millis(milliseconds.into()));
     }
 
     fn report(&self) -> (HashMap<String, Totals>, Vec<SegmentId>, u64) {

@@ -9,6 +9,8 @@ use crate::chunk::{self, Keys};
 use crate::net::protocol::SegmentId;
 
 pub type ChunkId = [u8; 32];
+/// A key version and a chunk id. Clients choose ids, so one may recur in another volume.
+pub type ChunkKey = (u32, ChunkId);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Segment {
@@ -30,6 +32,10 @@ pub struct Chunk {
 }
 
 impl Chunk {
+    pub fn key(&self) -> ChunkKey {
+        (self.key_version, self.id)
+    }
+
     /// Return the range of the segment from which a range of the plaintext is decoded.
     pub fn stored_range(&self, plain: &Range<usize>) -> Range<usize> {
         let (stored, at) = (self.format.stored_range(plain.clone()), self.at as usize);

@@ -13,6 +13,7 @@ use parking_lot::{Mutex, RwLock};
 use super::disk_cache::{DiskCache, Fill};
 use super::extent::{Chunk, Segment};
 use super::nodes::{Node, Nodes};
+use super::pace::Pace;
 use crate::chunk::Keys;
 use crate::failpoint;
 use crate::net::protocol::{ABSENT, ANY, FOUND, LENGTH_MAX, Request, SegmentId};
@@ -54,12 +55,14 @@ pub struct Fetcher {
     pub nodes: Nodes,
     pub keys: RwLock<HashMap<u32, Arc<Keys>>>,
     pub disk: OnceLock<DiskCache>,
+    pub pace: Pace,
     failed: Mutex<HashMap<SegmentId, Instant>>,
 }
 
 impl Fetcher {
     pub fn new(nodes: Nodes) -> Self {
-        Self { nodes, keys: RwLock::default(), disk: OnceLock::new(), failed: Mutex::default() }
+        let (keys, disk, pace, failed) = Default::default();
+        Self { nodes, keys, disk, pace, failed }
     }
 
     /// Return whether a fetch of these parts is worth trying. Does not block.
@@ -122,6 +125,7 @@ impl Fetcher {
             }
         }
         while !gets.is_empty() {
+            self.pace.spend(gets.len(), gets.iter().map(|get| get.out.len()).sum());
             gets = self.exchange(gets)?;
         }
         Ok(())

@@ -8,6 +8,7 @@ pub mod disk_cache;
 pub mod extent;
 pub mod fetch;
 pub mod nodes;
+pub mod pace;
 pub mod readahead;
 pub mod tables;
 
@@ -22,7 +23,7 @@ use crate::events::Events;
 use crate::latency::Served;
 use crate::net::trust::Trust;
 use crate::pool::{Pool, contain};
-use extent::{ChunkId, Extent};
+use extent::{ChunkKey, Extent};
 use fetch::{Fetcher, Part};
 use nodes::Nodes;
 use readahead::{BLOCK_BYTES, Buffer, Source};
@@ -95,7 +96,7 @@ impl Reader {
         for mut part in parts_of(&extents) {
             match self.buffer.source(&part.chunk, part.range.len(), sequential) {
                 Source::Buffered(slot) => {
-                    buffered.push((part.chunk.id, slot));
+                    buffered.push((part.chunk.key(), slot));
                     continue;
                 }
                 Source::Claimed(claim) => {
@@ -112,13 +113,13 @@ impl Reader {
         });
 
         // Each chunk's plaintext, and the offset in the chunk at which it starts.
-        let mut plains: HashMap<ChunkId, (Arc<Vec<u8>>, usize)> = HashMap::new();
+        let mut plains: HashMap<ChunkKey, (Arc<Vec<u8>>, usize)> = HashMap::new();
         let fetched = self.fetch(&parts)?.into_iter().map(Arc::new);
         for ((part, claim), plain) in parts.iter().zip(claims).zip(fetched) {
             if let Some(claim) = claim {
                 claim.fulfil(plain.clone());
             }
-            plains.insert(part.chunk.id, (plain, part.range.start));
+            plains.insert(part.chunk.key(), (plain, part.range.start));
         }
         for (id, slot) in buffered {
             let plain = slot.wait().ok_or_else(|| io::Error::other("readahead failed"))?;
@@ -126,7 +127,7 @@ impl Reader {
         }
         let slice = |extent: &Extent| match extent.part() {
             Some(Part { chunk, range }) => {
-                let (plain, start) = &plains[&chunk.id];
+                let (plain, start) = &plains[&chunk.key()];
                 (Some(plain.clone()), range.start - start..range.end - start)
             }
             None => (None, 0..extent.length as usize),
@@ -202,7 +203,7 @@ fn parts_of(extents: &[Extent]) -> Vec<Part> {
     let mut parts: Vec<Part> = Vec::new();
     let mut positions = HashMap::new();
     for part in extents.iter().filter_map(Extent::part) {
-        let position = *positions.entry(part.chunk.id).or_insert(parts.len());
+        let position = *positions.entry(part.chunk.key()).or_insert(parts.len());
         match parts.get_mut(position) {
             Some(Part { range, .. }) => {
                 *range = range.start.min(part.range.start)..range.end.max(part.range.end);

@@ -1,6 +1,6 @@
 //! Detection of sequential reads, and the buffer of chunks that were read ahead.
 //!
-//! The buffer is keyed by chunk id, which names immutable content, so it needs no invalidation.
+//! The buffer is keyed by `ChunkKey`, which names immutable content, so it needs no invalidation.
 //! A chunk leaves it once all its bytes were read. Only a running job claims a chunk, and it waits
 //! for other chunks only after fetching its own, so jobs cannot deadlock.
 
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::extent::{Chunk, ChunkId};
+use super::extent::{Chunk, ChunkKey};
 
 /// The amount that one readahead job fetches.
 pub const BLOCK_BYTES: u64 = 1 << 20;
@@ -85,7 +85,7 @@ impl Slot {
 /// The duty to fetch a chunk. Dropping it unfulfilled, even in a panic, fails the waiters.
 pub struct Claim<'a> {
     buffer: &'a Buffer,
-    id: ChunkId,
+    id: ChunkKey,
     slot: Arc<Slot>,
 }
 
@@ -120,12 +120,12 @@ struct Entry {
 
 #[derive(Default)]
 struct Entries {
-    by_id: HashMap<ChunkId, Entry>,
+    by_id: HashMap<ChunkKey, Entry>,
     bytes: usize,
 }
 
 impl Entries {
-    fn remove(&mut self, id: &ChunkId) {
+    fn remove(&mut self, id: &ChunkKey) {
         self.bytes -= self.by_id.remove(id).map_or(0, |entry| entry.size);
     }
 
@@ -143,11 +143,11 @@ impl Buffer {
     /// Find a chunk of which the caller reads `length` bytes; with `claim`, add it if missing.
     pub fn source(&self, chunk: &Chunk, length: usize, claim: bool) -> Source<'_> {
         let mut entries = self.0.lock();
-        if let Some(entry) = entries.by_id.get_mut(&chunk.id) {
+        if let Some(entry) = entries.by_id.get_mut(&chunk.key()) {
             let slot = entry.slot.clone();
             entry.unread = entry.unread.saturating_sub(length);
             if entry.unread == 0 {
-                entries.remove(&chunk.id);
+                entries.remove(&chunk.key());
             }
             return Source::Buffered(slot);
         }
@@ -165,8 +165,8 @@ impl Buffer {
         entries.bytes += size;
         entries
             .by_id
-            .insert(chunk.id, Entry { slot: slot.clone(), size, unread, added: Instant::now() });
-        Source::Claimed(Claim { buffer: self, id: chunk.id, slot })
+            .insert(chunk.key(), Entry { slot: slot.clone(), size, unread, added: Instant::now() });
+        Source::Claimed(Claim { buffer: self, id: chunk.key(), slot })
     }
 
     pub fn trim(&self) {

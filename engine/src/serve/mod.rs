@@ -2,9 +2,11 @@
 //!
 //! It skips the node's block checksums, which cover 64 KiB each. The client verifies each frame's
 //! authentication tag instead, and repeats a failed read as an RPC, which finds the damage.
+//! A segment outside the member's scope is reported as absent.
 #![forbid(unsafe_code)]
 
 pub mod locations;
+mod scope;
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
@@ -22,12 +24,15 @@ use crate::net::protocol::{ABSENT, ALPN, FOUND, REQUEST_BYTES, Request, SegmentI
 use crate::net::stream::Stream;
 use crate::net::trust::Trust;
 use locations::Locations;
+use scope::Scope;
 
 /// The limit for one member, and for the unfinished handshakes of one host.
 const PEER_CONNECTIONS_MAX: usize = 64;
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Clients stop using an idle connection long before this.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a throttled tenant waits for the answer that sends it to RPC.
+const THROTTLED_PAUSE: Duration = Duration::from_millis(50);
 const REPORTED_SEGMENTS_MAX: usize = 1 << 16;
 
 /// The work done since Python last collected it.
@@ -42,6 +47,8 @@ pub struct Report {
 pub struct Settings {
     /// The URI prefixes, `cfs://<cluster>/<role>/`, of the members that may read.
     pub callers: Vec<String>,
+    /// The prefixes of those that reach all volumes by their role.
+    pub unconfined: Vec<String>,
     pub connections_max: usize,
     pub latency_bounds_s: Vec<f64>,
 }
@@ -52,6 +59,8 @@ pub struct Server {
     settings: Settings,
     /// Open connections by member URI or, during the handshake, by IP address.
     connections: Mutex<HashMap<String, usize>>,
+    /// The volumes whose tenants are beyond their limits, and until when.
+    throttled: Mutex<HashMap<u16, Instant>>,
     report: Mutex<Option<Report>>,
     closed: AtomicBool,
 }
@@ -63,6 +72,7 @@ impl Server {
             trust,
             settings,
             connections: Mutex::default(),
+            throttled: Mutex::default(),
             report: Mutex::default(),
             closed: AtomicBool::new(false),
         })
@@ -73,7 +83,7 @@ impl Server {
         let slot = self.reserve(socket.peer_addr()?.ip().to_string())?;
         let server = self.clone();
         let run = move || match server.admit(socket, slot) {
-            Ok((stream, _slot)) => drop(server.serve(stream)), // the client reports failures
+            Ok((stream, scope, _slot)) => drop(server.serve(stream, scope)), // the client reports it
             Err(_) => server.note(|report| report.refused += 1),
         };
         thread::Builder::new().name("cfs-serve".into()).spawn(run).map(drop)
@@ -83,23 +93,31 @@ impl Server {
         self.report.lock().take().unwrap_or_default()
     }
 
+    /// Answer the tenants of a volume that every fragment is absent, for a while.
+    pub fn throttle(&self, volume: u16, duration: Duration) {
+        let (mut throttled, now) = (self.throttled.lock(), Instant::now());
+        throttled.retain(|_, until| *until > now);
+        throttled.insert(volume, now + duration);
+    }
+
     /// Answer no more requests.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
         self.locations.close_files();
     }
 
-    fn admit(self: &Arc<Self>, socket: TcpStream, slot: Slot) -> io::Result<(Stream, Slot)> {
+    fn admit(self: &Arc<Self>, socket: TcpStream, slot: Slot) -> io::Result<(Stream, Scope, Slot)> {
         let stream = Stream::accept(&self.trust, socket, ALPN, Instant::now() + IO_TIMEOUT)?;
-        if !self.settings.callers.iter().any(|prefix| stream.peer().starts_with(prefix)) {
-            return Err(ErrorKind::PermissionDenied.into());
-        }
+        let among = |prefixes: &[String]| prefixes.iter().any(|p| stream.peer().starts_with(p));
+        let named = Scope::named(stream.peer()).filter(|_| among(&self.settings.callers));
+        let named = named.ok_or(ErrorKind::PermissionDenied)?;
+        let scope = if among(&self.settings.unconfined) { Scope::All } else { named };
         drop(slot);
         let slot = self.reserve(stream.peer().to_owned())?;
-        Ok((stream, slot))
+        Ok((stream, scope, slot))
     }
 
-    fn serve(&self, mut stream: Stream) -> io::Result<()> {
+    fn serve(&self, mut stream: Stream, scope: Scope) -> io::Result<()> {
         let (mut message, mut buffer) = ([0; REQUEST_BYTES], Vec::new());
         loop {
             stream.receive(&mut message, Instant::now() + IDLE_TIMEOUT)?;
@@ -110,22 +128,39 @@ impl Server {
             failpoint::SERVE.pass();
             let began = Instant::now();
             let request = Request::decode(&message).ok_or(ErrorKind::InvalidData)?;
+            if self.is_throttled(scope) {
+                thread::sleep(THROTTLED_PAUSE);
+                stream.send(&[&[ABSENT]], Instant::now() + IO_TIMEOUT)?;
+                continue;
+            }
             let length = request.length as usize;
             buffer.resize(buffer.len().max(length), 0);
             let data = &mut buffer[..length];
-            if self.locations.read(&request, data).is_err() {
+            if !scope.covers(&request.segment) || self.locations.read(&request, data).is_err() {
+                if matches!(scope, Scope::Tenant(_)) {
+                    self.note(|report| self.count(report, &stream, began, 0)); // for its limits
+                }
                 stream.send(&[&[ABSENT]], Instant::now() + IO_TIMEOUT)?;
                 continue;
             }
             self.note(|report| {
-                let served = report.by_member.entry(stream.peer().to_owned()).or_default();
-                served.record(&self.settings.latency_bounds_s, began, length);
+                self.count(report, &stream, began, length);
                 if report.segments.len() < REPORTED_SEGMENTS_MAX {
                     report.segments.insert(request.segment);
                 }
             });
             stream.send(&[&[FOUND], data], Instant::now() + IO_TIMEOUT)?;
         }
+    }
+
+    fn is_throttled(&self, scope: Scope) -> bool {
+        let Scope::Tenant(volume) = scope else { return false };
+        self.throttled.lock().get(&volume).is_some_and(|until| Instant::now() < *until)
+    }
+
+    fn count(&self, report: &mut Report, stream: &Stream, began: Instant, length: usize) {
+        let served = report.by_member.entry(stream.peer().to_owned()).or_default();
+        served.record(&self.settings.latency_bounds_s, began, length);
     }
 
     fn note(&self, change: impl FnOnce(&mut Report)) {
@@ -137,7 +172,12 @@ impl Server {
 
     fn reserve(self: &Arc<Self>, peer: String) -> io::Result<Slot> {
         let mut connections = self.connections.lock();
-        if connections.values().sum::<usize>() >= self.settings.connections_max
+        let scope = Scope::named(&peer).filter(|scope| matches!(scope, Scope::Tenant(_)));
+        let of_volume =
+            connections.iter().filter(|(uri, _)| scope.is_some() && Scope::named(uri) == scope);
+        // The tenants of one volume must leave connections to the others.
+        if of_volume.map(|(_, count)| count).sum::<usize>() > self.settings.connections_max / 2
+            || connections.values().sum::<usize>() >= self.settings.connections_max
             || connections.get(&peer).is_some_and(|count| *count >= PEER_CONNECTIONS_MAX)
         {
             return Err(io::Error::other("too many connections"));

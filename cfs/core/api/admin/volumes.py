@@ -26,6 +26,10 @@ class VolumeRow(msgspec.Struct, frozen=True, kw_only=True):
     stored_bytes_max: int | None
     operations_per_s: int | None
     bytes_per_s: int | None
+    stored_bytes: int
+    """The raw space on the storage nodes, as of their last reports."""
+    stored_bytes_allowed: int | None
+    """The limit in effect: `stored_bytes_max`, or else the default for the quota."""
     clients: int
     """The members whose unrevoked certificates are confined to the volume."""
 

@@ -10,6 +10,7 @@ unlinked   dirty data of files that have lost their last link
 losses     lost changes and locks, until they are reported
 buffer     the limit on dirty data across all files
 space      checks the cluster's free space before data is buffered
+volume_space  checks the limit of stored bytes of a volume before data is buffered
 quotas     reserves quota before data is buffered
 split_append  delays a recall between the parts of one append
 fifo_lock  a compact FIFO lock

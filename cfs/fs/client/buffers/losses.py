@@ -23,6 +23,12 @@ EXAMPLES = 3
 """The number of inodes that `cfs status` names."""
 
 
+def loss_error(cause: CfsError | None) -> FsError:
+    """Return the error that reports lost data: EIO, or EDQUOT if the volume was full."""
+    is_full = cause is not None and cause.errno == errno.EDQUOT
+    return FsError(errno.EDQUOT if is_full else errno.EIO, str(cause))
+
+
 class Losses:
     """One client's lost changes and locks. Its length is the number of inodes that lost changes."""
 
@@ -67,7 +73,7 @@ class Losses:
         error = self.unreported.pop(ino, None)
         if error is not None:
             self._log.put(Event.LOSS_SYNCED, ino)
-            raise FsError(errno.EIO, str(error))
+            raise loss_error(error)
 
     def report_all(self) -> None:
         """For a sync of the whole client, raise EIO once for losses that no fsync has reported."""

@@ -24,6 +24,11 @@ class SplitAppends:
             while (oldest := next(iter(self._open.items())))[1][0] < now:
                 del self._open[oldest[0]]
 
+    def is_open(self, ino: int) -> bool:
+        """Return whether a write to the file may be the next part of an append."""
+        part = self._open.get(ino)
+        return part is not None and trio.current_time() < part[0]
+
     async def finished(self, ino: int) -> None:
         """Wait briefly for a moment between two appends to a file."""
         latest = trio.current_time() + WAIT_S

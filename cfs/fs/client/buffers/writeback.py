@@ -43,6 +43,7 @@ from cfs.fs.client.buffers.journal import AGE_S_MAX, Journal
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.space import Space
 from cfs.fs.client.buffers.stream import STREAM_BYTES_MIN, Stream
+from cfs.fs.client.buffers.volume_space import VolumeSpace
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.states import Leases
@@ -74,6 +75,7 @@ class Writeback:
         buffer: Buffer,
         receive_buffer: ReceiveBuffer,
         space: Space,
+        volume_space: VolumeSpace,
         uploads: Uploads,
         router: Router,
         limits: Limits,
@@ -88,6 +90,7 @@ class Writeback:
         self._limits = limits
         self._receive_buffer = receive_buffer
         self._space = space
+        self._volume_space = volume_space
         self._uploads = uploads
         self._router = router
         self._kick = trio.Event()
@@ -112,6 +115,8 @@ class Writeback:
         """Register a written file for write-back, and add `change` bytes to the dirty total."""
         self._buffer.add(change)
         self._ownership.recovery_log.dirtied(file.ino)
+        if file.volume:
+            self._volume_space.accepted(file.volume, change)
         if self._session.turns.shared:
             self._session.turns.wrote(file.ino, file.held)
         if file not in self._unclean:
@@ -274,6 +279,7 @@ class Writeback:
             taken.cut(taken.start, end_of(extents))
             self._buffer.add(taken.cost - before)
             self._space.stored(size - taken.size)
+            self._volume_space.stored(file.volume, size - taken.size)
             file.committed(extents, result.attrs[0])
 
         stream = file.stream = Stream(file, commit, self._buffer.add, until)
@@ -371,6 +377,7 @@ class Writeback:
         file.committed(new, attr)
         self._buffer.add(-taken.cost)
         self._space.stored(taken.size)
+        self._volume_space.stored(file.volume, taken.size)
         self._cleaned(file)
 
     def _cleaned(self, file: File) -> None:

@@ -40,6 +40,7 @@ from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.client.shards.dependencies import describe
 from cfs.fs.client.shards.lane import Lane, PendingOp
 from cfs.net.log import LOG
+from cfs.net.pacer import Pacer
 
 _UNORDERED = (Acquire, Release, ReserveInos)
 """The metadata operations that may overtake queued ones, because they change nothing visible."""
@@ -63,7 +64,10 @@ class QueueListener(Protocol):
 class Queue:
     """Operations acknowledged to applications but not yet confirmed by their shards."""
 
-    def __init__(self, inodes: Inodes, limits: Limits, recovery_log: RecoveryLog) -> None:
+    def __init__(
+        self, inodes: Inodes, limits: Limits, recovery_log: RecoveryLog, pacer: Pacer
+    ) -> None:
+        self._pacer = pacer
         self.recovery_log = recovery_log
         self.listener: QueueListener
         self.in_flight = InFlight(inodes)
@@ -80,7 +84,7 @@ class Queue:
 
     def admits(self, lane: Lane, inos: Iterable[int]) -> bool:
         """Return whether an asynchronous metadata change to these inodes may be queued now."""
-        if self.length >= self._limits.queue_ops:
+        if self.length >= self._limits.queue_ops or not self._pacer.admits_operation():
             return False
         if self.length and lane is not self._lane:
             return False
@@ -91,6 +95,9 @@ class Queue:
 
         It must have space and hold no operations for another shard.
         """
+        if self._pacer.is_limited:
+            await self._pacer.wait_operation()
+            deadline = self._pacer.extend(deadline, self._limits.timeout_s)
         while self.length and (self.length >= self._limits.queue_ops or lane is not self._lane):
             await self._wait(self._newest, deadline)
 
@@ -99,6 +106,7 @@ class Queue:
         waiting = lane.enqueue(op, chained=True, lazy=True, on_reply=self._on_reply)
         self._lane, self._newest = lane, waiting
         self.length += 1
+        self._pacer.count_operation()
         waiting.inos = inos
         for ino in inos:
             inode = self._inodes[ino]

@@ -52,7 +52,8 @@ class Recalls:
             if turn_ms := request.turns_ms.get(ino):
                 inode = self._client.inodes[ino]
                 await self._client.turns.finish(inode, turn_ms / 1000, writes=writes)
-            await self._release(ino, closed, writes=writes, keeps=ino in request.downgraded)
+            with self._client.pacer.hurry():
+                await self._release(ino, closed, writes=writes, keeps=ino in request.downgraded)
 
         if len(request.leases) == 1:
             await release(request.leases[0].ino)
@@ -61,7 +62,8 @@ class Recalls:
                 for lease in request.leases:
                     nursery.start_soon(release, lease.ino)
         if closed:
-            await self._client.kernel.let_go(closed)
+            with self._client.pacer.hurry():
+                await self._client.kernel.let_go(closed)
         for ino in closed:
             self._client.fences.close_ino(ino)
         return meta.Empty()

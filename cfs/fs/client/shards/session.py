@@ -45,6 +45,7 @@ from cfs.fs.client.shards.lane import Lane, SequenceNumbers
 from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.shard_session import ShardSession
 from cfs.net.log import LOG
+from cfs.net.pacer import Pacer
 from cfs.net.tasks import open_tasks
 
 CLOSE_TIMEOUT_S = 2.0
@@ -58,8 +59,15 @@ class Session:
     """One client's session, in every metadata shard it uses."""
 
     def __init__(
-        self, router: Router, fences: Fences, holder: Holder, queue: Queue, limits: Limits
+        self,
+        router: Router,
+        fences: Fences,
+        holder: Holder,
+        queue: Queue,
+        limits: Limits,
+        pacer: Pacer,
     ) -> None:
+        self._pacer = pacer
         self.id = 0
         self.turns = Turns()
         self._queue = queue
@@ -190,6 +198,8 @@ class Session:
     ) -> ReplyT:
         """Send a read request to a shard, reopening the session if the leader requires it."""
         ino = getattr(request, "ino", 0) or getattr(request, "parent", 0)
+        if self._pacer.is_limited and method is not META_LOCKWAIT:
+            deadline = self._pacer.extend(deadline, self._limits.timeout_s)
         with self.turns.using(0 if method is META_LOCKWAIT else ino):
             await self._queue.before_read(request, deadline)
             await self.ensure(shard, deadline)
@@ -200,6 +210,10 @@ class Session:
 
         Return (applied index, result).
         """
+        if self._pacer.is_limited:
+            await self._pacer.wait_operation()
+            self._pacer.count_operation()
+            deadline = self._pacer.extend(deadline, self._limits.timeout_s)
         touched = self._holder.touched(op)
         async with self._queue.synchronous(op, touched, deadline):
             state = self._shards.get(shard)

@@ -2,7 +2,8 @@
 
 Runs on each shard leader. Inline data is already encrypted, so moving it needs no key. Chunks that
 have been inline for `after_s` are looked up in the dedupe index, and new ones are packed into a
-segment. A log entry then switches the file's extents, if they have not changed.
+segment. A log entry then switches the file's extents, if they have not changed. Each pass goes
+on behind the chunks that it could not switch, so that one file cannot hold up the others.
 """
 
 from __future__ import annotations
@@ -68,8 +69,9 @@ class Packer:
 
         async def step() -> None:
             async with self._lock:
-                while await self._round(leader):
-                    pass
+                first_id: int | None = 0
+                while first_id is not None:
+                    first_id = await self._round(leader, first_id)
 
         await run_periodically(
             step,
@@ -81,12 +83,12 @@ class Packer:
             failure_event="pack_failed",
         )
 
-    async def _round(self, leader: ShardLeader) -> bool:
-        """Move one batch of inline data into a segment; return whether there may be more."""
+    async def _round(self, leader: ShardLeader, first_id: int) -> int | None:
+        """Move one batch of inline data into segments; return where to go on, if anywhere."""
         now_ns, stamp_ns = self._clock.time_ns(), read.totals(leader.group.state).hlc
         is_ahead = is_future(stamp_ns // 10**6, now_ns // 10**6)  # then no chunk would ever age
         horizon = stamp_ns if is_ahead else now_ns - self._after_ns
-        candidates = read.inline_candidates(leader.group.state, horizon, BATCH_CHUNKS)
+        candidates = read.inline_candidates(leader.group.state, horizon, BATCH_CHUNKS, first_id)
         batch: list[read.InlineCandidate] = []
         size = 0
         for candidate in candidates:
@@ -95,26 +97,25 @@ class Packer:
                 break
             batch.append(candidate)
         if not batch:
-            return False
+            return None
         by_class: dict[str, list[read.InlineCandidate]] = {}
         for candidate in batch:
             inode = read.inode(leader.group.state, candidate.ino)
             by_class.setdefault(inode.storage_class if inode else "", []).append(candidate)
-        replaced = 0
         for name, chunks in by_class.items():
             # One class that is full or lacks nodes must not hold up the queue of all others. Its
             # chunks go to the default class, and move on when they can.
             with trio.move_on_after(CLASS_WAIT_S), suppress(NoSpace):
                 if name:
-                    replaced += await self._pack(leader, chunks, name)
+                    await self._pack(leader, chunks, name)
                     continue
-            replaced += await self._pack(leader, chunks, "")
-        return replaced > 0
+            await self._pack(leader, chunks, "")
+        return batch[-1].inline_id + 1
 
     async def _pack(
         self, leader: ShardLeader, batch: list[read.InlineCandidate], storage_class: str
-    ) -> int:
-        """Move the inline chunks of one storage class into a segment; return how many moved."""
+    ) -> None:
+        """Move the inline chunks of one storage class into a segment for each volume."""
         sealed = [
             EncryptedChunk(
                 chunk_id=ChunkId(c.chunk_id),
@@ -129,9 +130,6 @@ class Packer:
         for candidate, ref in zip(batch, refs, strict=True):
             by_ino.setdefault(candidate.ino, []).append((candidate.inline_id, ref))
         packs = [commands.Pack(ino=i, replacements=tuple(r)) for i, r in by_ino.items()]
-        replaced = 0
         for start in range(0, len(packs), COMMANDS_MAX):
             _, done = await leader.work(*packs[start : start + COMMANDS_MAX])
-            replaced += sum(r.replaced for r in done if isinstance(r, results.Packed))
-        self.packed_chunks += replaced
-        return replaced
+            self.packed_chunks += sum(r.replaced for r in done if isinstance(r, results.Packed))

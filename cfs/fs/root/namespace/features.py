@@ -17,6 +17,7 @@ from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.namespace.tree_admission import TreeAdmission
 from cfs.fs.root.namespace.tree_jobs import Connect, TreeJobs
 from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
+from cfs.fs.root.namespace.volume_loads import VolumeLoads
 from cfs.fs.root.namespace.volumes import VolumeCommands
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
 from cfs.fs.root.runtime.paths import Paths
@@ -70,7 +71,9 @@ class Namespace:
         )
         committed = Paths(view=view, shards=shards, committed=True)
         snapshot_commands = SnapshotCommands(replica, snapshots, runtime.paths)
+        self.loads = VolumeLoads(replica, view)
         self.features = [
+            Feature(handlers=self.loads.handlers),
             Feature(
                 commands=snapshot_commands.table,
                 handlers=snapshot_commands.handlers,
@@ -100,7 +103,7 @@ class Namespace:
             self.features.append(
                 Feature(handlers=trees.handlers, jobs=trees.kinds, workers=[clients])
             )
-            volumes = VolumeCommands(runtime, trees.client, quotas, self.quota_commands)
+            volumes = VolumeCommands(runtime, trees.client, quotas, self.quota_commands, self.loads)
             self.features.append(Feature(commands=volumes.table, handlers=volumes.handlers))
 
     def _read_by(self, snapshot: Snapshot) -> int:

@@ -25,6 +25,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.root.cluster.keys.rotation import check_no_keys_elsewhere
 from cfs.fs.root.namespace.quota_commands import QuotaCommands
 from cfs.fs.root.namespace.quotas import Quotas
+from cfs.fs.root.namespace.volume_loads import VolumeLoads
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.paths import CONCURRENCY
 from cfs.fs.root.runtime.runtime import Runtime
@@ -39,12 +40,18 @@ class VolumeCommands:
     """The `cfs volume` commands on the root leader."""
 
     def __init__(
-        self, runtime: Runtime, client: OpenClient, usage: Quotas, quota_commands: QuotaCommands
+        self,
+        runtime: Runtime,
+        client: OpenClient,
+        usage: Quotas,
+        quota_commands: QuotaCommands,
+        loads: VolumeLoads,
     ) -> None:
         self._runtime = runtime
         self._replica = runtime.replica
         self._client = client
         self._usage = usage
+        self._loads = loads
         self._quota_commands = quota_commands
         self.changing = trio.Lock()
         """The lock held while a volume is created or changed."""
@@ -131,7 +138,11 @@ class VolumeCommands:
             domain = Domain(VOLUME, volume.number)
             storage_class = await self._storage_class(volume)
             quota = quotas.find(self._replica.state, domain)
-            rows.append(_row(volume, storage_class, used[domain], quota, clients[volume.number]))
+            rows.append(
+                _row(
+                    volume, storage_class, used[domain], quota, clients[volume.number], self._loads
+                )
+            )
 
         await run_all(describe, listed, at_once=CONCURRENCY)
         return admin.VolumeRows(volumes=tuple(sorted(rows, key=lambda row: row.name)))
@@ -183,6 +194,7 @@ def _row(
     used: tuple[int, int, int],
     quota: quotas.QuotaRecord | None,
     clients: int,
+    loads: VolumeLoads,
 ) -> admin.VolumeRow:
     limits = volume.limits
     return admin.VolumeRow(
@@ -199,5 +211,7 @@ def _row(
         stored_bytes_max=limits.stored_bytes or None,
         operations_per_s=limits.operations_per_s or None,
         bytes_per_s=limits.bytes_per_s or None,
+        stored_bytes=loads.of(volume.number).stored_bytes,
+        stored_bytes_allowed=loads.limits_of(volume).stored_bytes or None,
         clients=clients,
     )

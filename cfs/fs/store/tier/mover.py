@@ -15,7 +15,8 @@ from collections.abc import Callable, Iterator, Sequence
 from cfs.core.api.meta import Empty
 from cfs.core.api.tier import Release, Restore, TierState, Transfer, Uploaded
 from cfs.core.code import erasure
-from cfs.core.errors import CfsError, Corrupt, NotFound, Unavailable
+from cfs.core.errors import CfsError, Corrupt, NotFound, Refused, Unavailable
+from cfs.core.levels import Newer
 from cfs.core.segment.stub import Stub
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.entry import Entry
@@ -75,7 +76,11 @@ class Mover:
                 if (config.state, config.tier_id) != (TierState.ACTIVE, stub.tier_id):
                     raise Unavailable("the tier is being removed: nothing is evicted")
                 payload = stub.for_fragment(index).encode()
-                await committer.submit(swap_of(request.segment, index, entry, payload, stub=True))
+                swap = swap_of(request.segment, index, entry, payload, stub=True)
+                try:
+                    await committer.submit(swap)
+                except Refused as error:  # it disagrees with the rest of its stripe
+                    raise Corrupt(f"{error}: run cfs admin scrub --deep") from None
         return Empty()
 
     async def recall(self, request: Transfer) -> Empty:
@@ -132,7 +137,11 @@ class Mover:
         if len(fragments) < profile.data:
             raise worst(failed, f"{name} has too few readable fragments")
         data = await self._threads.run(erasure.decode, fragments, profile, request.segment_length)
-        if await self._threads.run(verified_table, data, request.segment_length) is None:
+        try:
+            rows = await self._threads.run(verified_table, data, request.segment_length)
+        except Newer as error:  # any client can write such a table, so eviction must go on
+            raise Corrupt(f"{name} cannot be verified: {error}") from None
+        if rows is None:
             raise Corrupt(f"{name} is damaged: run cfs admin scrub --deep")
         return data
 

@@ -34,6 +34,7 @@ from cfs.core.code import erasure
 from cfs.core.errors import BucketUnavailable, CfsError, Corrupt, Malformed, NotFound
 from cfs.core.ids import SEGMENT_ID_BYTES
 from cfs.core.segment.stub import Stub
+from cfs.fs.store.confinement import reaches
 from cfs.fs.store.jobs import Buffer, Delete
 from cfs.fs.store.peers import Peers
 from cfs.fs.store.service import StorageService, is_client
@@ -136,7 +137,7 @@ class TierService:
         segment, at, length = request.segment, request.at, request.length
         if len(segment) != SEGMENT_ID_BYTES:
             raise Malformed(f"a segment id has {SEGMENT_ID_BYTES} bytes")
-        stub = self._mover.stub_of(segment)
+        stub = self._mover.stub_of(segment) if reaches(context, segment) else None
         if stub is None:
             raise BucketUnavailable(f"segment {segment.hex()} has just moved: try again")
         if not 0 <= at < at + length <= stub.segment_length:

@@ -22,7 +22,7 @@ from cfs.core.place.repair import Copies
 from cfs.core.segment import container
 from cfs.fs.root.storage.segments.rewriter import DataPath, Rewriter
 
-OLD, NEW = b"o" * 16, b"n" * 16
+OLD, NEW = b"o" * 8 + bytes(8), b"n" * 8 + bytes(8)
 GROUP = 40
 CHUNK = EncryptedChunk(ChunkId(b"c" * 32), 1, 200_000, b"sealed" * 30_000)
 WHOLE, _ = container.build([CHUNK])

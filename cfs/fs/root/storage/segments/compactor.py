@@ -18,7 +18,7 @@ leader runs older software cannot answer the query, so compaction waits for its 
 from __future__ import annotations
 
 import functools
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from heapq import nsmallest
@@ -30,7 +30,7 @@ import trio
 from cfs.core.api.cluster import Profile
 from cfs.core.api.repack import Source
 from cfs.core.errors import CfsError, Malformed
-from cfs.core.ids import class_of_segment
+from cfs.core.ids import class_of_segment, volume_of_segment
 from cfs.core.place import classes
 from cfs.core.root.rates import Rate, default_rate, growth
 from cfs.core.segment.container import SEGMENT_BYTES_MAX, built_length
@@ -75,6 +75,8 @@ SEGMENT_COST = 64 << 10
 """Bytes charged to compaction's rate limit for updating the references to one data segment."""
 CANDIDATES_MAX = 16_384
 """The most compaction candidates tracked (about 4 MiB); the next scan finds any others."""
+VOLUME_CANDIDATES_MAX = CANDIDATES_MAX // 4
+"""The share of one volume, whose tenants may refer to segments that can never be compacted."""
 TRIES_MAX = 5
 RETRY_S = 5.0
 UPGRADE_S = 60.0
@@ -157,6 +159,8 @@ class Compactor:
         self._held = held
         self._busy, self._busy_at = busy, busy_at
         self._candidates: dict[bytes, _Candidate] = {}
+        self._by_volume: Counter[int] = Counter()
+        """The candidates of each volume at the start of this scan, and those added since."""
         self._thin: dict[int, _Thin] = {}
         self._thin_seen: dict[int, int] = {}
         """Wasted bytes by inode, as found by the compaction scan in progress."""
@@ -247,6 +251,7 @@ class Compactor:
                 return 1.0
             self._survey = survey
             self._scans += 1
+            self._by_volume = Counter(map(volume_of_segment, self._candidates))
             self._growth = growth(self._replica.state)
             self._thin_seen = {}
         usages, thin = await self._survey.step()
@@ -276,8 +281,11 @@ class Compactor:
             return
         candidate = self._candidates.get(name)
         if candidate is None:
-            if len(self._candidates) >= CANDIDATES_MAX:
+            volume = volume_of_segment(name)
+            has_its_share = volume and self._by_volume[volume] >= VOLUME_CANDIDATES_MAX
+            if has_its_share or len(self._candidates) >= CANDIDATES_MAX:
                 return
+            self._by_volume[volume] += 1
             candidate = self._candidates[name] = _Candidate(live=usage.live, cost=cost, since=now)
         candidate.is_worth_it = self._frees(name, usage.live, cost)
         candidate.nearly_dead = NEARLY_DEAD_RATIO * usage.live <= usage.segment.length
@@ -322,11 +330,13 @@ class Compactor:
         width = self._relocator.width
         if self._nearly_full():  # the reserves have room for about one new fragment each
             width = max(1, width // self._replica.cluster().profile.total)
-        queues: dict[int, deque[bytes]] = {}
+        queues: dict[tuple[int, int], deque[bytes]] = {}
         for _, name in nsmallest(width * BATCH_SEGMENTS, due):
-            queues.setdefault(class_of_segment(name), deque()).append(name)
+            queues.setdefault((class_of_segment(name), volume_of_segment(name)), deque()).append(
+                name
+            )
         batches: list[list[bytes]] = []
-        for queue in queues.values():  # a new segment belongs to one storage class
+        for queue in queues.values():  # a new segment belongs to one class and volume
             while queue and len(batches) < width and (batch := self._take_batch(queue)):
                 batches.append(batch)
         return batches

@@ -20,7 +20,7 @@ import structlog
 from cfs.core.api import meta
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.methods import META_LAYOUT
-from cfs.core.errors import FsError
+from cfs.core.errors import Corrupt, FsError, Malformed, NotFound, Refused
 from cfs.core.ids import Ino, group_of, shard_of
 from cfs.core.meta.live import is_thin
 from cfs.fs.client.files import Files
@@ -40,6 +40,7 @@ JOINED_BYTES = 64 << 10
 CALL_TIMEOUT_S = 10.0
 TRIES = 3
 """Attempts to rewrite a range when the lease is recalled between read and write."""
+_OF_ONE_FILE = (FsError, Corrupt, Malformed, NotFound, Refused)
 
 
 class Rechunker:
@@ -63,7 +64,7 @@ class Rechunker:
         self._replacing = replacing
 
     async def rewrite(self, inos: Iterable[int], pace: Pace) -> int:
-        """Rechunk files and return the bytes written. An FsError skips only its own file."""
+        """Rechunk files and return the bytes written. A deleted or damaged file is skipped."""
         written = 0
         async with self._client() as files:
             if files.beside_exclusive:
@@ -71,7 +72,7 @@ class Rechunker:
             for ino in inos:
                 try:
                     written += await self._file(files, ino, pace)
-                except FsError as error:  # the file was deleted meanwhile
+                except _OF_ONE_FILE as error:
                     _LOG.info("not_rechunked", ino=ino, error=str(error))
                 except NoRoom as error:
                     _LOG.info("not_rechunked", ino=ino, error=str(error))

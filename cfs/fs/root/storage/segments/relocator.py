@@ -13,6 +13,7 @@ completes a switch that reached only some shards.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from itertools import islice
 from typing import NamedTuple, Protocol
 
 from cfs.core.api.repack import Source
@@ -45,7 +46,7 @@ class Packs(Protocol):
         """Store encrypted chunks durably and return their locations."""
         ...
 
-    async def find(self, chunk_ids: Sequence[bytes]) -> dict[bytes, ChunkRef]:
+    async def find(self, chunk_ids: Sequence[bytes], volume: int = 0) -> dict[bytes, ChunkRef]:
         """Look up chunks in the dedupe index. The result is only a hint."""
         ...
 
@@ -92,9 +93,9 @@ class Relocator(SegmentReader):
         sealed = [chunk for of_segment in chunks.values() for chunk in of_segment]
         avoid = frozenset(chunks)
         stored = await self._uploader.pack(sealed, avoid=avoid, accept=accept) if sealed else []
-        by_id = {bytes(ref.chunk_id): ref for ref in stored}
+        in_order = iter(stored)
         refs = {
-            segment: tuple(dict.fromkeys(by_id[chunk.chunk_id] for chunk in of_segment))
+            segment: tuple(dict.fromkeys(islice(in_order, len(of_segment))))
             for segment, of_segment in chunks.items()
         }
         return Copied(refs, unreadable)
