@@ -119,7 +119,7 @@ soak: setup
 
 # Build the sites of an inventory from a signed release: see docs/ansible.md.
 .PHONY: deploy deploy-check
-deploy: PACKAGE ?= $(wildcard $(RELEASE)/cfs_*_$(or $(ARCHITECTURE),amd64).deb)
+deploy: PACKAGE ?= $(wildcard $(RELEASE)/cfs_*_$(or $(ARCHITECTURE),$(if $(wildcard $(RELEASE)/cfs_*_amd64.deb),amd64,arm64)).deb)
 deploy:
 	@test -e "$(INVENTORY)" && test -f "$(PACKAGE)" && test -f "$(RELEASE_KEY)" || { \
 	  echo "usage: make deploy INVENTORY=FILE RELEASE=DIRECTORY RELEASE_KEY=FILE" >&2; exit 2; }

@@ -43,7 +43,9 @@ Parts of `cfs up`
     gateway_volumes what the commands for S3, NFS and SMB share to serve volumes
     embedded_s3     the S3 gateway inside the mount daemon
     up_metrics      the Prometheus configuration
-    up_gateway      the NFS and SMB gateway
+    up_gateway      the gateway for NFS, SMB and a chosen S3 address
+    up_key          the S3 access key
+    up_foreground   stops the cluster when the command is told to end
     up_smb          the SMB share and its user
 
 Help and generated files

@@ -4,17 +4,13 @@ The daemon listens on the port, but imports the gateway only at the first connec
 uses a second client, because the first client's leases cover the kernel's caches. The listen
 address is in a separate file in the client's directory, which older releases ignore.
 
-    STATE/client/s3           HOST:PORT
-    STATE/admin/s3-key.json   the address, the access key and its secret (0600)
+    STATE/client/s3   HOST:PORT
 """
 
 from __future__ import annotations
 
 import importlib
-import json
-import os
 import socket
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -29,7 +25,6 @@ if TYPE_CHECKING:
 
 _LOG = structlog.get_logger()
 ADDRESS = "s3"
-KEY = "s3-key.json"
 BACKLOG = 128
 BIND_RETRY_S = 0.5
 """Delay between attempts to bind a port that the previous daemon still holds."""
@@ -42,27 +37,10 @@ def prepare(state: Path, host: str, port: int) -> None:
         file.write_text(f"{host}:{port}\n")
 
 
-def connection_hint(state: Path) -> str:
-    """Return a line with the S3 address and credentials, or "" if no mount is listening."""
+def url(state: Path) -> str:
+    """Return the address at which the mount daemon serves S3, or "" if it is not listening."""
     address = _address(state / "client")
-    if address is None or is_free(address):
-        return ""
-    file = state / "admin" / KEY
-    with suppress(CfsError, OSError):
-        if not file.exists():
-            from cfs.cli.commands.s3 import new_key  # noqa: PLC0415 - the first time only
-
-            fresh = new_key(state / "admin")
-            credentials = {
-                "address": f"http://{address[0]}:{address[1]}",
-                "access": fresh.access,
-                "secret": fresh.secret,
-            }
-            with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT, 0o600), "w") as sink:
-                json.dump(credentials, sink)
-        key = json.loads(file.read_text())
-        return f"s3:    {key['address']}  access key {key['access']}  secret key {key['secret']}\n"
-    return ""
+    return "" if address is None or is_free(address) else f"http://{address[0]}:{address[1]}"
 
 
 def _address(directory: Path) -> tuple[str, int] | None:

@@ -583,6 +583,8 @@ cfs undelete /cfs/home/ann/thesis
 cfs up
 # Start the smallest cluster, without redundancy
 cfs up --meta 1 --storage 1 --mount /tmp/cfs
+# Serve only S3, without FUSE, until Ctrl-C
+cfs up --no-mount --s3 127.0.0.1:9000 --foreground
 """.strip().split("\n")
 LINES = _TEXT[1::2]
 """The example command lines shown in help pages, without their comments."""

@@ -1,7 +1,8 @@
-"""The gateway that `cfs up` starts on loopback, in STATE/gateway.
+"""The gateway that `cfs up` starts in STATE/gateway.
 
 `ports.json` there records the port of each protocol that was ever requested, so that a later
-`cfs up` serves existing mounts again.
+`cfs up` serves existing mounts again. NFS and SMB are served on loopback, and S3 at the address in
+the file `s3`.
 """
 
 from __future__ import annotations
@@ -17,10 +18,12 @@ from cfs.cli.calls import call_admin
 from cfs.core.api import admin
 from cfs.fs.gateway.smb.samba import check_machine
 from cfs.fs.node import processes
+from cfs.fs.node.quantity import parse_address
 
 NAME = "gateway"
 HOST = "127.0.0.1"
 PORTS_FILE = "ports.json"
+S3_FILE = "s3"
 START_S = 60.0
 STOP_S = 60.0
 
@@ -35,12 +38,26 @@ def protocols(*, nfs: bool, smb: bool) -> list[str]:
     return [name for name, wanted in (("nfs", nfs), ("smb", smb)) if wanted]
 
 
+def was_requested(state: Path) -> bool:
+    """Return whether an earlier `cfs up` has started the gateway."""
+    return any((state / NAME / name).exists() for name in (PORTS_FILE, S3_FILE))
+
+
+def s3_url(state: Path) -> str:
+    """Return the address at which this machine reaches the gateway's S3, or "" if it has none."""
+    if not (listen := _s3_address(state)):
+        return ""
+    host, port = _reachable(listen)
+    return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
+
+
 def start(
-    state: Path, requested: Collection[str], free_port: Callable[[], int], metrics: str
+    state: Path, requested: Collection[str], s3: str, free_port: Callable[[], int], metrics: str
 ) -> list[str]:
     """Start the gateway of `cfs up`, and return the commands with which clients mount it.
 
-    It must be enrolled, and serves the given protocols and those of earlier runs.
+    It must be enrolled, and serves the given protocols and those of earlier runs. `s3` is a new
+    address for S3, or empty.
     """
     directory = state / NAME
     file, output = directory / PORTS_FILE, directory / "log/output.log"
@@ -53,7 +70,14 @@ def start(
         ports |= {protocol: free_port() for protocol in new}
         file.write_text(json.dumps(ports))
         processes.stop(directory, timeout_s=STOP_S)
+    if s3 not in ("", _s3_address(state)):
+        (directory / S3_FILE).write_text(f"{s3}\n")
+        processes.stop(directory, timeout_s=STOP_S)
+    addresses = [(HOST, port) for port in ports.values()]
     options, hints = ["--metrics", metrics] if metrics else [], []
+    if listen := _s3_address(state):
+        options += ["--s3", listen]
+        addresses.append(_reachable(listen))
     if port := ports.get("nfs"):
         options += ["--nfs", "--nfs-listen", f"{HOST}:{port}", "--no-portmapper"]
         mount = f"vers=3,tcp,port={port},mountport={port},nolock"
@@ -61,11 +85,21 @@ def start(
     if port := ports.get("smb"):
         options += ["--smb", "--smb-listen", f"{HOST}:{port}"]
         hints.append(up_smb.mount_hint(state, HOST, port))
-    if ports and processes.running(directory) is None:
+    if addresses and processes.running(directory) is None:
         arguments = ["serve", "gateway", "--dir", str(directory.absolute()), *options]
         processes.start(arguments, directory, output)
-        _wait_until_listening(directory, ports.values(), output)
+        _wait_until_listening(directory, addresses, output)
     return hints
+
+
+def _s3_address(state: Path) -> str:
+    file = state / NAME / S3_FILE
+    return file.read_text().strip() if file.exists() else ""
+
+
+def _reachable(listen: str) -> tuple[str, int]:
+    host, port = parse_address(listen)
+    return HOST if host in ("", "0.0.0.0", "::") else host, port  # noqa: S104 - binds nothing
 
 
 def _export_to_loopback(directory: Path) -> None:
@@ -79,9 +113,9 @@ def _export_to_loopback(directory: Path) -> None:
         call_admin(directory, admin.NfsExportAdd(path="/", networks=(HOST,), squash="none"))
 
 
-def _wait_until_listening(directory: Path, ports: Collection[int], output: Path) -> None:
+def _wait_until_listening(directory: Path, addresses: list[tuple[str, int]], output: Path) -> None:
     deadline = time.monotonic() + START_S
-    while not all(map(_accepts, ports)):
+    while not all(map(_accepts, addresses)):
         if processes.running(directory) is None or time.monotonic() > deadline:
             raise processes.ProcessError(
                 f"the gateway did not start; {output} ends with: {processes.last_line(output)}"
@@ -89,7 +123,9 @@ def _wait_until_listening(directory: Path, ports: Collection[int], output: Path)
         time.sleep(0.1)
 
 
-def _accepts(port: int) -> bool:
-    with socket.socket() as sock:
-        sock.settimeout(1.0)
-        return sock.connect_ex((HOST, port)) == 0
+def _accepts(address: tuple[str, int]) -> bool:
+    try:
+        socket.create_connection(address, timeout=1.0).close()
+    except OSError:
+        return False
+    return True

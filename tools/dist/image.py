@@ -4,7 +4,8 @@
     runtime   the bundle's Python and dependencies, in /usr/lib/cfs; cached
     CFS       the rest of the bundle
 
-The image runs as a user without privileges. A container that mounts must ask for root.
+By default the image runs a trial S3 server, as a user without privileges. A container that mounts
+must ask for root.
 """
 
 from __future__ import annotations
@@ -30,11 +31,20 @@ USER = 65532
 BASE_PACKAGES = ("base-files", "busybox", "ca-certificates", "libc6", "libgcc-s1", "libstdc++6")
 _BASE_LIBRARIES = ("libc6", "libgcc-s1", "libstdc++6")
 _AUTHORITIES = "etc/ssl/certs/ca-certificates.crt"
+_STATE = "var/lib/cfs"
+"""A directory in which every command looks for a cluster."""
+_TRIAL = (
+    f"up --state /{_STATE} --no-mount --s3 :9000 --foreground "
+    "--meta 1 --storage 1 --profile 1+0 --shards 2"
+)
+_USERS = f"root:x:0:0::/root:/bin/sh\ncfs:x:{USER}:{USER}::/{_STATE}:/bin/sh\n"
 _SETTINGS: dict[str, Any] = {
     "Entrypoint": ["cfs"],
-    "Cmd": ["--help"],
+    "Cmd": _TRIAL.split(),
     "Env": ["PATH=/usr/bin:/bin"],
     "User": f"{USER}:{USER}",
+    "ExposedPorts": {"9000/tcp": {}},
+    "Volumes": {f"/{_STATE}": {}},
     "WorkingDir": "/",
 }
 
@@ -143,10 +153,10 @@ def _base(system: sysroot.Sysroot) -> dict[str, oci.Entry]:
         **dict(oci.files_below(root / licences, licences)),
         _AUTHORITIES: b"".join(path.read_bytes() for path in authorities),
         "bin/busybox": busybox,
-        "data": oci.Directory(owner=USER),
+        _STATE: oci.Directory(owner=USER),
         "etc/group": f"root:x:0:\ncfs:x:{USER}:\n".encode(),
         "etc/os-release": root / "usr/lib/os-release",
-        "etc/passwd": f"root:x:0:0::/root:/bin/sh\ncfs:x:{USER}:{USER}::/data:/bin/sh\n".encode(),
+        "etc/passwd": _USERS.encode(),
         "root": oci.Directory(0o700),
         "run": oci.Directory(),
         "tmp": oci.Directory(0o1777),

@@ -22,7 +22,7 @@ def build(
         root, spec = Path(work, "root"), Path(work, "cfs.spec")
         system_tree.lay_out(root, bundle, files, {"sbin/": "usr/sbin/"})
         write(root / "usr/share/licenses/cfs/LICENSE", (source.path / "LICENSE").read_bytes())
-        write(root / release.KIND_FILE.relative_to("/"), "rpm\n")
+        write(root / release.KIND_FILE.relative_to("/"), "")
         system_tree.set_times(root, source.timestamp_s)
         shared = system_tree.scripts(source)
         escaped = {name: code.replace("%", "%%") for name, code in shared.items()}

@@ -42,7 +42,7 @@ PAGES = PREFIX / "share/doc/cfs"
 SYSTEMD = Path("/run/systemd/system")
 USERS = PREFIX / "lib/sysusers.d/cfs.conf"
 BUNDLE = Path(sys.executable).parents[1]
-"""Contains a file BUILD if this program is from the Debian package or the single file."""
+"""Contains a file BUILD if this program is from a package, the single file or the image."""
 PACKAGED = Path("usr/lib/cfs/BUILD")
 COMPLETIONS = {
     "bash": PREFIX / "share/bash-completion/completions/cfs",
@@ -67,7 +67,7 @@ def install_system_files(
         _leave_to_package(root, remove=remove, as_json=as_json)
         return
     if not remove and (root / PACKAGED).exists():
-        raise Refused("the Debian package of CFS is installed; first run 'apt-get remove cfs'")
+        raise Refused(f"the package of CFS is installed; first run '{_removal()}'")
     before = installed(root)
     if remove:
         _remove_files(root, before)
@@ -85,12 +85,18 @@ def install_system_files(
 
 
 def _leave_to_package(root: Path, *, remove: bool, as_json: bool) -> None:
-    """Succeed without changes if the Debian package provides the files. Raises Refused."""
+    """Succeed without changes if the package provides the files. Raises Refused."""
     if not (root / PACKAGED).exists():
-        raise Refused("this build of CFS does not manage system files; install the Debian package")
+        raise Refused("this build of CFS does not manage system files; install the .deb or .rpm")
     if remove:
-        raise Refused("the system files belong to the Debian package; run 'apt-get remove cfs'")
-    report("installed", "the Debian package has installed the files", as_json=as_json, files=[])
+        raise Refused(f"the system files belong to the package; run '{_removal()}'")
+    report("installed", "the package has installed the files", as_json=as_json, files=[])
+
+
+def _removal() -> str:
+    from cfs.fs.node.release import installed_kind  # noqa: PLC0415 - slow import
+
+    return "dnf remove cfs" if installed_kind() == "rpm" else "apt-get remove cfs"
 
 
 def _install(root: Path, before: list[Path]) -> list[Path]:

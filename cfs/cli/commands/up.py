@@ -16,20 +16,24 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
+import trio
 import typer
 
-from cfs.cli import embedded_s3, up_gateway
+from cfs.cli import embedded_s3, up_foreground, up_gateway, up_key
 from cfs.cli.commands import cluster, mount, node
+from cfs.cli.commands.down import down
 from cfs.cli.commands.status import fetch, show
 from cfs.cli.commands.umount import is_gone
 from cfs.cli.location import UpState
 from cfs.cli.mount_check import smoke_test
 from cfs.cli.output.report import Json, report
 from cfs.core import levels
+from cfs.core.api.admin import S3Secret
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.gateways import GATEWAYS_LEVEL
 from cfs.core.api.root import Status
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused
+from cfs.core.ids import ROOT_INO
 from cfs.fs.console import launcher
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse.attachment import device_of
@@ -41,7 +45,7 @@ from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.daemons import daemons, daemons_of
 from cfs.fs.node.discovery import STATE, remember
 from cfs.fs.node.process import configuration_of
-from cfs.fs.node.quantity import ConfigurationError, parse_profile, profile_for
+from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_profile, profile_for
 from cfs.fs.root.bootstrap import PLACEMENT_COUNT, SHARD_COUNT
 
 if TYPE_CHECKING:
@@ -50,6 +54,8 @@ if TYPE_CHECKING:
 HOST = "127.0.0.1"
 PLANNED_FILE = "planned"
 """File that lists the nodes requested of `cfs up`, so that a rerun creates only missing ones."""
+UNOWNED_FILE = "unowned"
+"""Exists until the root directory of a new cluster belongs to the user who created it."""
 READY_S = 60.0
 SETTLE_S = 5.0
 """How long to wait for existing nodes to send a heartbeat to a new leader."""
@@ -77,6 +83,14 @@ Smb = Annotated[
 Nfs = Annotated[
     bool,
     typer.Option("--nfs", help="Also serve NFS on loopback."),
+]
+S3 = Annotated[str, typer.Option("--s3", help="Serve S3 at HOST:PORT, or :PORT for all addresses.")]
+NoMount = Annotated[
+    bool, typer.Option("--no-mount", help="Mount nothing, so that FUSE is not needed; see --s3.")
+]
+Foreground = Annotated[
+    bool,
+    typer.Option("--foreground", help="Keep running, and stop the cluster at SIGTERM or Ctrl-C."),
 ]
 
 
@@ -116,16 +130,27 @@ def up(
     newest_level: NewestLevel = False,  # noqa: FBT002
     nfs: Nfs = False,  # noqa: FBT002
     smb: Smb = False,  # noqa: FBT002
+    s3: S3 = "",
+    no_mount: NoMount = False,  # noqa: FBT002
+    foreground: Foreground = False,  # noqa: FBT002
 ) -> None:
     """Start a cluster on this machine and mount it.
 
     Use this to try CFS, or for development. Running it again restarts any stopped processes and
     keeps the data. For several machines, use `cfs cluster init`.
+
+    It prints an S3 access key. To choose that key, set CFS_S3_ACCESS_KEY and CFS_S3_SECRET_KEY.
     """
     protocols = up_gateway.protocols(nfs=nfs, smb=smb)
+    key = up_key.requested()
     exists = (state / "admin" / FILE_NAME).exists()
     requested = parse_profile(profile) if profile else profile_for(storages)
-    _check_mount(state, mountpoint)
+    if no_mount:
+        _check_no_mount(context)
+    else:
+        _check_mount(state, mountpoint)
+    if s3:
+        _check_s3(state, s3)
     if not exists:
         _check_counts(metas, storages, requested)
         chosen = _level(level, newest=newest_level, protocols=protocols)
@@ -137,18 +162,29 @@ def up(
         metas = _explicit_count(context, "metas", metas)
         storages = _explicit_count(context, "storages", storages)
     wanted = _plan(state, metas, storages)
-    present = _present(state, wanted)
-    addresses = _addresses(state) if metrics else NoMetrics()
-    since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
-    running = _start_cluster(state, wanted, present, addresses, exists=exists)
-    _mount(state, mountpoint, addresses)
-    hints = _gateway(state, protocols, addresses)
-    status = _settled_status(state, stopped, since_ms)
-    test_result = smoke_test(mountpoint) if tried and not status.map.follows else ""
-    warnings = unapplied_options(status.map, requested if profile else None, shards, groups, level)
-    warnings += map(str, _missing(state, running).values())
-    hints += addresses.write()
-    _report(status, state, mountpoint.absolute(), test_result, warnings, hints, as_json=as_json)
+
+    def start() -> None:
+        present = _present(state, wanted)
+        addresses = _addresses(state) if metrics else NoMetrics()
+        since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
+        running = _start_cluster(state, wanted, present, addresses, exists=exists)
+        if not no_mount:
+            _mount(state, mountpoint, addresses)
+        hints = _gateway(state, protocols, s3, addresses)
+        status = _settled_status(state, stopped, since_ms)
+        tested = tried and not no_mount and not status.map.follows
+        test_result = smoke_test(mountpoint) if tested else ""
+        asked = requested if profile else None
+        warnings = unapplied_options(status.map, asked, shards, groups, level)
+        warnings += map(str, _missing(state, running).values())
+        hints += addresses.write()
+        mounted = None if no_mount else mountpoint.absolute()
+        _report(status, state, mounted, test_result, warnings, hints, key, as_json=as_json)
+
+    if foreground:
+        up_foreground.run(state, start, lambda: down(state, as_json))
+    else:
+        start()
 
 
 def _start_cluster(
@@ -173,7 +209,18 @@ def _start_cluster(
     if not (state / "client" / FILE_NAME).exists():
         _join(state, "client", "client")
     _until_ready(state, new)
+    if (state / UNOWNED_FILE).exists():
+        trio.run(_own_root, state / "admin")
+        (state / UNOWNED_FILE).unlink()
     return [node for node in present + new if node[1] not in failed]
+
+
+async def _own_root(directory: Path) -> None:
+    """Give the root directory to the caller, who could otherwise create no file and no bucket."""
+    from cfs.fs.node.client_node import open_files  # noqa: PLC0415 - slow import
+
+    async with open_files(directory) as files:
+        await files.setattr(ROOT_INO, uid=os.geteuid(), gid=os.getegid())
 
 
 def _mount(state: Path, mountpoint: Path, addresses: Addresses | NoMetrics) -> None:
@@ -187,15 +234,17 @@ def _mount(state: Path, mountpoint: Path, addresses: Addresses | NoMetrics) -> N
         mount.start(mountpoint, state / "client", mount.View(), metrics=listen)
 
 
-def _gateway(state: Path, protocols: list[str], addresses: Addresses | NoMetrics) -> list[str]:
+def _gateway(
+    state: Path, protocols: list[str], s3: str, addresses: Addresses | NoMetrics
+) -> list[str]:
     """Start the gateway if this or an earlier run asked for it; return the mount commands."""
     name = up_gateway.NAME
-    if not protocols and not (state / name / up_gateway.PORTS_FILE).exists():
+    if not (protocols or s3 or up_gateway.was_requested(state)):
         return []
     if not (state / name / FILE_NAME).exists():
         _join(state, "gateway", name)
     metrics = addresses.choose([name]).get(name, "")
-    return up_gateway.start(state, protocols, lambda: free_port(_ports(state)), metrics)
+    return up_gateway.start(state, protocols, s3, lambda: free_port(_ports(state)), metrics)
 
 
 def _console(state: Path) -> str:
@@ -210,10 +259,11 @@ def _console(state: Path) -> str:
 def _report(
     status: Status,
     state: Path,
-    mountpoint: Path,
+    mountpoint: Path | None,
     test_result: str,
     warnings: list[str],
     last: list[str],
+    key: S3Secret | None,
     *,
     as_json: bool,
 ) -> None:
@@ -223,10 +273,13 @@ def _report(
     for line in warnings:
         typer.echo(f"! {line}", err=True)
     console = _console(state)
+    url = up_gateway.s3_url(state) or embedded_s3.url(state)
+    if key is not None and not url:
+        raise ConfigurationError(f"{up_key.ACCESS_VARIABLE} is set, but S3 is not served; add --s3")
     lines = [
-        f"mounted at {mountpoint}",
+        f"mounted at {mountpoint}" if mountpoint else "",
         test_result,
-        embedded_s3.connection_hint(state).strip(),
+        url and up_key.connection_hint(state, url, key),
         console and f"web:   {console}  sign in: cfs console --dir {quoted(state / 'admin')}",
         f"check: cfs status --dir {quoted(state / 'admin')} --watch",
         f"stop:  cfs down --state {quoted(state)}",
@@ -334,10 +387,31 @@ def _check_mount(state: Path, mountpoint: Path) -> None:
         )
 
 
+def _check_no_mount(context: typer.Context) -> None:
+    if _is_given(context, "mountpoint") or (
+        _is_given(context, "tried") and context.params["tried"]
+    ):
+        raise ConfigurationError("--mount and --trial contradict --no-mount; omit one of them")
+
+
+def _check_s3(state: Path, listen: str) -> None:
+    """Raise CfsError unless the gateway can listen at an address, or has its port already."""
+    address = parse_address(listen)
+    running = processes.running(state / up_gateway.NAME) is not None
+    if not is_free(address) and not (
+        running and up_gateway.s3_url(state).endswith(f":{address[1]}")
+    ):
+        raise Refused(f"S3 cannot be served at {listen}; choose a free port of this machine")
+
+
+def _is_given(context: typer.Context, parameter: str) -> bool:
+    source = context.get_parameter_source(parameter)
+    return source is not None and source.name != "DEFAULT"
+
+
 def _explicit_count(context: typer.Context, parameter: str, count: int) -> int:
     """Return a node count if it was given on the command line, and 0 if it is the default."""
-    source = context.get_parameter_source(parameter)
-    return 0 if source is None or source.name == "DEFAULT" else count
+    return count if _is_given(context, parameter) else 0
 
 
 def _plan(state: Path, metas: int, storages: int) -> list[tuple[str, str]]:
@@ -391,6 +465,8 @@ def _create(
         followed=None if follow is None else cluster.join_primary(state / "meta1", name, follow),
         level=level,
     )
+    if os.geteuid() and follow is None:
+        (state / UNOWNED_FILE).touch()
 
 
 def _join(state: Path, role: str, name: str) -> None:

@@ -25,7 +25,7 @@ _BIND_V6_ONLY = Path("/proc/sys/net/ipv6/bindv6only")
 
 def is_free(address: tuple[str, int]) -> bool:
     """Return whether a TCP address is free to bind."""
-    with socket.socket() as probe:
+    with socket.socket(socket.AF_INET6 if ":" in address[0] else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind(address)

@@ -29,10 +29,15 @@ CHECKSUMS_BYTES_MAX = 1 << 20
 
 Both are read into memory before they are trusted.
 """
-KIND_FILE = Path("/usr/share/cfs/package")
-"""Holds `rpm` on a machine where the RPM is installed."""
+KIND_FILE = Path("/usr/share/cfs/installed-by-rpm")
+"""An empty file that only the RPM has."""
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 _LINE = re.compile(r"([0-9a-f]{64}) [ *]([A-Za-z0-9][A-Za-z0-9._+~-]*)")
+
+
+def installed_kind() -> str:
+    """Return the kind of package that this machine upgrades with: "deb" or "rpm"."""
+    return "rpm" if KIND_FILE.is_file() else "deb"
 
 
 def package_name(version: str, kind: str = "deb", machine: str = "") -> str:

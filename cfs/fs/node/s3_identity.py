@@ -21,13 +21,9 @@ class Identity(TypedDict):
 
 def identity_of(user: str, group: str) -> Identity:
     """Look up a user's uid, gid and supplementary groups; the default is the caller."""
+    user = user or str(os.geteuid())  # in a container, the caller may have no name
     try:
-        if not user:
-            entry = pwd.getpwuid(os.geteuid())
-        elif user.isdecimal():
-            entry = pwd.getpwuid(int(user))
-        else:
-            entry = pwd.getpwnam(user)
+        entry = pwd.getpwuid(int(user)) if user.isdecimal() else pwd.getpwnam(user)
     except KeyError:
         if not user.isdecimal():
             raise ConfigurationError(

@@ -41,7 +41,7 @@ def serve(base: Path) -> None:
     """
     if os.geteuid() != 0 or not (VERSIONS / "current").is_symlink():
         raise Refused(
-            "the upgrade agent needs root and the Debian package; install the package and "
+            "the upgrade agent needs root and the Debian package or the RPM; install it and "
             f"{KEY}, then run systemctl enable --now cfs-upgrade"
         )
     STATE_DIRECTORY.mkdir(mode=0o700, exist_ok=True)

@@ -4,7 +4,7 @@
     /opt/cfs/current    link to the version that units and commands start
     /opt/cfs/fallback   during a trial, link to the old version, from which the agent starts
 
-A trial only changes links, so a rollback needs no download, no dpkg and no code of the new version.
+A trial only changes links, so a rollback needs no download, no package manager and no new code.
 Nothing in a package is parsed or run before its copy in a root-only directory is verified.
 """
 
@@ -27,10 +27,11 @@ from cfs.fs.upgrade.programs import module_command, run
 VERSIONS = Path("/opt/cfs")
 KEY = Path("/etc/cfs/release.pub")
 BUNDLE = "usr/lib/cfs"
-"""The directory in the Debian package that becomes /opt/cfs/VERSION."""
+"""The directory in a package that becomes /opt/cfs/VERSION."""
 PACKAGE_BYTES_MAX = 1 << 30
-DPKG_S = 1800.0
-"""The timeout of dpkg; long, because an interrupted dpkg needs an operator."""
+INSTALL_S = 1800.0
+"""The timeout of dpkg and rpm; long, because an interrupted one needs an operator."""
+_INSTALLERS = {"deb": ("dpkg", "--install"), "rpm": ("rpm", "--upgrade", "--replacepkgs")}
 
 
 def program_of(version: str) -> Path:
@@ -70,7 +71,10 @@ class Packages:
     Methods block, are idempotent, and raise CfsError, OSError.
     """
 
-    def __init__(self, downloads: Path, versions: Path = VERSIONS, key: Path = KEY) -> None:
+    def __init__(
+        self, downloads: Path, versions: Path = VERSIONS, key: Path = KEY, kind: str = ""
+    ) -> None:
+        self._kind = kind or release.installed_kind()
         self._downloads = downloads
         self._versions = versions
         self._key = key
@@ -99,8 +103,9 @@ class Packages:
         self._link("current", version)
 
     def install(self, version: str) -> None:
-        """Install the staged package with dpkg, which updates units and manual pages."""
-        run("dpkg", "--install", self._downloads / release.package_name(version), timeout_s=DPKG_S)
+        """Install the staged package, which updates units and manual pages."""
+        package = self._downloads / release.package_name(version, self._kind)
+        run(*_INSTALLERS[self._kind], package, timeout_s=INSTALL_S)
 
     def discard(self, version: str) -> None:
         """Delete an unpacked CFS release, unless it is the current or the previous one."""
@@ -116,7 +121,7 @@ class Packages:
 
     def _fetch(self, version: str, source: str, timeout_s: float) -> Path:
         check_source(source)
-        key, package = read_key(self._key), release.package_name(version)
+        key, package = read_key(self._key), release.package_name(version, self._kind)
         _remove(self._downloads)
         self._downloads.mkdir(mode=0o700)
         for name in (release.CHECKSUMS, release.SIGNATURE, package):
@@ -145,11 +150,14 @@ class Packages:
     def _unpack(self, package: Path, target: Path) -> None:
         scratch = self._versions / ".unpacking"
         _remove(scratch)
-        run("dpkg-deb", "--extract", package, scratch, timeout_s=DPKG_S)
+        if self._kind == "rpm":
+            _extract_rpm(package, scratch)
+        else:
+            run("dpkg-deb", "--extract", package, scratch, timeout_s=INSTALL_S)
         _remove(target)
         (scratch / BUNDLE).rename(target)
         _remove(scratch)
-        run("sync", "--file-system", target, package, timeout_s=DPKG_S)
+        run("sync", "--file-system", target, package, timeout_s=INSTALL_S)
 
     def _link(self, name: str, version: str) -> None:
         new = self._versions / f".{name}.new"
@@ -157,6 +165,15 @@ class Packages:
         new.symlink_to(version)
         new.replace(self._versions / name)
         sync_directory(self._versions)
+
+
+def _extract_rpm(package: Path, directory: Path) -> None:
+    directory.mkdir()
+    archive = directory / "files.tgz"
+    # Releases of rpm2archive agree on where the output goes only for standard input.
+    with package.open("rb") as content, archive.open("wb") as output:
+        run("rpm2archive", "-", stdin=content, stdout=output, timeout_s=INSTALL_S)
+    run("tar", "--extract", "--file", archive, "--directory", directory, timeout_s=INSTALL_S)
 
 
 def _remove(directory: Path) -> None:

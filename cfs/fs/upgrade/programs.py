@@ -16,11 +16,11 @@ QUICK_S = 60.0
 def run(*command: str | Path, timeout_s: float = QUICK_S, name: str = "", **options: Any) -> str:
     """Run a program and return its output. Raises ProcessError, which calls the program `name`."""
     name = name or f"'{' '.join(map(str, command))}'"
+    options.setdefault("stdin", subprocess.DEVNULL)
     options.setdefault("stdout", subprocess.PIPE)
     try:
         done = subprocess.run(  # noqa: S603 - no shell, and the callers validate the arguments
             command,
-            stdin=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
             cwd="/",
             timeout=timeout_s,

@@ -59,6 +59,8 @@ def test_options_that_an_existing_cluster_cannot_apply_cause_warnings(wishes, ex
         (["--profile", "2+0"], "2+0 has no parity"),
         (["--profile", "4+2"], "write --storage 6, or --profile 2+1"),
         (["--storage", "0"], "at least one metadata node and one storage node"),
+        (["--no-mount"], "contradict --no-mount"),
+        (["--s3", "9000"], "not a listen address"),
     ],
 )
 def test_a_cluster_that_could_not_work_is_refused_before_anything_is_made(
@@ -69,6 +71,18 @@ def test_a_cluster_that_could_not_work_is_refused_before_anything_is_made(
     places = ["--state", str(tmp_path / "s"), "--mount", str(tmp_path / "m")]
     done = CliRunner().invoke(app, [*places, *words])
     assert expected in str(done.exception)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_port_in_use_or_half_a_key_is_refused_before_anything_is_made(tmp_path):
+    app = typer.Typer()
+    app.command()(up.up)
+    with socket.create_server((up.HOST, 0)) as taken:
+        words = ["--state", str(tmp_path / "s"), "--no-mount"]
+        words += ["--s3", f"{up.HOST}:{taken.getsockname()[1]}"]
+        assert "choose a free port" in str(CliRunner().invoke(app, words).exception)
+    done = CliRunner().invoke(app, words, env={"CFS_S3_ACCESS_KEY": "ann"})
+    assert "set both, or neither" in str(done.exception)
     assert not list(tmp_path.iterdir())
 
 

@@ -22,6 +22,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
+import mmap
 from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
@@ -32,7 +33,8 @@ from cfs.fs.gateway.fuse.known_inodes import Inodes
 _LOG = structlog.get_logger()
 
 THREADS = 8
-PAGE = 4096
+PAGE = mmap.PAGESIZE
+"""The kernel's page size: 4 KiB, or up to 64 KiB on ARM64."""
 TAINTED_S = 0.02
 """How long pages that no lease covers stay cached, so that their reader can make progress."""
 STOP_S = 1.0

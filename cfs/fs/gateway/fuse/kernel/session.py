@@ -15,6 +15,7 @@ never ends the loop.
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 from collections.abc import Awaitable, Callable
 from struct import Struct
@@ -35,7 +36,8 @@ from cfs.fs.gateway.fuse.kernel.signals import is_killed
 _LOG = structlog.get_logger()
 
 MAJOR, MINOR_MIN, MINOR = 7, 31, 45
-PAGES_MAX = WRITE_BYTES_MAX // 4096
+PAGES_MAX = WRITE_BYTES_MAX // mmap.PAGESIZE
+"""Limits reads to the size of writes, and makes the kernel split long writes between pages."""
 BACKGROUND = 64
 """Maximum number of readahead and asynchronous requests that the kernel has in flight."""
 POLLS = 20

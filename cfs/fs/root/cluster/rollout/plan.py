@@ -102,7 +102,7 @@ def _check_agents(cluster_map: ClusterMap, reports: Mapping[str, Report]) -> Non
     ]
     if missing:
         raise Refused(
-            f"no upgrade agent runs beside {join_names(missing)}: install the Debian package and "
+            f"no upgrade agent runs beside {join_names(missing)}: install the .deb or .rpm and "
             "/etc/cfs/release.pub there, then run systemctl enable --now cfs-upgrade"
         )
 
@@ -111,7 +111,7 @@ def _check_versions(version: str, reports: Mapping[str, Report]) -> None:
     if newer := sorted(n for n, report in reports.items() if is_older(version, report.version)):
         raise Refused(
             f"{version} is older than the version on {join_names(newer)}, and agents never "
-            "downgrade: install it by hand with dpkg -i"
+            "downgrade: install it by hand with dpkg -i or rpm -U --oldpackage"
         )
     if all(report.version == version for report in reports.values()):
         raise Refused(f"every machine already has {version}: name a newer version")

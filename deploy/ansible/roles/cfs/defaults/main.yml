@@ -1,7 +1,8 @@
 ---
 # --- The same for all machines
 
-# The package cfs_VERSION_ARCH.deb, on the control machine. Required.
+# The package cfs_VERSION_ARCH.deb, on the control machine. Required. A machine of another
+# architecture gets its package from the same directory.
 cfs_package: ""
 # The public release key, on the control machine. The package is verified against SHA256SUMS and
 # SHA256SUMS.sig beside it, and the key is installed, which enables `cfs admin upgrade start`.

@@ -8,6 +8,7 @@ from pathlib import Path
 
 ROLES = ("meta", "storage", "client", "gateway", "admin")
 QUERY = ("/usr/bin/dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", "cfs")
+ARCHITECTURE = ("/usr/bin/dpkg", "--print-architecture")
 
 files = {role: Path("/var/lib/cfs", role, "cfs.toml") for role in ROLES}
 joined = {role: tomllib.loads(file.read_text()) for role, file in files.items() if file.exists()}
@@ -34,6 +35,7 @@ machine = {
         d["path"] for d in entries("storage", "disks.json", "disks") if d.get("removed")
     ],
     "version": version if state == "installed" else "",
+    "architecture": subprocess.check_output(ARCHITECTURE, text=True).strip(),  # noqa: S603
     "joined": list(joined),
     "disks": joined.get("storage", {}).get("storage", {}).get("disks", []),
     "gateway_uid": files["gateway"].parent.stat().st_uid if "gateway" in joined else 0,

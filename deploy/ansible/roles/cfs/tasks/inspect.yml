@@ -11,8 +11,8 @@
 - name: Check the variables
   ansible.builtin.assert:
     that:
-      - cfs_package_file is file
-      - cfs_package_file | basename is match('cfs_[0-9.]+_[a-z0-9]+[.]deb$')
+      - cfs_named_package is file
+      - cfs_named_package | basename is match('cfs_[0-9.]+_[a-z0-9]+[.]deb$')
       - cfs_roles is subset(['meta', 'storage', 'client', 'gateway', 'admin', 'prometheus'])
       - cfs_gateway_protocols is subset(['s3', 'nfs', 'smb']) and cfs_gateway_protocols | length > 0
       - cfs_disks | length > 0 and cfs_disks | reject('abs') | list == []

@@ -8,8 +8,9 @@ cfs_units:
   client: cfs-mount
   gateway: "{{ 'cfs-smb-gateway' if cfs_serves_smb else 'cfs-gateway' }}"
 cfs_unit_roles: "{{ ['meta', 'storage', 'client', 'gateway'] | select('in', cfs_roles) | list }}"
-cfs_package_file: "{{ cfs_package | expanduser | realpath }}"
-cfs_version: "{{ (cfs_package_file | basename).split('_')[1] }}"
+cfs_named_package: "{{ cfs_package | expanduser | realpath }}"
+cfs_package_file: "{{ cfs_named_package | dirname }}/cfs_{{ cfs_version }}_{{ cfs_machine.architecture }}.deb"
+cfs_version: "{{ (cfs_named_package | basename).split('_')[1] }}"
 cfs_release_directory: /var/cache/cfs/releases/{{ cfs_version }}
 cfs_upgrade_command: "{{ ['cfs', 'admin', 'upgrade', 'start', cfs_admin_option, cfs_version] + cfs_upgrade_options }}"
 

@@ -1,0 +1,67 @@
+"""Ties the life of a `cfs up` cluster to that of the command, as a container needs it.
+
+The command may be process 1, which inherits orphans and gets only the signals that it handles.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from types import FrameType
+
+from cfs.fs.node import processes
+
+POLL_S = 0.5
+GRACE_S = 10.0
+"""How long a node may be absent, so that a killed mount daemon's keeper can replace it."""
+_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+
+
+class _Signalled(BaseException):
+    """A signal asks the cluster to stop."""
+
+
+def run(state: Path, start: Callable[[], None], stop: Callable[[], None]) -> None:
+    """Start the cluster, and stop it at a signal or when it fails. Raises ProcessError."""
+    for number in _SIGNALS:
+        signal.signal(number, _interrupt)
+    try:
+        with suppress(_Signalled):
+            start()
+            _watch(state)
+    finally:
+        _ignore_signals()
+        stop()
+
+
+def _interrupt(_number: int, _frame: FrameType | None) -> None:
+    _ignore_signals()
+    raise _Signalled
+
+
+def _ignore_signals() -> None:
+    for number in _SIGNALS:  # children would inherit SIG_IGN
+        signal.signal(number, lambda *_: None)
+
+
+def _watch(state: Path) -> None:
+    """Raise ProcessError when a process that is running now has ended."""
+    directories = (file.parent for file in sorted(state.glob(f"*/{processes.PID_FILE}")))
+    seen = {d: time.monotonic() for d in directories if processes.running(d) is not None}
+    while True:
+        time.sleep(POLL_S)
+        with suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
+        for directory, last in seen.items():
+            if processes.running(directory) is not None:
+                seen[directory] = time.monotonic()
+            elif time.monotonic() - last > GRACE_S:
+                why = processes.failure(directory) or "it was stopped"
+                raise processes.ProcessError(
+                    f"{directory.name} has ended ({why}); see {directory / 'log'}, and start again"
+                )
