@@ -82,7 +82,7 @@ test: setup docs $(VENV)/clients/.installed actionlint
 
 # Every test that `make test` leaves out, and all system and upgrade tests at full size: hours.
 # It resumes after an interruption. Select parts with: make acceptance PARTS="upgrade sites"
-acceptance: release-tools seaweedfs actionlint $(VENV)/clients/.installed
+acceptance: release-tools seaweedfs old-glibc actionlint $(VENV)/clients/.installed
 	@sh packaging/packages.sh test
 	@sh packaging/packages.sh guests
 	@sh packaging/packages.sh acceptance

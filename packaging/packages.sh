@@ -23,7 +23,7 @@ if [ "${1:-}" = cross ]; then
   esac
 fi
 [ "${1:-}" = lintian ] && packages=lintian
-[ "${1:-}" = acceptance ] && packages="podman postgresql runc stress-ng"
+[ "${1:-}" = acceptance ] && packages="podman skopeo postgresql runc stress-ng"
 [ "${1:-}" = test ] && packages="$packages chromium cpio"
 samba="samba samba-vfs-modules libnss-wrapper smbclient"
 [ "${1:-}" = test ] && packages="$packages $samba libnfs13 libnfs-utils"

@@ -32,6 +32,7 @@ PARTS = {
     "programs": "system/containers system/databases system/programs system/suites system/workloads",
     "faults": "system/chaos system/crash system/damaged_meta system/full_disk system/lost_data "
     "system/prefix system/repair system/revival system/scrub system/stalls",
+    "packages": "system/arm64 system/image system/old_glibc system/release",
     "system-1": "system/[a-l]*",
     "system-2": "system/*",
     "guest-gateways": "guests/gateway* guests/smb* guests/rdma",

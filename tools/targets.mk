@@ -7,7 +7,7 @@ VERSION :=
 ARCHITECTURES :=
 release release-tools: ARCHITECTURES := amd64 arm64
 
-.PHONY: dist-tools release-tools actionlint seaweedfs dist lintian release publish download verify ci
+.PHONY: dist-tools release-tools actionlint seaweedfs old-glibc dist lintian release publish download verify ci
 
 dist-tools: setup docs
 	@sh packaging/packages.sh dist
@@ -25,6 +25,13 @@ actionlint: setup
 # The independent S3 server of the acceptance tests.
 seaweedfs: setup
 	@sh packaging/conda-tool.sh weed 4.18 seaweedfs
+
+# The C and C++ runtimes of RHEL 9, on which an acceptance test runs the single file. Without a
+# conda client that test is skipped.
+old-glibc: setup
+	@[ -d $(VENV)/tools/glibc-2.34 ] || ! client=$$(command -v micromamba || command -v conda) || \
+	  "$$client" create -q -y -p $(abspath $(VENV))/tools/glibc-2.34 --override-channels \
+	  -c conda-forge sysroot_linux-$(subst x86_,,$(shell uname -m))=2.34 libstdcxx-ng=11 libgcc-ng=11 >/dev/null
 
 dist: dist-tools
 	rm -rf dist

@@ -2,33 +2,24 @@
 
 import contextlib
 import shutil
-import subprocess
 
 import pytest
 
-from tests.system.cluster import RELEASE_MOUNTS, run
+from tests.system.namespaces import namespaces
 
 NEEDED = pytest.mark.skipif(not all(map(shutil.which, ("podman", "runc"))), reason="needs podman")
-_SETUP = f"""
-{RELEASE_MOUNTS}
+_SETUP = """
 for private in /run /dev/shm /var/lib; do mount -t tmpfs tmpfs $private; done
 ip link set lo up
-echo ready
-exec cat
 """
 
 
 class Podman:
-    """A container engine whose containers share a private loopback interface with `beside`."""
+    """A container engine. `beside` runs a program on the loopback interface of its containers."""
 
-    def __init__(self, directory, holder):
+    def __init__(self, directory, beside):
         self.directory = directory
-        self._holder = holder
-
-    def beside(self, *command, **options):
-        """Run a program of this machine in the engine's namespaces."""
-        enter = ("nsenter", f"--target={self._holder}", "--mount", "--net")
-        return run(*enter, *command, **{"timeout": 600, **options})
+        self.beside = beside
 
     def __call__(self, *words, **options):
         storage = (f"--root={self.directory}", "--runroot=/run/root", "--tmpdir=/run/tmp")
@@ -45,10 +36,8 @@ class Podman:
 @contextlib.contextmanager
 def podman(directory):
     """Yield an engine that keeps its images and volumes in `directory`."""
-    command = ["unshare", "--mount", "--net", "sh", "-ec", _SETUP]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
-        assert holder.stdout.readline() == b"ready\n"
-        engine = Podman(directory, holder.pid)
+    with namespaces(["--net"], _SETUP) as beside:
+        engine = Podman(directory, beside)
         try:
             yield engine
         finally:

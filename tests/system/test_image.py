@@ -55,7 +55,7 @@ def aws(engine, key, *words, **options):
 
 
 def stop(engine, name):
-    """Send SIGTERM, and check that the cluster stops by itself and in order."""
+    """Send SIGTERM, and check that the cluster stops in order, without SIGKILL."""
     engine("stop", "--time=60", name)
     assert engine("wait", name).stdout == "0\n"
     assert engine("logs", name).stdout.endswith("stopped gateway, storage1, meta1\n")

@@ -27,5 +27,6 @@ debian, rpm   the packages
 single_file   the self-extracting program
 oci           writes layers and image archives
 image         the container image
+chart         the Helm chart
 artifacts     builds all of them
 """

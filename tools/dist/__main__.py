@@ -1,4 +1,4 @@
-"""Build the packages, the single file, the container image, the wheels and the sdist."""
+"""Build the packages, the single file, the image, the chart, the wheels and the sdist."""
 
 import argparse
 import tempfile

@@ -13,6 +13,7 @@ from cfs.core.releases import check_version
 from tools.dist import (
     architecture,
     bundle,
+    chart,
     debian,
     engine,
     image,
@@ -25,7 +26,7 @@ from tools.dist.architecture import Architecture
 from tools.dist.bundle import Bundle
 from tools.shell import git
 
-KINDS = ("deb", "rpm", "single-file", "image", "wheels")
+KINDS = ("deb", "rpm", "single-file", "image", "chart", "wheels")
 
 
 def declared_version(tree: Path) -> str:
@@ -69,6 +70,8 @@ def build(
     system_files = system_tree.list_files(bundles[native]) if packages else []
     chosen = [bundles[target] for target in dict.fromkeys(architectures)]
     files = [wheel, bundle.build_python_package(source, "sdist", work)] if "wheels" in kinds else []
+    if "chart" in kinds and (tree / chart.DIRECTORY).exists():
+        files.append(chart.build(source, tree / chart.DIRECTORY, work))
     for built in chosen:
         files += [module.build(source, built, system_files, work, fast=fast) for module in packages]
         if "single-file" in kinds:

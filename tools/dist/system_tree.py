@@ -69,7 +69,7 @@ def scripts(source: Source) -> dict[str, str]:
 
 
 def set_times(root: Path, timestamp_s: int) -> None:
-    """Give all files one time. Packing tools only lower times, and cached files may be older."""
+    """Set the time of all files. Packing tools only lower it, and cached ones may be older."""
     run("find", root, "-exec", "touch", "-h", f"--date=@{timestamp_s}", "{}", "+")
 
 

@@ -66,6 +66,28 @@ OUTPUT_FILE = "log/output.log"
 PORTS_FROM = 10_000
 LOCAL_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 """The kernel's ephemeral port range."""
+Mountpoint = Annotated[Path, typer.Option("--mount", help="The mount point.", parser=Path)]
+Metas = Annotated[
+    int, typer.Option("--meta", help="Metadata nodes; the default is for a new cluster.")
+]
+Storages = Annotated[
+    int, typer.Option("--storage", help="Storage nodes; the default is for a new cluster.")
+]
+ProfileText = Annotated[
+    str, typer.Option(help="Erasure coding profile. Default: 2+1, or 4+2 from six storage nodes.")
+]
+Shards = Annotated[
+    int | None, typer.Option(help=f"Initial metadata shards. Default: {SHARD_COUNT}.")
+]
+Groups = Annotated[
+    int | None, typer.Option(help=f"Initial placement groups. Default: {PLACEMENT_COUNT}.")
+]
+Follow = Annotated[
+    Path | None, typer.Option(help="Create a secondary site from this `cfs site invite` file.")
+]
+Trial = Annotated[
+    bool, typer.Option("--trial/--no-trial", help="Test the mount by writing and reading 1 MiB.")
+]
 WithMetrics = Annotated[
     bool, typer.Option("--metrics", help="Serve /metrics and write a Prometheus configuration.")
 ]
@@ -97,33 +119,15 @@ Foreground = Annotated[
 def up(
     context: typer.Context,
     state: UpState = STATE,
-    mountpoint: Annotated[
-        Path, typer.Option("--mount", help="The mount point.", parser=Path)
-    ] = Path("mnt"),
-    metas: Annotated[
-        int, typer.Option("--meta", help="Metadata nodes; the default is for a new cluster.")
-    ] = 3,
-    storages: Annotated[
-        int, typer.Option("--storage", help="Storage nodes; the default is for a new cluster.")
-    ] = 3,
-    profile: Annotated[
-        str,
-        typer.Option(help="Erasure coding profile. Default: 2+1, or 4+2 from six storage nodes."),
-    ] = "",
-    shards: Annotated[
-        int | None, typer.Option(help=f"Initial metadata shards. Default: {SHARD_COUNT}.")
-    ] = None,
-    groups: Annotated[
-        int | None, typer.Option(help=f"Initial placement groups. Default: {PLACEMENT_COUNT}.")
-    ] = None,
+    mountpoint: Mountpoint = Path("mnt"),
+    metas: Metas = 3,
+    storages: Storages = 3,
+    profile: ProfileText = "",
+    shards: Shards = None,
+    groups: Groups = None,
     name: Annotated[str, typer.Option(help="Name of the cluster.")] = "local",
-    follow: Annotated[
-        Path | None, typer.Option(help="Create a secondary site from this `cfs site invite` file.")
-    ] = None,
-    tried: Annotated[  # noqa: FBT002
-        bool,
-        typer.Option("--trial/--no-trial", help="Test the mount by writing and reading 1 MiB."),
-    ] = True,
+    follow: Follow = None,
+    tried: Trial = True,  # noqa: FBT002
     metrics: WithMetrics = False,  # noqa: FBT002
     as_json: Json = False,  # noqa: FBT002
     level: cluster.Level = None,
@@ -145,12 +149,12 @@ def up(
     key = up_key.requested()
     exists = (state / "admin" / FILE_NAME).exists()
     requested = parse_profile(profile) if profile else profile_for(storages)
+    asked, mounted = requested if profile else None, None if no_mount else mountpoint.absolute()
     if no_mount:
         _check_no_mount(context)
     else:
         _check_mount(state, mountpoint)
-    if s3:
-        _check_s3(state, s3)
+    _check_s3(state, s3)
     if not exists:
         _check_counts(metas, storages, requested)
         chosen = _level(level, newest=newest_level, protocols=protocols)
@@ -172,13 +176,10 @@ def up(
             _mount(state, mountpoint, addresses)
         hints = _gateway(state, protocols, s3, addresses)
         status = _settled_status(state, stopped, since_ms)
-        tested = tried and not no_mount and not status.map.follows
-        test_result = smoke_test(mountpoint) if tested else ""
-        asked = requested if profile else None
+        test_result = smoke_test(mounted) if mounted and tried and not status.map.follows else ""
         warnings = unapplied_options(status.map, asked, shards, groups, level)
         warnings += map(str, _missing(state, running).values())
         hints += addresses.write()
-        mounted = None if no_mount else mountpoint.absolute()
         _report(status, state, mounted, test_result, warnings, hints, key, as_json=as_json)
 
     if foreground:
@@ -216,7 +217,7 @@ def _start_cluster(
 
 
 async def _own_root(directory: Path) -> None:
-    """Give the root directory to the caller, who could otherwise create no file and no bucket."""
+    """Make the caller own the root directory, so that it can create files and buckets."""
     from cfs.fs.node.client_node import open_files  # noqa: PLC0415 - slow import
 
     async with open_files(directory) as files:
@@ -396,6 +397,8 @@ def _check_no_mount(context: typer.Context) -> None:
 
 def _check_s3(state: Path, listen: str) -> None:
     """Raise CfsError unless the gateway can listen at an address, or has its port already."""
+    if not listen:
+        return
     address = parse_address(listen)
     running = processes.running(state / up_gateway.NAME) is not None
     if not is_free(address) and not (

@@ -190,7 +190,8 @@ def stop(directory: Path, *, timeout_s: float) -> bool:
 def start_time(pid: int) -> str | None:
     """Return a process's start time in ticks since boot, or None if it has exited."""
     try:
-        text = Path(f"/proc/{pid}/stat").read_text()
+        # qemu-user invents the content of /proc/PID/stat for a process that reads its own.
+        text = Path(f"/proc/{pid}/task/{pid}/stat").read_text()
     except OSError:
         return None
     fields = text.rpartition(")")[2].split()
