@@ -26,7 +26,7 @@ PARTS = {
     "unit": "contract model scenario unit",
     "simulator": "sim/* crash/*",
     "upgrade": "upgrade/*",
-    "sites": "system/*site* system/failover system/secondary",
+    "sites": "system/*site* system/failover system/secondary system/volume_life",
     "gateways": "system/s3* system/nfs* system/smb* system/*_gateways",
     "backups": "system/*backup* system/restores system/snapshot* system/*trash system/tier",
     "programs": "system/containers system/databases system/programs system/suites system/workloads",

@@ -29,6 +29,8 @@ cfs backup verify s3://backups/cfs --master-key /media/safe/master.key
 cfs backup prune s3://backups/cfs --keep daily=7,monthly=12
 # Restore a directory beside the original
 cfs backup restore s3://backups/cfs --path /home/ada --to /home/ada.restored
+# Bring back a volume that was removed
+cfs backup restore s3://backups/cfs --path /.volumes/physics --backup 41
 # Restore everything into a new, empty cluster
 cfs backup restore s3://backups/cfs --master-key /media/safe/master.key
 # Give up an unfinished restore, and remove its work
@@ -267,6 +269,8 @@ cfs key combine ann.share bob.share eve.share --out /var/lib/cfs/meta/master.key
 cfs key replace-master
 # Use a new key for new data
 cfs key rotate
+# Re-encrypt one volume after a tenant's laptop was stolen
+cfs key rotate --volume physics --reseal
 # Also re-encrypt existing data, at up to 50 MiB/s
 cfs key rotate --reseal --max-rate 50M
 # Create five shares, any three of which recover the key
@@ -363,6 +367,8 @@ cfs quota set --user ann --inodes 1M
 cfs volume create physics --quota 2T --inodes 10M
 # Show the volumes with their usage and limits
 cfs volume list
+# Destroy a volume with its keys and files
+cfs volume remove physics
 # Keep a busy tenant from slowing the others
 cfs volume set physics --operations 2000 --bandwidth 100M
 # Put a directory into a storage class, and move its data there

@@ -95,6 +95,8 @@ def tree(word: str = "") -> typer.Typer:
         if name == word or not single:
             group = importlib.import_module(f"cfs.cli.commands.{MODULES.get(name, name)}")
             app.add_typer(group.app, name=name)
+    if word == "volume" or not single:
+        importlib.import_module("cfs.cli.commands.volume_remove")  # adds itself to `volume`
     if word == "node" or not single:
         importlib.import_module("cfs.cli.commands.admin_node")  # adds itself to `node`
         importlib.import_module("cfs.cli.commands.lost")  # adds itself to `node`

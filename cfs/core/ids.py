@@ -128,6 +128,11 @@ def volume_of_segment(segment: bytes) -> int:
     return int.from_bytes(segment[9:11], "big")
 
 
+def in_volume(segment: bytes, volume: int) -> bytes:
+    """Return a segment id with another volume, for the ids that stand for missing data."""
+    return segment[:9] + volume.to_bytes(2, "big") + segment[11:]
+
+
 def volume_of_key(key_version: int) -> int:
     """Return the number of the volume that an encryption key belongs to."""
     return key_version >> KEY_COUNTER_BITS
@@ -137,6 +142,11 @@ def chunk_key(chunk_id: bytes, key_version: int) -> bytes:
     """Return a chunk's name among all volumes. Clients choose ids, so an id alone is not one."""
     volume = key_version >> KEY_COUNTER_BITS
     return chunk_id + volume.to_bytes(2, "big") if volume else chunk_id
+
+
+def counter_of_key(key_version: int) -> int:
+    """Return the number of an encryption key within its volume, as operators see it."""
+    return key_version & (1 << KEY_COUNTER_BITS) - 1
 
 
 def first_key_version(volume: int) -> int:

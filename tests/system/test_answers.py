@@ -129,6 +129,7 @@ volume create answers
 backup forget BESIDE/files
 volume set answers --operations 100
 volume list
+volume remove answers --yes
 admin shards set 9
 node processes meta1 1
 console

@@ -61,6 +61,7 @@ umount            umount
 up                up
 upgrade           admin upgrade
 volume            volume
+volume_remove     volume remove
 warmup            warmup
 webhook           admin webhook
 """

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import asdict
+from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 from typing import Annotated
@@ -34,6 +35,8 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_rate
 from cfs.fs.readiness.drill import open_admin
+from cfs.fs.recovery.connection import cluster_of
+from cfs.fs.recovery.volume_restore import VolumeRestore, volume_at
 from cfs.fs.root.runtime.jobs.progress import amount
 
 RELEASE_S = 30.0
@@ -72,6 +75,8 @@ def restore(
 
     With --path, the cluster stays in use and nothing is overwritten. Without it, the cluster must
     be empty and unmounted. If the command is interrupted, run it again, or add --abort to it.
+
+    A destination /.volumes/NAME becomes a new volume, with new keys and without tenants.
     """
     if to is not None and inside is None:
         raise ConfigurationError("--to needs --path; for all files, use --path /")
@@ -198,7 +203,7 @@ async def _restore(
 ) -> Restored:
     # These import the file system client, which is slow and which other commands do not need.
     from cfs.fs.recovery.full_restore import FullRestore, abort_restore  # noqa: PLC0415
-    from cfs.fs.recovery.path_restore import restore_path  # noqa: PLC0415
+    from cfs.fs.recovery.path_restore import restore_into, restore_path  # noqa: PLC0415
 
     whole = None
     try:
@@ -207,6 +212,9 @@ async def _restore(
                 whole = FullRestore(process, contents)
                 return await whole.run()
             await abort_restore(process, only_failed=True)
+            if name := volume_at(paths[1]):
+                fill = partial(restore_into, directory, contents, paths[0])
+                return await VolumeRestore(cluster_of(process), name).run(contents, paths[0], fill)
         return await restore_path(directory, contents, *paths)
     except CfsError:
         if whole is None or not whole.has_begun:  # nothing is left to resume
@@ -221,6 +229,9 @@ async def _abort(directory: Path, paths: tuple[str, str] | None, hold: _Hold) ->
     if paths is None:
         async with open_admin(directory) as process:
             removed = await abort_restore(process)
+    elif name := volume_at(paths[1]):
+        async with open_admin(directory) as process:
+            removed = await VolumeRestore(cluster_of(process), name).abort()
     else:
         removed = await abort_path(directory, paths[1])
     await hold.release()

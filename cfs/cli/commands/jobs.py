@@ -213,16 +213,22 @@ def show_started(
 
 
 def resume_or_start(
-    directory: Path, kind: str, *, rate: str = "", as_json: bool = False, detach: bool = False
+    directory: Path,
+    kind: str,
+    *,
+    spec: dict[str, Any] | None = None,
+    rate: str = "",
+    as_json: bool = False,
+    detach: bool = False,
 ) -> Job | None:
     """Resume the unfinished job of a kind, or start one, and follow it until it ends.
 
     This makes a command safe to repeat after an interruption. Returns None with `detach`.
     """
     limit = parse_rate(rate) if rate else None
-    job = unfinished(directory, kind)
+    job = unfinished(directory, kind, spec)
     if job is None:
-        number = call_admin(directory, admin.JobStart(kind=kind, rate=limit)).id
+        number = call_admin(directory, admin.JobStart(kind=kind, spec=spec or {}, rate=limit)).id
     else:
         number = job.id
         ensure_running(directory, job, limit)
@@ -232,9 +238,9 @@ def resume_or_start(
     return follow(directory, number, as_json=as_json)
 
 
-def unfinished(directory: Path, kind: str) -> Job | None:
-    """Return the running, paused or failed job of the given kind, if any."""
-    jobs = [job for job in fetch_jobs(directory) if job.kind == kind]
+def unfinished(directory: Path, kind: str, spec: dict[str, Any] | None = None) -> Job | None:
+    """Return the running, paused or failed job of the given kind and spec, if any."""
+    jobs = [job for job in fetch_jobs(directory) if job.kind == kind and spec in (None, job.spec)]
     return next((job for job in jobs if job.state not in ("done", "cancelled")), None)
 
 

@@ -97,8 +97,9 @@ def rotate(
     ] = False,
     max_rate: MaxRate = "",
     detach: Detach = False,  # noqa: FBT002
+    volume: Annotated[str, typer.Option(help="Only this volume. Default: all volumes.")] = "",
 ) -> None:
-    """Rotate the volume key that encrypts file data.
+    """Rotate the keys that encrypt file data, in all volumes or in one.
 
     New writes use the new key. With --reseal, existing data is re-encrypted too, including
     snapshots and the trash. If that is interrupted, run the command again.
@@ -109,18 +110,29 @@ def rotate(
     if not reseal:
         if max_rate:
             raise Refused("--max-rate limits re-encryption; add --reseal, or omit --max-rate")
-        version = call_admin(directory, admin.KeyRotate()).version
+        rotated = call_admin(directory, admin.KeyRotate(volume=volume))
         if not detach:
             wait_for_clients()
         message = (
-            f"new chunks are encrypted with volume key {version}; existing chunks keep "
-            "their key unless you use --reseal"
+            f"new chunks are encrypted with {describe_rotation(rotated, volume)}; existing chunks "
+            "keep their key unless you use --reseal"
         )
-        report("rotated", message, as_json=as_json, version=version)
+        report("rotated", message, as_json=as_json, **admin.plain(rotated))
         return
-    done = resume_or_start(directory, RESEAL_JOB, rate=max_rate, as_json=as_json, detach=detach)
+    spec = {"volume": volume} if volume else {}
+    done = resume_or_start(
+        directory, RESEAL_JOB, spec=spec, rate=max_rate, as_json=as_json, detach=detach
+    )
     if done is not None and not as_json:
         typer.echo("back up the metadata now: earlier backups need the data under the old keys")
+
+
+def describe_rotation(rotated: admin.Rotated, volume: str) -> str:
+    """Name the keys that a rotation of one volume, or of all, has created."""
+    if volume:
+        return f"key {rotated.version} of the volume {volume}"
+    others = f" (and new keys of the other volumes: {rotated.volumes})" if rotated.volumes else ""
+    return f"volume key {rotated.version}{others}"
 
 
 @app.command("replace-master")

@@ -1,7 +1,8 @@
 """`cfs node lost` and `cfs node tokens`: respond to lost or stolen credentials.
 
 The member's certificates are revoked first, then any join tokens it could have created. Then the
-volume key is rotated, so that it cannot decrypt new data. The remaining risks are printed last.
+keys of the volumes that it reached are rotated, so that it cannot decrypt new data. The remaining
+risks are printed last.
 """
 
 from __future__ import annotations
@@ -11,17 +12,20 @@ import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import typer
 
 from cfs.cli.calls import call_admin
+from cfs.cli.commands.key import describe_rotation
 from cfs.cli.commands.node import app, role_of
+from cfs.cli.commands.status import fetch
 from cfs.cli.location import OneAdministrator
 from cfs.cli.output.report import Json
 from cfs.core.api import admin
-from cfs.core.api.cluster import Role
+from cfs.core.api.cluster import Role, effective_scope
 from cfs.core.api.secret_holders import SECRETS, VOLUME_KEYS
+from cfs.core.api.volumes import DEFAULT_NAME, DEFAULT_SCOPE, WHOLE_CLUSTER, Scope
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.membership.directory import NodeDirectory
 
@@ -36,14 +40,28 @@ _FIRST = {
     Role.ADMIN: (_MEMBERS, "if one of them is a metadata node, run cfs node lost for it too"),
     Role.META: ("cfs node remove {name}", _MEMBERS),
 }
-REMAINS = {
-    role: (*_FIRST.get(role, ()), *(each.remedy for each in SECRETS if each.is_held_by(role)))
-    for role in Role
-}
-"""The steps that remain for the administrator, by the role of the lost member."""
+_ALL, _REMOVED = "*", "(removed)"
+"""How the list of certificates shows a member of all volumes, and one whose volume is gone."""
 
 _SUFFIX = re.compile(r"-(disk|client|reader|gateway|admin)$")
 """The role suffixes that `cfs node join` appends to a machine's name."""
+
+
+class Reach(NamedTuple):
+    """The volumes that a lost member could reach."""
+
+    scope: Scope = WHOLE_CLUSTER
+    """Only its kind matters: a tenant, a member of the default volume, or one of all."""
+    volume: str = ""
+    """The name of the volume whose keys it had; empty for all."""
+
+
+def advice(name: str, role: Role, reach: Reach) -> list[str]:
+    """Return the steps that remain for the administrator after a member is lost."""
+    held = [secret for secret in SECRETS if secret.is_held_by(role, reach.scope)]
+    remedies = () if reach.volume == _REMOVED else (secret.remedy for secret in held)
+    option = f" --volume {reach.volume}" if reach.volume else ""
+    return [text.format(name=name, volume=option) for text in (*_FIRST.get(role, ()), *remedies)]
 
 
 @app.command()
@@ -56,7 +74,7 @@ def lost(
     """Revoke all access of a lost or stolen member.
 
     Revokes its certificates and, depending on its role, revokes unused join tokens and rotates the
-    volume key. Then lists the steps that remain for you.
+    keys of its volumes. Then lists the steps that remain for you.
     """
     if role and role not in tuple(Role):
         raise Refused(f"{role} is not a role; see 'cfs node list'")
@@ -69,12 +87,12 @@ def lost(
             "(--dir), or create one on a metadata node's machine with cfs node "
             "recover-admin"
         )
-    done = []
-    for step in _steps(directory, name, member_role):
+    done, reach = [], _reach_of(directory, name, member_role)
+    for step in _steps(directory, name, member_role, reach):
         done.append(step)
         if not as_json:
             typer.echo(f"done: {step}")
-    remains = [text.format(name=name) for text in REMAINS[member_role]]
+    remains = advice(name, member_role, reach)
     remains += [
         f"the same machine has {role} {other}, which still has access: cfs node lost {other}"
         for role, other in _others(directory, name)
@@ -100,7 +118,19 @@ def _others(directory: Path, name: str) -> list[tuple[str, str]]:
     )
 
 
-def _steps(directory: Path, name: str, role: Role) -> Iterator[str]:
+def _reach_of(directory: Path, name: str, role: Role) -> Reach:
+    """Return a member's reach. A name that was used for several volumes counts as all of them."""
+    certificates = call_admin(directory, admin.CertificateList()).certificates
+    rows = [row for row in certificates if (row.name, row.role) == (name, role)]
+    shown = {row.volume for row in rows if not row.revoked} or {row.volume for row in rows}
+    if len(shown) != 1 or _ALL in shown or effective_scope(role, DEFAULT_SCOPE) == WHOLE_CLUSTER:
+        return Reach()
+    if volume := shown.pop():
+        return Reach(Scope(tenant=True), volume)
+    return Reach(DEFAULT_SCOPE, DEFAULT_NAME if fetch(directory).map.volume_epoch else "")
+
+
+def _steps(directory: Path, name: str, role: Role, reach: Reach) -> Iterator[str]:
     revoked = 0
     for _ in range(ROUNDS_MAX):
         now = call_admin(directory, admin.Revoke(name=name, role=role)).revoked
@@ -117,9 +147,9 @@ def _steps(directory: Path, name: str, role: Role) -> Iterator[str]:
         yield f"{len(open_tokens)} unused tokens are revoked"
         if count := _revoke_api_tokens(directory):
             yield f"{count} API tokens and console sessions are revoked"
-    if VOLUME_KEYS.is_held_by(role):
-        version = call_admin(directory, admin.KeyRotate()).version
-        yield f"volume key {version} encrypts all new data"
+    if VOLUME_KEYS.is_held_by(role, reach.scope) and reach.volume != _REMOVED:
+        rotated = call_admin(directory, admin.KeyRotate(volume=reach.volume))
+        yield f"{describe_rotation(rotated, reach.volume)} encrypts all new data"
 
 
 def _revoke_api_tokens(directory: Path) -> int:

@@ -10,6 +10,7 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
+from cfs.core.ids import volume_of_key
 from cfs.core.levels import RESTORE_HOLD, Since
 
 BACKUP_LEVEL = 4
@@ -39,9 +40,15 @@ class RecordPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     records: Records
     inline: dict[bytes, bytes]
-    """The ciphertext of the inline chunks that these records use, by chunk id."""
+    """The ciphertext of the inline chunks that these records use, by `inline_key`."""
     data_bytes: int
     more: bool
+
+
+def inline_key(chunk_id: bytes, key_version: int) -> bytes:
+    """Return the key of a chunk in `RecordPage.inline`. Volumes can share a chunk id."""
+    volume = volume_of_key(key_version)
+    return chunk_id + volume.to_bytes(2, "big") if volume else chunk_id
 
 
 class LoadRecords(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="load"):
@@ -112,7 +119,7 @@ class Settings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The root group's settings that belong to the file system, in their stored formats."""
 
     records: Records = ()
-    """Quotas, snapshot schedules and the trash retention."""
+    """Volumes, quotas, snapshot schedules and the trash retention."""
     secrets: dict[str, bytes] = {}
     """The S3, NFS and SMB tables and the chunking seed, unwrapped."""
 

@@ -183,6 +183,8 @@ class Rmdir(Op, frozen=True, kw_only=True, tag="rmdir"):
     time_ns: int = 0
     caller: Caller | None = None
     request_id: Annotated[bytes, Since(4)] = b""
+    volume: Annotated[int, Since(7)] = 0
+    """If not 0, this is a volume's root, whose parent is append-only. Only for metadata nodes."""
 
 
 class Link(Op, frozen=True, kw_only=True, tag="link"):

@@ -83,6 +83,8 @@ class GetVolumeKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether to include the NFS exports; not available to read-only clients."""
     smb: bool = False
     """Whether to include the SMB shares and users; available to gateways and the other site."""
+    keys: bool = True
+    """False leaves out the keys, which may be many, for a caller that polls a table."""
 
 
 class GetVolumeKeysReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""The cluster's secrets, and the roles that receive each of them.
+"""The cluster's secrets, and the roles and scopes that receive each of them.
 
 The access checks of the root leader, the advice of `cfs node lost` and the table in
 docs/security.md all come from `SECRETS`. A metadata node holds every secret.
@@ -6,9 +6,19 @@ docs/security.md all come from `SECRETS`. A metadata node holds every secret.
 
 from __future__ import annotations
 
+import enum
 from typing import NamedTuple
 
-from cfs.core.api.cluster import Role
+from cfs.core.api.cluster import Role, effective_scope
+from cfs.core.api.volumes import WHOLE_CLUSTER, Scope
+
+
+class Audience(enum.StrEnum):
+    """The members of a receiving role that get a secret, in the words of the manual."""
+
+    ANY = "all, also tenants"
+    NO_TENANTS = "all but tenants"
+    ALL_VOLUMES = "those that reach all volumes"
 
 
 class Secret(NamedTuple):
@@ -18,11 +28,18 @@ class Secret(NamedTuple):
     receivers: frozenset[Role]
     """The roles that the root leader sends it to, besides the metadata nodes."""
     remedy: str
-    """The advice after a holder is lost."""
+    """The advice after a holder is lost. `{volume}` stands for the option that names its volume."""
+    audience: Audience = Audience.NO_TENANTS
 
-    def is_held_by(self, role: str) -> bool:
-        """Return whether a member with this role can obtain the secret."""
-        return role == Role.META or role in self.receivers
+    def is_held_by(self, role: str, scope: Scope = WHOLE_CLUSTER) -> bool:
+        """Return whether a member with this role and scope can obtain the secret."""
+        scope = effective_scope(role, scope)
+        is_admitted = {
+            Audience.ANY: True,
+            Audience.NO_TENANTS: not scope.tenant,
+            Audience.ALL_VOLUMES: scope == WHOLE_CLUSTER,
+        }[self.audience]
+        return role == Role.META or (role in self.receivers and is_admitted)
 
 
 MASTER_KEY = Secret(
@@ -32,23 +49,42 @@ MASTER_KEY = Secret(
     "order: cfs cluster rotate-ca, cfs key replace-master, cfs key rotate --reseal",
 )
 VOLUME_KEYS = Secret(
-    "the volume keys",
+    "the keys of the volumes that the member reaches",
     frozenset({Role.ADMIN, Role.CLIENT, Role.GATEWAY, Role.READER, Role.SITE}),
     "anyone with its keys and access to the storage can still read existing data: "
-    "re-encrypt it with cfs key rotate --reseal",
+    "re-encrypt it with cfs key rotate{volume} --reseal",
+    Audience.ANY,
 )
 S3_KEYS = Secret(
-    "the S3 access keys",
+    "the default volume's S3 access keys",
     # A gateway may run with a client's or an administrator's directory.
     frozenset({Role.ADMIN, Role.CLIENT, Role.GATEWAY, Role.SITE}),
     "if you use S3, replace the S3 keys, because it could read their secrets: "
     "cfs s3 key create, then cfs s3 key remove",
 )
 SMB_SECRETS = Secret(
-    "the SMB password hashes and the domain's machine account",
+    "the default volume's SMB password hashes, and the domain's machine account",
     frozenset({Role.GATEWAY, Role.SITE}),
     "if you use SMB, change all passwords, because it had their hashes: cfs smb user add; "
     "in a domain, also run cfs smb domain join again",
+)
+NFS_KEY = Secret(
+    "the key that signs the default volume's NFS file handles",
+    frozenset({Role.ADMIN, Role.CLIENT, Role.GATEWAY, Role.SITE}),
+    "if you use NFS, keep it out of the networks in cfs nfs export list, because it could sign "
+    "file handles",
+)
+VOLUME_S3_KEYS = Secret(
+    "the S3 access keys and NFS handle keys of the other volumes",
+    frozenset({Role.ADMIN, Role.GATEWAY, Role.SITE}),
+    "if S3 keys belong to volumes, replace those too",
+    Audience.ALL_VOLUMES,
+)
+VOLUME_SMB_SECRETS = Secret(
+    "the SMB password hashes of the other volumes",
+    frozenset({Role.GATEWAY, Role.SITE}),
+    "if SMB users belong to volumes, change their passwords too",
+    Audience.ALL_VOLUMES,
 )
 HTTPS_CERTIFICATES = Secret(
     "HTTPS certificates",
@@ -71,6 +107,9 @@ SECRETS = (
     VOLUME_KEYS,
     S3_KEYS,
     SMB_SECRETS,
+    NFS_KEY,
+    VOLUME_S3_KEYS,
+    VOLUME_SMB_SECRETS,
     HTTPS_CERTIFICATES,
     TIER_KEY,
     EXTERNAL_CREDENTIALS,

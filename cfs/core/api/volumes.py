@@ -52,7 +52,7 @@ class Phase(enum.StrEnum):
     """It has a number and a key, but perhaps no root yet."""
     READY = "ready"
     REMOVING = "removing"
-    """Its keys are destroyed, and a job deletes its files."""
+    """Its tenants are revoked. A job destroys its keys, and then deletes its files."""
 
 
 class Limits(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -90,6 +90,9 @@ class Volumes(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     epoch: int
     volumes: tuple[Volume, ...]
+    last_volume: int = 0
+    least_key: int = 0
+    """The counters of the root group that the other site must not fall behind."""
 
 
 def path_of(name: str) -> str:

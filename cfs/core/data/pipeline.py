@@ -10,10 +10,10 @@ either succeeds or reports the exact error.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Protocol, TypeVar, cast
 
 from cfs.core.api.meta import Extent
 from cfs.core.api.store import ChunkRef
@@ -36,6 +36,25 @@ class EncryptedChunk:
     raw: int
     """The chunk's plaintext length."""
     blob: bytes
+
+
+class _Keyed(Protocol):
+    @property
+    def key_version(self) -> int: ...
+
+
+_K = TypeVar("_K", bound=_Keyed)
+
+
+def by_volume(chunks: Iterable[_K]) -> dict[int, list[_K]]:
+    """Group chunks or their references by volume.
+
+    Clients choose chunk ids, so an id identifies a chunk only within one volume.
+    """
+    groups: dict[int, list[_K]] = {}
+    for chunk in chunks:
+        groups.setdefault(volume_of_key(chunk.key_version), []).append(chunk)
+    return groups
 
 
 class ChunkCipher:

@@ -11,8 +11,11 @@ import stat
 import msgspec
 
 from cfs.core.api.meta import Extent, ExtentKind
+from cfs.core.ids import volume_of_key, volume_of_segment
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import keys, pages, read
+from cfs.core.meta.chunk_search import MISSING
+from cfs.core.meta.mirror import EVICTED
 from cfs.core.meta.records import ENTRIES, INODE, Inode
 
 ROWS_MAX = 512
@@ -32,6 +35,8 @@ class EntryRow(msgspec.Struct, frozen=True, array_like=True):
     ino: int
     kind: int
     name: bytes
+    volume: int = 0
+    """The volume of the directory."""
 
 
 class EntryRows(msgspec.Struct, frozen=True, array_like=True):
@@ -93,6 +98,8 @@ class Missing(msgspec.Struct, frozen=True, array_like=True):
     """The queried inodes that do not exist."""
 
     inos: tuple[int, ...]
+    volumes: dict[int, int] = {}
+    """The volumes of the other queried inodes, unless they are in the default one."""
 
 
 def entry_rows(kv: Reader, query: EntryPage) -> EntryRows:
@@ -101,7 +108,10 @@ def entry_rows(kv: Reader, query: EntryPage) -> EntryRows:
     start = query.after + b"\0" if query.after else b"d"
     for key, value in kv.scan(start, prefix_end(b"d")):
         parent = keys.number_at(key, 1)
-        rows += [EntryRow(parent, s.ino, s.kind, s.name) for s in ENTRIES.decode(value).slots]
+        if not rows or rows[-1].parent != parent:
+            volume = directory.volume if (directory := read.inode(kv, parent)) else 0
+        slots = ENTRIES.decode(value).slots
+        rows += [EntryRow(parent, s.ino, s.kind, s.name, volume) for s in slots]
         if len(rows) >= ROWS_MAX:
             return EntryRows(tuple(rows), key)
     return EntryRows(tuple(rows), b"")
@@ -140,13 +150,17 @@ def inode_rows(kv: Reader, query: InodePage) -> InodeRows:
 
 def missing(kv: Reader, query: EntriesOf) -> Missing:
     """Return the queried inodes that do not exist."""
-    return Missing(tuple(i for i in query.inos if kv.get(keys.inode(i)) is None))
+    inodes = {ino: read.inode(kv, ino) for ino in query.inos}
+    return Missing(
+        tuple(ino for ino in query.inos if inodes[ino] is None),
+        {ino: inode.volume for ino, inode in inodes.items() if inode and inode.volume},
+    )
 
 
 def _row(kv: Reader, ino: int, inode: Inode, begin: int, budget: int) -> tuple[InodeRow, int, int]:
     allocated, problem, reached, used = 0, "", inode.size, 0
     if stat.S_ISREG(inode.mode):
-        allocated, problem, reached, used = _tiles(kv, ino, inode.size, begin, budget)
+        allocated, problem, reached, used = _tiles(kv, ino, inode, begin, budget)
     noted = keys.trashed(inode.trashed, ino) if inode.trashed else keys.orphan(ino)
     return (
         InodeRow(
@@ -166,12 +180,14 @@ def _row(kv: Reader, ino: int, inode: Inode, begin: int, budget: int) -> tuple[I
     )
 
 
-def _tiles(kv: Reader, ino: int, size: int, begin: int, budget: int) -> tuple[int, str, int, int]:
+def _tiles(
+    kv: Reader, ino: int, inode: Inode, begin: int, budget: int
+) -> tuple[int, str, int, int]:
     """Check a file's extents for fsck, starting at offset `begin`.
 
     Returns (allocated, problem, offset reached, pages read).
     """
-    allocated, expected, used = 0, begin, 0
+    allocated, expected, used, size = 0, begin, 0, inode.size
     for key, value in kv.scan(keys.page(ino, begin), keys.page(ino, max(size, begin))):
         if used >= max(budget, 1):
             return allocated, "", expected, used
@@ -185,12 +201,21 @@ def _tiles(kv: Reader, ino: int, size: int, begin: int, budget: int) -> tuple[in
             if tile.kind is ExtentKind.HOLE:
                 continue
             allocated += tile.length
-            if problem := _check_reference(kv, ino, tile):
+            if problem := _check_reference(kv, ino, tile) or _check_volume(inode.volume, tile):
                 return allocated, problem, expected, used
     if expected != size:
         problem = f"its extents end at {expected}, its size is {size}"
         return allocated, problem, size, used
     return allocated, "", size, used
+
+
+def _check_volume(volume: int, tile: Extent) -> str:
+    if volume_of_key(tile.key_version) != volume:
+        return f"its extent at {tile.offset} has a key of another volume"
+    is_stored = tile.kind is ExtentKind.CHUNK and not tile.segment.startswith((MISSING, EVICTED))
+    if is_stored and volume_of_segment(tile.segment) != volume:
+        return f"its extent at {tile.offset} lies in a segment of another volume"
+    return ""
 
 
 def _check_reference(kv: Reader, ino: int, tile: Extent) -> str:

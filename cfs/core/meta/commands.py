@@ -146,6 +146,8 @@ class Detach(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="de
     name: bytes
     ino: int
     project: int = -1
+    of_volume: Annotated[bool, levels.Since(levels.VOLUMES)] = False
+    """Whether the entry is a volume's root, which leaves an append-only directory."""
 
 
 class MakeInode(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="make"):
@@ -354,6 +356,8 @@ class RetireKeys(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag
     LEVEL: ClassVar[int] = 2
 
     below: int
+    floors: Annotated[tuple[int, ...], levels.Since(levels.VOLUMES)] = ()
+    """The same for volumes other than the default one; each version names its volume."""
 
 
 class Condemn(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="condemn"):

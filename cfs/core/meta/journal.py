@@ -16,7 +16,7 @@ from cfs.core.api.journal import EXTENTS_MAX, RECORDS_MAX, JournalId, JournalRec
 from cfs.core.api.meta import Commit, ExtentKind
 from cfs.core.errors import Condemned, FsError, Malformed, Unavailable
 from cfs.core.kv import Reader
-from cfs.core.meta import files, mirror, needs, read
+from cfs.core.meta import files, key_floors, mirror, needs, read
 from cfs.core.meta.commands import Replay
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.results import Done
@@ -59,7 +59,7 @@ def is_replayable(kv: Reader, record: JournalRecord) -> bool:
         return False
     totals = read.totals(kv)
     inline = (extent for extent in record.commit.extents if extent.kind is ExtentKind.INLINE)
-    if any(extent.key_version < totals.key_floor for extent in inline):
+    if any(key_floors.is_retired(kv, totals, extent.key_version) for extent in inline):
         return False
     if totals.limits and needs.lacking(kv, (record.commit,)):
         return False

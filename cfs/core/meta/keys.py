@@ -33,6 +33,7 @@
     Y owner8 hash8 ino8             the same, by former directory and name; see `trash_index`
     q kind1 id8                     usage of a tree, user or group; see `quota`
     g epoch4                        deleted snapshot whose versions are still to be trimmed
+    f volume2                       the oldest key that a volume's new extents may have
     v key until4, j until4 key      saved version for local snapshots; see `local_snapshots`
     M                               the list of local snapshots
     m                               the shard's own state
@@ -319,6 +320,11 @@ def trash_index(owner: int, hash58: int, ino: int) -> bytes:
 def usage(kind: int, number: int) -> bytes:
     """Return the database key of the quota usage of a directory tree, user or group."""
     return b"q" + kind.to_bytes(1, "big") + number.to_bytes(8, "big")
+
+
+def key_floor(volume: int) -> bytes:
+    """Return the database key of the oldest key version that a volume's new extents may have."""
+    return b"f" + volume.to_bytes(2, "big")
 
 
 def kept_inline(inline_id: int, ino: int) -> bytes:

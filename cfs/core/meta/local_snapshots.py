@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING
 from cfs.core.api.snapshots import LOCAL
 from cfs.core.errors import FsError, Refused
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import keys, versions
+from cfs.core.meta import key_floors, keys, versions
 from cfs.core.meta.records import INLINE, LOCAL_SNAPSHOTS, PRESENT, LocalSnapshots, Present
 from cfs.core.meta.results import Done, Scanned
 from cfs.core.meta.snapshot_commands import DropLocalSnapshot, PurgeRetired, TakeLocalSnapshot
@@ -127,8 +127,11 @@ def purge_retired(draft: Draft, command: PurgeRetired) -> Scanned:
     """Erase from site-local snapshots a batch of inline file data encrypted with retired keys."""
     start = command.after + b"\0" if command.after else b"vb"
     batch = list(itertools.islice(draft.kv.scan(start, prefix_end(b"vb")), STEP_RECORDS))
-    floor = draft.state.key_floor
-    retired = [key for key, value in batch if value and INLINE.decode(value).key_version < floor]
+    retired = [
+        key
+        for key, value in batch
+        if value and key_floors.is_retired(draft, draft.state, INLINE.decode(value).key_version)
+    ]
     for key in retired:
         draft.kv.put(key, _ABSENT)
     return Scanned(changed=len(retired), after=batch[-1][0] if len(batch) == STEP_RECORDS else b"")

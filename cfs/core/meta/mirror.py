@@ -34,7 +34,7 @@ from cfs.core.meta.records import INODE, PAGE, PRESENT, STATE, Present, since_of
 from cfs.core.meta.results import BatchResult, Done, Scanned
 from cfs.core.meta.versions import EPOCH_MAX
 
-SHARED = frozenset(b"idEebnxouhHNyYgqm")
+SHARED = frozenset(b"idEebnxouhHNyYgqfm")
 """The record kinds that are replicated between sites; see `keys`."""
 SERIAL_LEAP = 1 << 24
 """How many inode numbers a site failover skips, since the old primary may have used them."""

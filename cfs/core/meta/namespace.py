@@ -142,7 +142,7 @@ def rmdir(draft: Draft, _session: int, op: Rmdir) -> tuple[Attr, ...]:
     check_same(slot.ino, op.ino, op.name)
     removed = links.local(draft, slot.ino)
     access.may_remove(parent, removed, op.caller)
-    protection.check_entries(op.parent, parent, removes=True)
+    protection.check_entries(op.parent, parent, removes=not op.volume)
     protection.check_names(draft, slot.ino, -1)
     check_empty(removed, slot.ino)
     locks.check_removable(draft, slot.ino)

@@ -328,6 +328,14 @@ class Growth(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The number of the last `Seed` command that was applied."""
 
 
+class KeyFloor(msgspec.Struct, frozen=True, array_like=True):
+    """The oldest key version that the new extents of a volume may have; see `key_floors`."""
+
+    LEVEL: ClassVar[int] = levels.VOLUMES
+
+    version: int
+
+
 class Trashed(msgspec.Struct, frozen=True, array_like=True):
     """The last name and parent directory of an inode in the trash."""
 
@@ -482,6 +490,7 @@ DELETED = Codec(Deleted)
 TRIM = Codec(Trim)
 LOCAL_SNAPSHOTS = Codec(LocalSnapshots)
 GROWTH = Codec(Growth)
+KEY_FLOOR = Codec(KeyFloor)
 TRASHED = Codec(Trashed)
 INDEX_STATE = Codec(IndexState)
 SLOT = Codec(Slot)

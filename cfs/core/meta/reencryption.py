@@ -19,9 +19,9 @@ from msgspec.structs import replace
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Condemned, FsError
-from cfs.core.ids import CHUNK_ID_BYTES, SEGMENT_ID_BYTES
+from cfs.core.ids import CHUNK_ID_BYTES, SEGMENT_ID_BYTES, volume_of_key
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import collection, keys, local_snapshots, pages
+from cfs.core.meta import collection, key_floors, keys, local_snapshots, pages
 from cfs.core.meta.commands import Reencrypt, RetireKeys
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import INLINE, since_of
@@ -46,6 +46,8 @@ class OldKeyQuery(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
 
     below: int
     after: bytes = b""
+    floors: tuple[int, ...] = ()
+    """The same as `below`, for volumes other than the default one."""
 
 
 class OldPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -56,6 +58,11 @@ class OldPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     key: bytes
     extents: tuple[Extent, ...]
+
+    @property
+    def key_version(self) -> int:
+        """One of the old key versions, which names the page's volume."""
+        return self.extents[0].key_version
 
 
 class OldReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -72,12 +79,18 @@ def old_pages(kv: Reader, query: OldKeyQuery) -> OldReply:
     """Return the next batch of extent map pages that use old volume encryption keys."""
     matches: list[OldPage] = []
     size = 0
+    floors = {volume_of_key(version): version for version in (*query.floors, query.below)}
     for number, (key, value) in enumerate(_pages(kv, query.after)):
         tiles: list[Extent] = []
         ino, offset = keys.page_position(key)
         if value:  # else the page did not exist in a local snapshot
             pages.decode_into(tiles, offset, value)
-        old = [t for t in tiles if t.kind is not ExtentKind.HOLE and t.key_version < query.below]
+        old = [
+            t
+            for t in tiles
+            if t.kind is not ExtentKind.HOLE
+            and t.key_version < floors.get(volume_of_key(t.key_version), 0)
+        ]
         if old:
             matches.append(OldPage(key=key, extents=tuple(_with_bytes(kv, ino, t) for t in old)))
             size += sum(tile.raw for tile in old)
@@ -99,6 +112,8 @@ def reencrypt(draft: Draft, command: Reencrypt) -> Reencrypted:
     def change(tile: Extent) -> Extent:
         ref = refs.get(tile.chunk_id) if tile.kind is not ExtentKind.HOLE else None
         if ref is None or ref.key_version <= tile.key_version or ref.raw != tile.raw:
+            return tile
+        if volume_of_key(ref.key_version) != volume_of_key(tile.key_version):
             return tile
         return Extent(
             offset=tile.offset,
@@ -131,6 +146,7 @@ def reencrypt(draft: Draft, command: Reencrypt) -> Reencrypted:
 def retire_keys(draft: Draft, command: RetireKeys) -> Done:
     """Raise the minimum volume encryption key version accepted for new extents (`RetireKeys`)."""
     draft.state.key_floor = max(draft.state.key_floor, command.below)
+    key_floors.raise_to(draft.kv, command.floors)
     return Done()
 
 
@@ -139,11 +155,9 @@ def check_keys(draft: Draft, new: tuple[Extent, ...] | list[Extent]) -> None:
 
     Raises Condemned.
     """
-    floor = draft.state.key_floor
-    if not floor:
-        return
-    old = [e for e in new if e.kind is not ExtentKind.HOLE and e.key_version < floor]
-    if old:
+    versions = {e.key_version for e in new if e.kind is not ExtentKind.HOLE}
+    if retired := {v for v in versions if key_floors.is_retired(draft, draft.state, v)}:
+        old = [e for e in new if e.kind is not ExtentKind.HOLE and e.key_version in retired]
         raise Condemned(
             f"{len(old)} extents are sealed with a retired key: seal and upload their chunks again",
             segments=[e.segment for e in old if e.segment],

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 import msgspec
 
-from cfs.core.levels import SHARD_GROWTH, STAGGERED_SERIALS
+from cfs.core.levels import SHARD_GROWTH, STAGGERED_SERIALS, VOLUMES, Since
 from cfs.core.meta.quota_commands import Cap
 
 
@@ -50,3 +50,4 @@ class Seed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="seed
     quota_term: int = 0
     caps: tuple[Cap, ...] = ()
     secondary: bool = False
+    key_floors: Annotated[tuple[int, ...], Since(VOLUMES)] = ()

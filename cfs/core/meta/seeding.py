@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from cfs.core.errors import Refused
 from cfs.core.ids import ShardId, serial_start
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import collection, keys, mirror, quota, read
+from cfs.core.meta import collection, key_floors, keys, mirror, quota, read
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.mirror_commands import Follow
 from cfs.core.meta.records import (
@@ -48,6 +48,7 @@ class Template(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     deleted: tuple[tuple[int, int, int], ...]
     after: bytes
     """The cursor for the next page; empty after the last one."""
+    key_floors: tuple[int, ...] = ()
 
 
 def template(kv: Reader, query: GetTemplate) -> Template:
@@ -62,6 +63,7 @@ def template(kv: Reader, query: GetTemplate) -> Template:
             for key, value in page
         ),
         after=page[-1][0] if len(page) == PAGE_RANGES else b"",
+        key_floors=() if query.after else key_floors.read_all(kv),
     )
 
 
@@ -104,6 +106,7 @@ def seed(draft: Draft, command: Seed) -> Done:
     state.serial = max(state.serial, command.serial)
     state.epoch, state.snapshots = command.epoch, command.snapshots
     state.trash_s, state.key_floor = command.trash_s, command.key_floor
+    key_floors.raise_to(draft.kv, command.key_floors)
     state.limits, state.quota_term = command.limits, command.quota_term
     numbers = command.local_snapshots
     draft.local = LocalSnapshots(numbers=numbers, highest=max(numbers, default=0))

@@ -12,7 +12,7 @@ import itertools
 from collections.abc import Iterator
 from operator import itemgetter
 
-from cfs.core.api.backup import ReadRecords, RecordPage
+from cfs.core.api.backup import ReadRecords, RecordPage, inline_key
 from cfs.core.api.meta import ExtentKind
 from cfs.core.api.snapshots import LOCAL
 from cfs.core.errors import Malformed
@@ -44,7 +44,9 @@ def read_page(kv: Reader, request: ReadRecords) -> RecordPage:
             if tile.kind == ExtentKind.INLINE and (
                 chunk := view.get(keys.inline(keys.number_at(key, 1), tile.inline_id))
             ):
-                inline[tile.chunk_id] = INLINE.decode(chunk).ciphertext
+                inline[inline_key(tile.chunk_id, tile.key_version)] = INLINE.decode(
+                    chunk
+                ).ciphertext
                 size += len(chunk)
         more = len(records) >= RECORDS_MAX or size >= BYTES_MAX or data_bytes >= request.data_bytes
         if more:

@@ -175,7 +175,7 @@ def _check_detach(draft: Draft, step: Detach) -> None:
     locks.check_name_free(draft, step.parent, step.name)
     if require(draft, step.parent, step.name).ino != step.ino:
         raise _changed(f"{step.name!r} in directory {step.parent}")
-    protection.check_entries(step.parent, draft.inode(step.parent), removes=True)
+    protection.check_entries(step.parent, draft.inode(step.parent), removes=not step.of_volume)
 
 
 def _check_make(step: MakeInode) -> None:

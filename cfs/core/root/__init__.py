@@ -14,6 +14,9 @@ rounds             garbage collection rounds
 moves              replacement of placement group members
 splits             splitting of placement groups
 volumes            the records of volumes
+volume_keys        rotation and retirement of their keys
+volume_removal     their removal
+volume_copies      volumes from the other site or from a backup
 class_commands     the storage class commands
 classes            storage classes and disk labels
 jobs               background job records

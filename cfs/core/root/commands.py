@@ -47,6 +47,13 @@ from cfs.core.root.snapshot_commands import KeepTrash as KeepTrash
 from cfs.core.root.snapshot_commands import SetLocalSchedule as SetLocalSchedule
 from cfs.core.root.snapshot_commands import SetSchedule as SetSchedule
 from cfs.core.root.snapshot_commands import SettleSnapshot as SettleSnapshot
+from cfs.core.root.volume_copies import AdoptVolumes as AdoptVolumes
+from cfs.core.root.volume_copies import DropAdoptedKeys as DropAdoptedKeys
+from cfs.core.root.volume_keys import RetireOldKeys as RetireOldKeys
+from cfs.core.root.volume_keys import RotateKeys as RotateKeys
+from cfs.core.root.volume_removal import CloseVolume as CloseVolume
+from cfs.core.root.volume_removal import DestroyKeys as DestroyKeys
+from cfs.core.root.volume_removal import ForgetVolume as ForgetVolume
 from cfs.core.root.volumes import AddVolume as AddVolume
 from cfs.core.root.volumes import SetVolume as SetVolume
 
@@ -505,6 +512,13 @@ AnyCommand = (
     | ReleaseHold
     | AddVolume
     | SetVolume
+    | RotateKeys
+    | RetireOldKeys
+    | CloseVolume
+    | DestroyKeys
+    | ForgetVolume
+    | AdoptVolumes
+    | DropAdoptedKeys
 )
 
 _ENCODER = msgspec.msgpack.Encoder()

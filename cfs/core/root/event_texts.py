@@ -105,6 +105,8 @@ PROFILE_SET = _derived(
     now="the erasure profile was set to {}",
 )
 VOLUME_ADDED = _derived("volume_added", "config", "the volume {} was created")
+VOLUME_REMOVED = _derived("volume_removed", "config", "the keys of the volume {} were destroyed")
+VOLUME_KEYS_ROTATED = _derived("volume_keys_rotated", "config", "volumes with a new key: {}")
 CLASS_ADDED = _derived("class_added", "config", "the storage class {} was created")
 CLASS_CHANGED = _derived("class_changed", "config", "the storage class {} was changed")
 CLASS_REMOVED = _derived("class_removed", "config", "the storage class {} was removed")

@@ -17,7 +17,7 @@ import msgspec
 
 from cfs.core.kv import Reader, Writer, prefix_end
 from cfs.core.levels import CODED_EVENTS, Since
-from cfs.core.root import commands, findings, records
+from cfs.core.root import commands, findings, records, volumes
 from cfs.core.root import event_texts as texts
 from cfs.core.root.event_texts import Event
 from cfs.core.root.records import NodeRecord, number_key
@@ -191,6 +191,10 @@ _DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[Event]]] = {
         texts.PROFILE_SET(f"{c.profile.data}+{c.profile.parity}")
     ],
     commands.AddVolume: lambda _kv, c, _: [texts.VOLUME_ADDED(c.name)],
+    commands.DestroyKeys: lambda kv, c, count: [
+        texts.VOLUME_REMOVED(v.name) for v in volumes.read_all(kv) if count and v.number == c.number
+    ],
+    commands.RotateKeys: lambda _kv, _c, count: [texts.VOLUME_KEYS_ROTATED(count)] if count else [],
     commands.AddClass: lambda _kv, c, _: [texts.CLASS_ADDED(c.storage_class.name)],
     commands.SetClass: lambda _kv, c, _: [texts.CLASS_CHANGED(c.storage_class.name)],
     commands.DropClass: lambda _kv, c, _: [texts.CLASS_REMOVED(c.name)],

@@ -13,6 +13,7 @@ What a command should be is decided by the leader's workers (`cfs.fs.root`).
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -43,6 +44,9 @@ from cfs.core.root import (
     sites,
     snapshots,
     splits,
+    volume_copies,
+    volume_keys,
+    volume_removal,
     volumes,
 )
 from cfs.core.root.commands import Result
@@ -186,6 +190,20 @@ def _retire_volume_keys(kv: Writer, command: commands.RetireVolumeKeys) -> int:
     for version in old:
         kv.delete(records.SECRET_PREFIX + volume_key_name(version).encode())
     return len(old)
+
+
+def _with_snapshots(apply: Callable[[Writer, Any], int]) -> Callable[[Writer, Any], int]:
+    """Make a command also delete the snapshots and schedules of the volumes that it removes."""
+
+    def applied(kv: Writer, command: Any) -> int:
+        earlier = volume_removal.removed(kv)
+        numbers = [v.number for v in volumes.read_all(kv) if v.number not in earlier]
+        value = apply(kv, command)
+        for number in filter(volume_removal.removed(kv).__contains__, numbers):
+            snapshots.forget_volume(kv, number)
+        return value
+
+    return applied
 
 
 def _rotate_authority(kv: Writer, command: commands.RotateAuthority) -> int:
@@ -411,8 +429,15 @@ _APPLY: dict[type, Any] = {
     commands.RemoveNode: nodes.remove_node,
     commands.MarkFullyEncoded: nodes.mark_fully_encoded,
     commands.SetProfile: nodes.set_profile,
-    commands.AddVolume: volumes.add,
-    commands.SetVolume: volumes.change,
+    commands.AddVolume: sites.at_primary(volumes.add),
+    commands.SetVolume: sites.at_primary(volumes.change),
+    commands.RotateKeys: sites.at_primary(volume_keys.rotate),
+    commands.RetireOldKeys: sites.at_primary(volume_keys.retire),
+    commands.CloseVolume: sites.at_primary(volume_removal.close),
+    commands.DestroyKeys: sites.at_primary(_with_snapshots(volume_removal.destroy_keys)),
+    commands.ForgetVolume: sites.at_primary(volume_removal.forget),
+    commands.AdoptVolumes: volume_copies.adopt,
+    commands.DropAdoptedKeys: volume_copies.drop_adopted_keys,
     commands.AddClass: classes.add,
     commands.SetClass: classes.change,
     commands.DropClass: classes.drop,
@@ -458,5 +483,5 @@ _APPLY: dict[type, Any] = {
     commands.SetLevel: _set_level,
     commands.SetSite: sites.set_site,
     commands.ReleaseHold: restore_hold.release,
-    commands.Mirror: sites.mirror,
+    commands.Mirror: _with_snapshots(sites.mirror),
 }

@@ -27,6 +27,7 @@ with a default). Keys, all big endian:
     "y"                       TrashRecord
     "q" kind u8 id u64        QuotaRecord       see `quotas`
     "v" volume u32            Volume            see `volumes`
+    "V"                       Removed           see `volume_removal`
     "i"                       SiteRecord        see `sites`
 """
 
@@ -129,6 +130,8 @@ class Counters(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The cluster's feature level; see `cfs.core.levels`."""
     last_volume: Annotated[int, Since(levels.VOLUMES)] = 0
     volume_epoch: Annotated[int, Since(levels.VOLUMES)] = 0
+    least_key: Annotated[int, Since(levels.VOLUMES)] = 0
+    """The lowest counter that a rotation may give a volume's key; see `volume_copies`."""
 
 
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

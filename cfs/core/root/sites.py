@@ -6,13 +6,14 @@ A cluster that has never had a peer site has no record and acts as a primary.
 from __future__ import annotations
 
 import enum
-from typing import ClassVar
+from collections.abc import Callable
+from typing import ClassVar, TypeVar
 
 import msgspec
 
-from cfs.core.errors import Retryable
+from cfs.core.errors import Refused, Retryable
 from cfs.core.kv import Reader, Writer, prefix_end
-from cfs.core.root import records
+from cfs.core.root import records, volume_copies
 from cfs.core.root.command import Command
 from cfs.core.root.quotas import QUOTA_PREFIX
 
@@ -27,12 +28,14 @@ SECRET_CONFLICTS = "site-conflicts"  # noqa: S105 - a name
 PLAIN = frozenset({SECRET_FOLLOWS, SECRET_CONFLICTS})
 """The secrets that are stored without encryption."""
 SHARED = (
+    *volume_copies.SHARED,  # first, because a restore applies them in this order
     records.SNAPSHOT_PREFIX,
     records.SCHEDULE_PREFIX,
     records.TRASH_KEY,
     QUOTA_PREFIX,
 )
 """The key prefixes of the cluster-wide settings that are replicated between sites."""
+_C = TypeVar("_C", bound=Command)
 
 
 class SiteRole(enum.StrEnum):
@@ -122,7 +125,7 @@ class SetSite(Command, frozen=True, kw_only=True, tag="site"):
 
 
 class Mirror(Command, frozen=True, kw_only=True, tag="mirror"):
-    """Adopt the primary site's snapshots, schedules, trash retention and quotas."""
+    """Adopt the primary site's snapshots, schedules, trash retention, volumes and quotas."""
 
     LEVEL: ClassVar[int] = 2
 
@@ -147,6 +150,17 @@ def follows(kv: Reader) -> str:
     """Return the primary site's name if the peer site is the primary, else an empty string."""
     site = read_site(kv)
     return site.peer if site is not None and site.role != SiteRole.WRITES else ""
+
+
+def at_primary(apply: Callable[[Writer, _C], int]) -> Callable[[Writer, _C], int]:
+    """Make a command fail at a secondary, in case it was proposed just before a handover."""
+
+    def guarded(kv: Writer, command: _C) -> int:
+        if primary := follows(kv):
+            raise Refused(f"this site is now a secondary of {primary}: run the command there")
+        return apply(kv, command)
+
+    return guarded
 
 
 def set_site(kv: Writer, command: SetSite) -> int:
@@ -178,11 +192,14 @@ def shared(kv: Reader) -> tuple[tuple[bytes, bytes], ...]:
 def mirror(kv: Writer, command: Mirror) -> int:
     """Replace a secondary site's replicated cluster-wide settings with the primary site's."""
     new = {key: value for key, value in command.records if key.startswith(SHARED)}
-    for key, _ in shared(kv):
+    old = dict(shared(kv))
+    for key in old:
         if key not in new:
             kv.delete(key)
     for key, value in new.items():
         kv.put(key, value)
+    if any(key.startswith(volume_copies.SHARED) for key, _ in old.items() ^ new.items()):
+        volume_copies.follow(kv)
     counters = records.get_counters(kv)
     records.put_counters(
         kv,

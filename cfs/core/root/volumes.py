@@ -49,6 +49,11 @@ def read_all(kv: Reader) -> list[Volume]:
     return records.get_all(kv, Volume, PREFIX)
 
 
+def read_ready(kv: Reader) -> list[Volume]:
+    """Return the volumes that are neither being created nor being removed."""
+    return [volume for volume in read_all(kv) if volume.phase == Phase.READY]
+
+
 def find(kv: Reader, number: int) -> Volume | None:
     """Return the volume with a number, or None."""
     return records.get(kv, Volume, number_key(PREFIX, number))
@@ -65,9 +70,11 @@ def require(kv: Reader, name: str) -> Volume:
     if volume is None:
         raise NotFound(f"there is no volume {name!r}; see cfs volume list")
     if volume.phase == Phase.CREATING:
-        raise Refused(f"the volume {name} is incomplete: run cfs volume create {name} again")
+        raise Refused(
+            f"the volume {name} is incomplete: repeat the cfs volume create or the restore"
+        )
     if volume.phase == Phase.REMOVING:
-        raise Refused(f"the volume {name} is being removed; see cfs admin jobs")
+        raise Refused(f"the volume {name} is being removed: wait, or run cfs volume remove {name}")
     return volume
 
 

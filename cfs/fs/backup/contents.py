@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.errors import Corrupt, NotFound
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO
 from cfs.core.kv import prefix_end
 from cfs.core.meta import acl, keys
 from cfs.core.meta.records import ENTRIES, INODE, XATTR, Inode
@@ -54,7 +54,7 @@ class Contents:
             slots = (slot for value in found.values() for slot in ENTRIES.decode(value).slots)
             ino = next((slot.ino for slot in slots if slot.name == name), 0)
         inode = (await self.inodes([ino])).get(ino)
-        if inode is None:
+        if inode is None or self.is_removed(inode.volume):
             number = self.manifest.header.number
             raise NotFound(f"backup {number} has no {path}; see cfs backup list --path DIRECTORY")
         return ino, inode
@@ -65,11 +65,16 @@ class Contents:
         decoded = ((keys.number_at(key, 3), INODE.decode(value)) for key, value in found.items())
         return {ino: inode for ino, inode in decoded if inode.nlink}
 
+    def is_removed(self, volume: int) -> bool:
+        """Return whether a volume's keys had been destroyed when the backup was taken."""
+        return volume not in (DEFAULT_VOLUME, ALL_VOLUMES) and not self.cipher.encrypts_for(volume)
+
     async def entries(self, directory: int) -> AsyncIterator[list[Entry]]:
-        """Yield a directory's entries in batches."""
+        """Yield a directory's entries in batches, without the roots of removed volumes."""
         async for page in self._records(b"d", directory):
             slots = [slot for _, value in page for slot in ENTRIES.decode(value).slots]
-            inodes = await self.inodes(slot.ino for slot in slots)
+            found = await self.inodes(slot.ino for slot in slots)
+            inodes = {ino: each for ino, each in found.items() if not self.is_removed(each.volume)}
             yield [(slot.name, slot.ino, inodes[slot.ino]) for slot in slots if slot.ino in inodes]
 
     async def xattrs(self, ino: int, inode: Inode) -> dict[bytes, bytes]:
@@ -105,7 +110,7 @@ class Contents:
     async def chunks(
         self, extents: Iterable[Extent], decode: Callable[[Extent, memoryview], _T]
     ) -> dict[bytes, _T]:
-        """Read chunks by id, leaving out lost ones. `decode` must authenticate each."""
+        """Read one volume's chunks by id, except lost ones. `decode` must authenticate each."""
 
         async def read(run: list[Extent]) -> dict[bytes, _T]:
             intact: dict[bytes, _T] = {}

@@ -18,11 +18,14 @@ import trio
 from blake3 import blake3
 from msgspec.structs import replace
 
+from cfs.core.api.backup import inline_key
 from cfs.core.api.cluster import Profile
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import Corrupt, NotFound, Retryable
+from cfs.core.ids import volume_of_key, volume_of_segment
 from cfs.core.kv import prefix_end
+from cfs.core.levels import Newer
 from cfs.fs.backup import packs
 from cfs.fs.backup.cluster import CALL_TIMEOUT_S
 from cfs.fs.backup.packs import LOST, PACK, SEGMENT, UNUSED, Pack
@@ -35,6 +38,8 @@ PACK_BYTES = 8 << 20
 PACKS_AT_ONCE = 4
 RETRY_S = 1.0
 
+_Chunk = tuple[int, bytes, int]
+"""A chunk's volume, id and stored length. Clients choose the ids, so volumes can share one."""
 _Chunks = list[tuple[Extent, memoryview]]
 _decode_index = msgspec.msgpack.Decoder(list[tuple[bytes, int, int]]).decode
 
@@ -50,8 +55,8 @@ class Copier:
         self._fragments = fragments
         self._cipher = cipher
         self._backup = backup
-        self._locations: dict[tuple[bytes, int], tuple[bytes, int]] = {}
-        """The pack and offset of chunks, by chunk id and stored length."""
+        self._locations: dict[_Chunk, tuple[bytes, int]] = {}
+        """The pack and offset of chunks."""
         self._index: dict[bytes, list[tuple[bytes, int, int]]] = defaultdict(list)
         self.written: dict[bytes, Pack] = {}
 
@@ -60,12 +65,14 @@ class Copier:
     ) -> set[bytes]:
         """Copy the chunks that the repository lacks; return the segments that were unreadable."""
         for old in filter(packs.has_data, replaced):
-            self._locations[old.chunk_id, old.stored] = old.segment, old.at
+            self._locations[_name(old)] = old.segment, old.at
         for segment in sorted({e.segment for e in self._missing(extents) if e.segment}):
             async for page in self._tree.pages(SEGMENT + segment, prefix_end(SEGMENT + segment)):
                 for key, value in page:
                     for chunk_id, stored, at in _decode_index(value):
-                        self._locations.setdefault((chunk_id, stored), (key[-len(LOST) :], at))
+                        self._locations.setdefault(
+                            (volume_of_segment(segment), chunk_id, stored), (key[-len(LOST) :], at)
+                        )
         groups: list[list[Extent]] = []
         size = PACK_BYTES
         for extent in self._missing(extents):  # in file order, which is how restores read
@@ -81,10 +88,14 @@ class Copier:
         """Return an extent that refers to its chunk in the repository."""
         if extent.kind is ExtentKind.HOLE:
             return extent
-        pack, at = self._locations.get((extent.chunk_id, extent.stored), (LOST, 0))
+        pack, at = self._locations.get(_name(extent), (LOST, 0))
         return replace(
             extent, kind=ExtentKind.CHUNK, segment=pack, at=at, data=0, parity=0, segment_length=0
         )
+
+    def lacks(self, extent: Extent) -> bool:
+        """Return whether an extent has data that is not in the repository."""
+        return extent.kind is not ExtentKind.HOLE and _name(extent) not in self._locations
 
     async def records(self, references: Counter[bytes]) -> dict[bytes, bytes]:
         """Return the tree's changes for the new packs and these changes of reference counts."""
@@ -101,11 +112,15 @@ class Copier:
         return changes
 
     def _missing(self, extents: Iterable[Extent]) -> list[Extent]:
-        unique = {(e.chunk_id, e.stored): e for e in extents if e.kind is not ExtentKind.HOLE}
+        unique = {_name(e): e for e in extents if e.kind is not ExtentKind.HOLE}
         return [extent for chunk, extent in unique.items() if chunk not in self._locations]
 
     async def _write_pack(self, extents: list[Extent], inline: Mapping[bytes, bytes]) -> None:
-        chunks = [(e, memoryview(inline.get(e.chunk_id, b""))) for e in extents if not e.segment]
+        chunks = [
+            (e, memoryview(inline.get(inline_key(e.chunk_id, e.key_version), b"")))
+            for e in extents
+            if not e.segment
+        ]
         for run in await gather(self._read, packs.runs(e for e in extents if e.segment)):
             chunks += run
         chunks, corrupt = await trio.to_thread.run_sync(self._authenticate, chunks)
@@ -118,7 +133,7 @@ class Copier:
         pack_id, at = new_id(self._backup), 0
         await self._store.put(name_of(PACKS, pack_id), data)
         for extent, blob in chunks:
-            self._locations[extent.chunk_id, len(blob)] = pack_id, at
+            self._locations[_name(extent)] = pack_id, at
             if extent.segment:
                 entry = extent.chunk_id, len(blob), at
                 self._index[SEGMENT + extent.segment + pack_id].append(entry)
@@ -150,6 +165,9 @@ class Copier:
                 intact.append((extent, packs.authentic(self._cipher, extent, blob)))
             except Corrupt:
                 corrupt.append(extent)
+            except Newer:
+                if not volume_of_key(extent.key_version):  # else a tenant may have made it up
+                    raise
         return intact, corrupt
 
     async def _reconstruct(self, extent: Extent) -> _Chunks:
@@ -176,6 +194,10 @@ async def drop_unused(tree: Tree, backup: int) -> int:
                 changes |= {SEGMENT + segment + key[2:]: b"" for segment in pack.segments}
         await tree.update(changes, backup)
     return size
+
+
+def _name(extent: Extent) -> _Chunk:
+    return volume_of_key(extent.key_version), extent.chunk_id, extent.stored
 
 
 def _segment(extent: Extent) -> Segment:

@@ -92,7 +92,7 @@ def authentic(cipher: ChunkCipher, extent: Extent, blob: memoryview) -> memoryvi
         segment_length=0,
         at=0,
     )
-    if not cipher.authenticates(ref, blob):
+    if len(blob) != extent.stored or not cipher.authenticates(ref, blob):
         raise Corrupt(f"chunk {extent.chunk_id.hex()[:16]} fails authentication")
     return blob
 

@@ -7,6 +7,8 @@ checkpoint in the repository, from which any process can resume.
 A backup refers only to objects of the previous backup and to its own. `prune` relies on that. If
 the destination lacks any of the former, or they are known to be damaged, everything is written
 again. The number of a lost backup is not used again.
+
+A volume without keys has been removed. Its files that still exist are saved without their data.
 """
 
 from __future__ import annotations
@@ -29,8 +31,9 @@ from cfs.core.api.methods import (
     ROOT_BACKUP_LEASE,
     ROOT_BACKUP_REPORT,
 )
+from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import CfsError, FsError, Refused, Unavailable
-from cfs.core.ids import ShardId, group_of
+from cfs.core.ids import ShardId, group_of, volume_of_key
 from cfs.core.meta import pages
 from cfs.core.times import past_ms
 from cfs.fs.backup import manifest, marks, packs, reconcile
@@ -246,6 +249,9 @@ class Writer:
         epochs = (await self._lease()).snapshots
         uncounted = store.written_bytes - header.added_bytes
         body.volume_keys |= self._keys.volume_keys
+        if self._cluster.map().level >= levels.VOLUMES:  # one may be newer than those keys
+            await self._fetch_keys()
+            body.volume_keys |= self._keys.volume_keys
         while True:
             await self._copy_batch(backup, tree, epochs)
             if done := body.cursor >= packs.SHARDS_END:
@@ -312,14 +318,16 @@ class Writer:
                 await self._fetch_keys()
                 body.volume_keys |= self._keys.volume_keys
                 cipher.learn(body.volume_keys)
-            failed = await copier.copy(extents, batch.inline, old)
+            wanted = _with_keys(extents, cipher)
+            failed = await copier.copy(wanted, batch.inline, _with_keys(old, cipher))
             if failed <= unreadable:  # the shard still refers to them, so they have not moved
                 break
             unreadable |= failed
         else:
             raise Unavailable("data keeps moving while it is backed up: try again")
         references = await trio.to_thread.run_sync(_relocate_pages, batch, new, copier)
-        header.unreadable_extents += references.pop(packs.LOST, 0)
+        del references[packs.LOST]  # those of removed volumes are no loss
+        header.unreadable_extents += sum(copier.lacks(extent) for extent in wanted)
         references.subtract(extent.segment for extent in old if packs.has_data(extent))
         changes = {
             key: value for key, value in batch.new.items() if value != batch.old.get(key, b"")
@@ -376,6 +384,11 @@ def incompleteness(header: Header) -> str:
         f"backup {header.number} lacks {header.unreadable_extents} extents that the cluster could "
         "not read; cfs admin scrub --deep names the files"
     )
+
+
+def _with_keys(extents: list[Extent], cipher: ChunkCipher) -> list[Extent]:
+    """Leave out the extents of removed volumes."""
+    return [e for e in extents if cipher.encrypts_for(volume_of_key(e.key_version))]
 
 
 def _can_resume(body: Body, state: api.TargetState) -> bool:

@@ -306,6 +306,10 @@ class Files:
         """Create the first directory of a volume. Only metadata nodes may."""
         return await self._names.make_volume_root(parent, name, mode, volume)
 
+    async def remove_volume_root(self, ino: int, name: bytes) -> None:
+        """Remove the empty root of a volume. Only metadata nodes may."""
+        await self._names.remove_volume_root(ino, name)
+
     async def mknod(
         self,
         parent: int,

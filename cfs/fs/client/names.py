@@ -473,6 +473,13 @@ class Names:
         client.abandoned(op)
         return result.attrs[0] if result.attrs else await self.getattr(result.ino)
 
+    async def remove_volume_root(self, ino: int, name: bytes) -> None:
+        """Remove the empty root of a volume. Only metadata nodes may."""
+        client, root = self.client, await self.getattr(ino)
+        op = meta.Rmdir(parent=root.parent, name=name, ino=ino, volume=root.volume)
+        await client.session.mutate(shard_of(Ino(root.parent)), op, deadline=client.deadline())
+        client.abandoned(op)
+
     async def mknod(
         self,
         parent: int,

@@ -351,4 +351,6 @@ def _worst(failed: Sequence[CfsError]) -> CfsError:
     for error in failed:
         if isinstance(error, Corrupt):
             return error
+    if failed and isinstance(failed[0], Malformed):
+        return Corrupt(f"the segment does not match the extent that names it: {failed[0]}")
     return failed[0] if failed else Unavailable("no storage node is assigned to this segment")

@@ -11,7 +11,7 @@ from cfs.core.api.repack import Source, Unreadable
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import BucketUnavailable, Corrupt, Malformed, NotFound
-from cfs.core.ids import volume_of_key, volume_of_segment
+from cfs.core.ids import DEFAULT_VOLUME, volume_of_key, volume_of_segment
 from cfs.core.levels import Newer
 from cfs.core.segment import container
 from cfs.core.segment.container import Row
@@ -97,7 +97,7 @@ class SegmentReader:
         return chunks
 
     async def read_copies(self, refs: Iterable[ChunkRef]) -> list[EncryptedChunk]:
-        """Read one intact copy of each chunk, if it has any. Raises Unavailable."""
+        """Read one intact copy of each chunk of a volume, if it has any. Raises Unavailable."""
         by_segment: dict[bytes, list[ChunkRef]] = {}
         for ref in refs:
             by_segment.setdefault(ref.segment, []).append(ref)
@@ -106,9 +106,14 @@ class SegmentReader:
             segment = Segment(
                 name, Profile(copies[0].data, copies[0].parity), copies[0].segment_length
             )
-            if wanted := {ref.chunk_id: ref.at for ref in copies if ref.chunk_id not in chunks}:
-                read = await self.read_intact(segment, set(wanted.values()))
-                chunks |= {bytes(c.chunk_id): c for c in read if c.chunk_id in wanted}
+            wanted = {(r.chunk_id, r.key_version): r.at for r in copies if r.chunk_id not in chunks}
+            try:
+                read = await self.read_intact(segment, set(wanted.values())) if wanted else []
+            except Newer:
+                if volume_of_segment(name) == DEFAULT_VOLUME:  # else a tenant may have made it up
+                    raise
+                continue
+            chunks |= {bytes(c.chunk_id): c for c in read if (c.chunk_id, c.key_version) in wanted}
         return list(chunks.values())
 
     async def table(self, segment: Segment) -> list[Row]:

@@ -271,7 +271,9 @@ async def serve_s3(
     """Serve S3 until `stopped`, then allow requests `stop_s` to finish."""
 
     async def fetch() -> Access | None:
-        reply = await process.leader.call(ROOT_KEYS, GetVolumeKeys(access=True), timeout_s=20)
+        reply = await process.leader.call(
+            ROOT_KEYS, GetVolumeKeys(access=True, keys=False), timeout_s=20
+        )
         table: Access | None = reply.access
         if table is None and process.member.role == Role.READER:
             raise Refused("a reader cannot be a gateway; join with the role gateway")

@@ -105,6 +105,7 @@ class MetaNode:
         self.examiner = Examiner(self.host, process.node_directory)
         self._session = 0
         self._numbers = SessionNumbers(key=process.node_directory.session_key())
+        self._keys = VolumeKeys(process)
         uploader = self._uploader = Uploader(
             pool=process.pool,
             cluster_map=lambda: process.view.map,
@@ -280,6 +281,7 @@ class MetaNode:
         nursery.start_soon(process.load_reporter().run)
         self._start_node_services(nursery)
         nursery.start_soon(self.exporter.run)
+        nursery.start_soon(self._keys.follow, self._uploader)
         nursery.start_soon(self.journals.run, self.leaders)
         _LOG.info("node_serving", role="meta", host=process.member.host, port=server.port)
         supervisor.notify_ready()
@@ -356,7 +358,7 @@ class MetaNode:
                 name = f"packer of {self.process.member.name}"
                 reply = await self.process.leader.call(ROOT_SESSION, root.NewSession(client=name))
                 # The keys are needed to verify hits in the deduplication index.
-                self._uploader.cipher = await VolumeKeys(self.process).cipher()
+                self._uploader.cipher = await self._keys.cipher()
                 self._session = reply.session
 
         await retry(

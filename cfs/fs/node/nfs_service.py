@@ -33,7 +33,9 @@ async def build(
     levels.require(GATEWAYS_LEVEL, process.view.map.level, "NFS")
 
     async def fetch() -> Exports:
-        reply: GetVolumeKeysReply = await process.leader.call(ROOT_KEYS, GetVolumeKeys(nfs=True))
+        reply: GetVolumeKeysReply = await process.leader.call(
+            ROOT_KEYS, GetVolumeKeys(nfs=True, keys=False)
+        )
         return reply.nfs or Exports()
 
     files = await node.add_client(nursery, delegate=False)

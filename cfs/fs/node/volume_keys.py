@@ -45,12 +45,14 @@ class VolumeKeys:
         self.name = reply.name
         return ChunkCipher(reply.keys, version, cuts=reply.cuts, engine=native.volume_key)
 
-    async def follow(self, uploader: Uploader, fetcher: Fetcher) -> None:
-        """Switch the uploader and fetcher to each new volume encryption key, until cancelled."""
+    async def follow(self, uploader: Uploader, fetcher: Fetcher | None = None) -> None:
+        """Give the uploader and fetcher new keys, and take destroyed ones away, until cancelled."""
 
         async def step() -> None:
-            if self._current_epochs() != self._epochs:
-                uploader.cipher = fetcher.cipher = await self.cipher()
+            if uploader.cipher is not None and self._current_epochs() != self._epochs:
+                uploader.cipher = await self.cipher()
+                if fetcher is not None:
+                    fetcher.cipher = uploader.cipher
 
         await run_periodically(
             step,

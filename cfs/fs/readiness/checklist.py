@@ -16,6 +16,7 @@ from cfs.core.api.admin import SiteStatusReply
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.api.root import Status
 from cfs.core.errors import CfsError
+from cfs.core.ids import volume_of_key
 from cfs.core.kv import Reader
 from cfs.core.place.domains import SEPARATOR
 from cfs.core.place.replicas import REPLICAS_MAX
@@ -24,6 +25,7 @@ from cfs.core.root.machine import read_secret, read_volume_keys
 from cfs.core.root.map import read_map
 from cfs.core.root.settings import read_settings
 from cfs.core.root.sites import SiteRole
+from cfs.core.root.volume_removal import removed
 from cfs.core.times import is_future
 from cfs.fs.backup.manifest import Header
 from cfs.fs.backup.writer import incompleteness
@@ -94,7 +96,8 @@ def backup_obstacle(saved: Reader, current: Reader) -> str:
         return "belongs to another cluster"
     if then.authority != now.authority:
         return "predates a rotation of the CA"
-    if set(read_volume_keys(saved)) - set(read_volume_keys(current)):
+    retired, gone = set(read_volume_keys(saved)) - set(read_volume_keys(current)), removed(current)
+    if any(volume_of_key(version) not in gone for version in retired):
         return "predates a re-encryption of the data"
     return ""
 

@@ -37,6 +37,7 @@ from cfs.core.meta import keys, pages
 from cfs.core.meta.records import INLINE, INODE
 from cfs.core.root import records
 from cfs.core.root.machine import read_secret
+from cfs.core.root.volume_removal import Removed, removed
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.meta.state.state import State
@@ -108,10 +109,11 @@ async def run(process: Process, options: Options, announce: Announce) -> Outcome
         rto_s = trio.current_time() - began
         with closing(LmdbStore(Path(scratch, "state"))) as store:
             shards = [state for group, state in State(store).groups.items() if group != ROOT_GROUP]
-            count = sum(1 for _ in _extents(shards))
+            gone = removed(current)
+            count = sum(1 for _ in _extents(shards, gone))
             step = max(1, math.ceil(count / options.sample)) if options.sample else 1
             announce(f"reading {math.ceil(count / step)} of {count} extents")
-            sample = itertools.islice(_extents(shards), 0, None, step)
+            sample = itertools.islice(_extents(shards, gone), 0, None, step)
             async with open_tasks() as tasks:
                 for _ in range(CONCURRENT_READS):
                     tasks.start_soon(verifier.verify, sample)
@@ -143,12 +145,15 @@ def _master_key(options: Options, saved: Reader) -> bytes:
     return master
 
 
-def _extents(shards: Sequence[Reader]) -> Iterator[_FileExtent]:
-    """Yield the data extents of every file that has a name, with their inline chunks."""
+def _extents(shards: Sequence[Reader], gone: Removed) -> Iterator[_FileExtent]:
+    """Yield the extents and inline chunks of every named file, except in removed volumes."""
     for shard in shards:
         for key, value in shard.scan(keys.inode(0), keys.inode((1 << 64) - 1)):
             ino, inode = Ino(keys.number_at(key, 1)), INODE.decode(value)
-            if not (stat.S_ISREG(inode.mode) and inode.nlink and inode.size):
+            if (
+                not (stat.S_ISREG(inode.mode) and inode.nlink and inode.size)
+                or inode.volume in gone
+            ):
                 continue
             for extent in pages.read(shard, ino, 0, inode.size):
                 if extent.kind is ExtentKind.CHUNK:

@@ -8,7 +8,7 @@ damage gives way to the next one; any other stays until it is finished or aborte
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
 import trio
@@ -26,9 +26,9 @@ from cfs.core.api.methods import (
     ROOT_SESSION,
 )
 from cfs.core.api.store import ChunkRef
-from cfs.core.data.pipeline import EncryptedChunk
+from cfs.core.data.pipeline import EncryptedChunk, by_volume
 from cfs.core.errors import CfsError, Condemned, NoSpace, Refused, Unavailable
-from cfs.core.ids import ROOT_INO, ChunkId, ShardId, group_of
+from cfs.core.ids import ROOT_INO, ChunkId, ShardId, group_of, in_volume, volume_of_key
 from cfs.core.kv import prefix_end
 from cfs.core.meta import keys, pages
 from cfs.core.meta.records import INODE, PAGE, Inode
@@ -54,6 +54,8 @@ ENTRIES_PER_CURSOR = 32
 ATTEMPTS = 5
 SPACE_S = 120.0
 """How long a restore waits for full disks, which tiering may relieve."""
+
+_Refs = dict[bytes, ChunkRef]
 
 
 class FullRestore:
@@ -182,10 +184,17 @@ class FullRestore:
         shard = ShardId(int.from_bytes(records[0][0][:2], "big"))
         decoded = {key: page for key, value in records if (page := packs.extents_of(key, value))}
         extents = [e for page in decoded.values() for e in page if e.kind is ExtentKind.CHUNK]
+        extents = [
+            e for e in extents if not self._contents.is_removed(volume_of_key(e.key_version))
+        ]
         for _ in range(ATTEMPTS):
-            refs = await self._store(extents) if extents else {}
+            refs = {v: await self._store(some) for v, some in by_volume(extents).items()}
+
+            def ref_of(extent: Extent, refs: Mapping[int, _Refs] = refs) -> ChunkRef | None:
+                return refs.get(volume_of_key(extent.key_version), {}).get(extent.chunk_id)
+
             moved = {
-                key: pages.encode([self._moved(e, refs.get(e.chunk_id)) for e in page], 0)
+                key: pages.encode([self._moved(e, ref_of(e)) for e in page], 0)
                 for key, page in decoded.items()
             }
             loaded = tuple((key[2:], moved.get(key, value)) for key, value in records)
@@ -196,19 +205,20 @@ class FullRestore:
                 self._uploader.forget(error.detail.get("segments", ()))
             else:
                 self._result.bytes += sum(extent.length for extent in extents)
-                self._result.lost_extents += sum(e.chunk_id not in refs for e in extents)
+                self._result.lost_extents += sum(ref_of(e) is None for e in extents)
                 return
         raise Unavailable("restored data keeps being garbage-collected: run the command again")
 
-    async def _store(self, extents: list[Extent]) -> dict[bytes, ChunkRef]:
-        """Store the chunks that the cluster lacks; return the locations of all that exist."""
+    async def _store(self, extents: list[Extent]) -> _Refs:
+        """Store the missing chunks of one volume; return the locations of all that exist."""
 
         def chunk(extent: Extent, blob: memoryview) -> EncryptedChunk:
             data = bytes(packs.authentic(self._contents.cipher, extent, blob))
             version = self._versions[extent.key_version]
             return EncryptedChunk(ChunkId(extent.chunk_id), version, extent.raw, data)
 
-        refs = await self._uploader.find(list({extent.chunk_id for extent in extents}))
+        volume = volume_of_key(extents[0].key_version)
+        refs = await self._uploader.find(list({extent.chunk_id for extent in extents}), volume)
         chunks = await self._contents.chunks((e for e in extents if e.chunk_id not in refs), chunk)
         stored = await retry(
             lambda: self._uploader.pack(list(chunks.values())),
@@ -222,13 +232,15 @@ class FullRestore:
         if extent.kind is ExtentKind.HOLE:
             return extent
         if ref is None:  # reading it fails, and scrub names the file
+            volume = volume_of_key(extent.key_version)
+            versions = (v for v in self._versions.values() if volume_of_key(v) == volume)
             return replace(
                 extent,
-                segment=packs.LOST,
+                segment=in_volume(packs.LOST, volume),
                 data=1,
                 at=0,
                 segment_length=SEGMENT_BYTES_MAX,
-                key_version=max(self._versions.values()),
+                key_version=max(versions, default=extent.key_version),
             )
         return replace(
             extent,

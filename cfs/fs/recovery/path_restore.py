@@ -4,6 +4,8 @@ The data is decrypted with the backup's keys and written as by any client, so it
 current key, and quotas apply. The tree is built in a staging directory that only root can enter,
 and is renamed into place when it is complete. Nothing is ever overwritten. A restore that fails
 removes the staging directory, which its owners could neither see nor take off their quotas.
+
+The tree ends at the boundary of its volume. `volume_restore` makes a new volume of it.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr
 from cfs.core.api.protection import Protection
 from cfs.core.errors import CfsError, FsError, NotFound, Refused, Unavailable
+from cfs.core.ids import ALL_VOLUMES
 from cfs.core.meta.records import Inode
 from cfs.fs.backup.contents import Contents, Restored
 from cfs.fs.backup.store import gather
@@ -28,6 +31,7 @@ from cfs.fs.client.annexes import S3_METADATA_XATTR, rebind_etag
 from cfs.fs.client.files import Files
 from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.client.trash import PURGE
+from cfs.fs.client.tree_removal import empty_tree
 from cfs.fs.node.client_node import open_files
 from cfs.fs.root.sites import copying
 from cfs.fs.root.sites.differences import ANNEX_PART, Permissions, Tree, is_directory, opened
@@ -46,6 +50,11 @@ async def restore_path(
 ) -> Restored:
     """Restore a path as the client in `directory`."""
     return await _as_client(directory, lambda f: PathRestore(f, contents).run(source, destination))
+
+
+async def restore_into(directory: Path, contents: Contents, source: str, root: str) -> Restored:
+    """Replace the contents of an incomplete volume, as the client in `directory`."""
+    return await _as_client(directory, lambda f: PathRestore(f, contents).fill_root(source, root))
 
 
 async def abort_path(directory: Path, destination: str) -> bool:
@@ -86,7 +95,7 @@ class PathRestore:
     async def run(self, source: str, destination: str) -> Restored:
         """Restore `source` to `destination`, whose parent must exist. Durable on return."""
         files = self._files
-        ino, inode = await self._contents.resolve(source)
+        ino, inode = await self._resolve(source)
         parent, name = await _parent_of(files, destination)
         if not name or await self._live.child(parent, name) is not None:
             raise Refused(f"{destination} exists: move it away, or choose a new name with --to")
@@ -108,9 +117,28 @@ class PathRestore:
                 ) from error
             raise
         await files.rmdir(parent.ino, temporary)
-        for copy, protection in self._protected:  # earlier, it would have prevented the rename
-            await copying.protect(files, copy, protection)
-        await files.sync()
+        return await self._protect()  # earlier, it would have prevented the rename
+
+    async def fill_root(self, source: str, destination: str) -> Restored:
+        """Make the root of an incomplete volume a copy of the directory `source`, durably."""
+        ino, inode = await self._resolve(source)
+        root = await self._files.walk(destination)
+        await empty_tree(self._files, root.ino, _ignore)
+        await self._fill(source, ino, inode, root.ino)
+        while self._directories:
+            await self._fill(*self._directories.pop())
+        return await self._protect()
+
+    async def _resolve(self, source: str) -> tuple[int, Inode]:
+        ino, inode = await self._contents.resolve(source)
+        if inode.volume == ALL_VOLUMES:
+            raise Refused(f"{source} holds all volumes: restore each with --path {source}/NAME")
+        return ino, inode
+
+    async def _protect(self) -> Restored:
+        for copy, protection in self._protected:
+            await copying.protect(self._files, copy, protection)
+        await self._files.sync()
         return self._result
 
     async def _staging(self, parent: int, name: bytes) -> int:
@@ -130,7 +158,8 @@ class PathRestore:
         async for entries in self._contents.entries(ino):
             by_inode: dict[int, list[tuple[bytes, int, Inode]]] = {}
             for entry in entries:  # the names of one inode must not race to create it
-                by_inode.setdefault(entry[1], []).append(entry)
+                if entry[2].volume == inode.volume:
+                    by_inode.setdefault(entry[1], []).append(entry)
             await gather(restore_names, by_inode.values())
         await self._finish(ino, inode, copy)
 
@@ -196,6 +225,10 @@ async def _parent_of(files: Files, destination: str) -> tuple[Attr, bytes]:
     if parent is None or not is_directory(parent):
         raise NotFound(f"{os.fsdecode(above)} is not a directory: create it, or use --to")
     return parent, name
+
+
+async def _ignore(_count: int) -> None:
+    pass
 
 
 def _staging_name(name: bytes) -> bytes:

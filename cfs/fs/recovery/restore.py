@@ -2,8 +2,8 @@
 
 The node takes the name, id and address of a lost one, so that storage nodes and clients find it. It
 is the only voter of every Raft group. The other metadata nodes are removed, and new ones join as
-usual. The epoch, and the ids that must never be reused (sessions, nodes, rounds, inodes), skip far
-beyond their values in the backup. Changes made after the backup are lost.
+usual. The epoch, and the ids that must never be reused (sessions, nodes, rounds, inodes, volumes),
+skip far beyond their values in the backup. Changes made after the backup are lost.
 
 The file `restored` marks the directory as a restore's work. It has the index of the root group's
 last log entry, in decimal. If the log still ends there, the node has never served, and an abort
@@ -29,7 +29,7 @@ from cfs.core.kv import MemoryStore
 from cfs.core.meta import keys
 from cfs.core.meta.records import STATE, since_of
 from cfs.core.raft.message import Config, HardState, SnapshotMeta
-from cfs.core.root import records, restore_hold
+from cfs.core.root import records, restore_hold, volume_copies
 from cfs.core.root.map import read_map
 from cfs.core.root.records import CertificateRecord, NodeRecord
 from cfs.core.root.sites import require_full_copy
@@ -244,6 +244,7 @@ def rewrite_root(
         ),
     )
     require_full_copy(state)
+    volume_copies.skip_ahead(state)
     now_ms = time.time_ns() // 1_000_000
     relinker.begin(state, now_ms)
     restore_hold.begin(state, now_ms)

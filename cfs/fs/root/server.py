@@ -7,11 +7,13 @@ pool, the RPC server with `handlers`, then `run`.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from types import MappingProxyType
 
 from cfs.core.api.tier import TierSummary
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.access.disclosure import dependents
 from cfs.fs.root.access.features import Access
 from cfs.fs.root.backups.features import Backups
 from cfs.fs.root.cluster.features import Cluster
@@ -21,6 +23,7 @@ from cfs.fs.root.cluster.maintenance.windows import Windows
 from cfs.fs.root.namespace.features import Namespace
 from cfs.fs.root.namespace.shard_growth import Lock
 from cfs.fs.root.namespace.tree_jobs import Connect
+from cfs.fs.root.namespace.volume_removal import VolumeRemoval
 from cfs.fs.root.reports.service import Reports
 from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.ports import Host
@@ -104,6 +107,7 @@ class RootServer:
             *self.namespace.features,
             *self.storage.features,
             *access.features,
+            *self._volume_removal(runtime),
             self.backups.feature,
             *([self.sites.feature] if self.sites else []),
             *self.reports.features,
@@ -132,6 +136,12 @@ class RootServer:
             gateways=access.gateways.status,
             gateway_workers=access.gateways.workers,
         )
+
+    def _volume_removal(self, runtime: Runtime) -> list[Feature]:
+        trees, users = self.namespace.trees, partial(dependents, runtime.vault)
+        if trees is None:
+            return []
+        return [VolumeRemoval(runtime, trees.client, self.namespace.quotas, users).feature]
 
     def _sites(
         self, runtime: Runtime, links: Links | None, data: DataPath | None

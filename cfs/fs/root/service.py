@@ -36,11 +36,11 @@ from cfs.core.api.methods import (
     ROOT_WEB,
 )
 from cfs.core.api.quota import VOLUME, Domain
-from cfs.core.api.secret_holders import S3_KEYS, SMB_SECRETS
+from cfs.core.api.secret_holders import NFS_KEY, S3_KEYS, SMB_SECRETS
 from cfs.core.api.volumes import DEFAULT_NAME, WHOLE_CLUSTER, Scope
 from cfs.core.data.chunking import volume_seed
 from cfs.core.errors import DeadlineExceeded, Malformed, NotFound, Refused, Retryable, Unavailable
-from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO, volume_of_segment
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, volume_of_segment
 from cfs.core.levels import GATEWAY_DOMAINS
 from cfs.core.place import domains
 from cfs.core.root import commands, records, volumes
@@ -174,6 +174,7 @@ class RootService:
     ) -> root.NewSessionReply:
         if len(request.client) > _CLIENT_NAME_MAX:
             raise Refused(f"a client's name has at most {_CLIENT_NAME_MAX} characters")
+        admission.check_tenant(self._replica.state, context.peer)
         internal = context.peer.role == Role.META
         count = await self._replica.propose(commands.IssueSessions(internal=internal))
         number = self._number(count, str(context.peer.role), context.peer.name)
@@ -184,19 +185,16 @@ class RootService:
     ) -> root.GetVolumeKeysReply:
         state = await self._replica.read()
         scope = context.peer.scope
-        keys, cuts = self._vault.volume_keys(state, scope.volume), self._vault.cuts(state)
+        keys = self._vault.volume_keys(state, scope.volume) if request.keys else {}
+        cuts = self._vault.cuts(state)
         if scope.volume not in (DEFAULT_VOLUME, ALL_VOLUMES):
-            volume = volumes.find(state, scope.volume)
-            if volume is None or not keys:
-                raise Refused(f"the volume of {context.peer.name} was removed")
+            volume = admission.volume_of(state, context.peer)
             cuts = volume_seed(cuts, volume.number)
             return root.GetVolumeKeysReply(keys=keys, cuts=cuts, root=volume.root, name=volume.name)
-        if scope.tenant:
-            return root.GetVolumeKeysReply(keys=keys, cuts=cuts, root=ROOT_INO)
-        wants_access = request.access and S3_KEYS.is_held_by(context.peer.role)
+        wants_access = request.access and S3_KEYS.is_held_by(context.peer.role, scope)
         access = read_access(self._vault, state) if wants_access else None
-        wants_smb = request.smb and SMB_SECRETS.is_held_by(context.peer.role)
-        wants_nfs = request.nfs and context.peer.role != Role.READER
+        wants_smb = request.smb and SMB_SECRETS.is_held_by(context.peer.role, scope)
+        wants_nfs = request.nfs and NFS_KEY.is_held_by(context.peer.role, scope)
         reply = root.GetVolumeKeysReply(
             keys=keys,
             access=access,
@@ -300,6 +298,7 @@ class RootService:
         state = await self._replica.read()
         try:
             admission.check_renewal(state, peer, now_ms)
+            admission.check_tenant(state, peer)
         except Refused as error:
             waits = (
                 error.detail.get("reason") == "forgotten" and len(self._forgotten) < _WAITING_MAX

@@ -14,6 +14,7 @@ s3           signed requests to an S3 gateway
 shell        runs `cfs` commands on a simulated machine
 timers       shortens the delays before deletions, and slows down idle polling
 steps        what users and administrators do
+volumes      what tenants do beside the run's files, and what administrators do with their volumes
 mishaps      damaged and unreachable buckets, wrong clocks, and lost metadata
 protections  checks that settings, locks, schedules and the audit log have survived
 deleters     directed scenarios: each deleter under each kind of doubt

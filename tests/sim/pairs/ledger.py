@@ -62,6 +62,8 @@ class Ledger:
     """Tracks the promises, and the blocks that each place is known to have."""
 
     def __init__(self, seed: str) -> None:
+        self.top = "/data"
+        """The directory of all files other than S3 objects."""
         self.promises = Promises()
         self.stranded = Promises()
         """The data that a metadata restore has rolled back, until the hold is released."""
@@ -74,6 +76,11 @@ class Ledger:
         self._numbers: dict[bytes, int] = {}
         self._edits = 0
         self._restored = ""
+
+    @property
+    def trash(self) -> str:
+        """The path of the trash of the volume that has the files."""
+        return self.top.removesuffix("/data") + "/.snapshots/.trash"
 
     def new_blocks(self, count: int) -> Blocks:
         first = len(self._data)

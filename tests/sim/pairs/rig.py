@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import random
 import tempfile
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +64,9 @@ class Rig:
         """Whether the metadata was restored, and the administrator has not released it yet."""
         self.master_key = b""
         """The first site's master key, which opens the backups."""
+        self.volume_numbers: set[int] = set()
+        self.keys: dict[int, bytes] = {}
+        """Every number that a volume has had, and every key of such a volume, by version."""
         self.nursery: trio.Nursery
         self._names = 0
 
@@ -100,7 +103,7 @@ class Rig:
         return Site(cluster)
 
     @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
+    async def running(self, *, in_volume: bool = False) -> AsyncIterator[None]:
         """Start the primary site with an empty directory. Only one rig can run in a process."""
         with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
             shell.install(self.seed)
@@ -110,10 +113,29 @@ class Rig:
             async with trio.open_nursery() as self.nursery:
                 await self.primary.start(self.nursery)
                 self._save_master_key()
-                await self.primary.client(_make_top)
+                if in_volume:
+                    created = await self.primary.command("volume_create", name="main")
+                    self.volume_numbers.add(created["number"])
+                    self.ledger.top = "/.volumes/main/data"
+                await self.primary.client(self._make_top)
                 yield
                 self.trace.end()
                 self.nursery.cancel_scope.cancel()
+
+    async def _make_top(self, files: Any) -> None:
+        top = await files.make_directories(self.ledger.top)
+        await files.setxattr(top.ino, SPREAD_XATTR, b"1")
+
+    @contextlib.contextmanager
+    def partitioned(self) -> Iterator[None]:
+        """Cut the links between the machines that the sites have now."""
+        ours, theirs = (site.cluster.machines for site in self.sites)
+        links = [link for a in ours for b in theirs for link in ((a, b), (b, a))]
+        for link in links:
+            self.network.block(*link)
+        yield
+        for link in links:
+            self.network.unblock(*link)
 
     def _save_master_key(self) -> None:
         self.master_key = self.primary.cluster.master_key
@@ -237,8 +259,3 @@ class Rig:
                 for block, wanted in zip(blocks, expected[path], strict=True)
             )
             self.require(right, f"{path} has blocks {blocks}, not {expected[path]}")
-
-
-async def _make_top(files: Any) -> None:
-    top = await files.make_directories(survey.TOP)
-    await files.setxattr(top.ino, SPREAD_XATTR, b"1")

@@ -16,7 +16,7 @@ from cfs.core.root import snapshots
 from cfs.fs.root.namespace.snapshots import UNDO_TAG
 from tests.sim.engine import simulate
 from tests.sim.machine import causes
-from tests.sim.pairs import mishaps, protections, shell, steps
+from tests.sim.pairs import mishaps, protections, shell, steps, volumes
 from tests.sim.pairs.rig import CODED, MIRRORED, TINY, Rig, Violation
 from tests.sim.pairs.timers import SETTLE_S
 from tests.sim.trace import Trace
@@ -79,6 +79,15 @@ FEATURES = {
         (steps.back_up, steps.back_up, mishaps.damage_backup),
         (steps.prune, mishaps.cut_off, mishaps.hide_repository),
     ),
+    "volumes": Feature(
+        (volumes.use_volume,),
+        (
+            volumes.remove_volume,
+            volumes.restore_volume,
+            volumes.commit_garbage,
+            volumes.diverge_and_fail_back,
+        ),
+    ),
     "wrong clocks": Feature(
         (mishaps.set_wrong_clock,), (mishaps.set_wrong_clock, mishaps.correct_clocks, steps.wait)
     ),
@@ -103,7 +112,7 @@ class PairsRun:
     async def run(self) -> None:
         rig, ran = self.rig, set()
         self.trace.line(f"features: {', '.join(self.features)}")
-        async with rig.running():
+        async with rig.running(in_volume="volumes" in self.features):
             try:
                 with trio.fail_after(RUN_S):
                     await self._take_steps(ran)
@@ -127,6 +136,7 @@ class PairsRun:
             except steps.StaysFailedOver:
                 return
             rig.ledger.release_unpromised()
+            volumes.check_keys(rig)
             self.report.checked += 1
             self.trace.counts[f"step {step.__name__}"] += 1
             ran.update(name for name, feature in FEATURES.items() if step is feature.core[-1])
@@ -156,6 +166,7 @@ async def finish(rig: Rig) -> None:
     await protections.check_settings(rig, rig.primary)
     await rig.check()
     await protections.check_replica(rig)
+    await volumes.check_namespace(rig)
     protections.check_audit(rig)
     local = snapshots.ready(rig.primary.cluster.root().state, local=True)
     rig.require(not any(s.schedule.startswith(UNDO_TAG) for s in local), "an undo snapshot stays")

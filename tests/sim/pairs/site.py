@@ -11,6 +11,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.root import GetStatus
+from cfs.core.api.volumes import WHOLE_CLUSTER, Scope
 from cfs.core.errors import CfsError, Refused
 from tests.sim.cluster import Cluster
 from tests.sim.machine import Machine
@@ -54,9 +55,10 @@ class Site:
         for machine in list(self.cluster.machines.values()):
             self.cluster.remove(machine)
 
-    async def client(self, work: Callable[[Any], Awaitable[T]]) -> T:
+    async def client(self, work: Callable[[Any], Awaitable[T]], scope: Scope = WHOLE_CLUSTER) -> T:
         """Call a function with a new client, whose caches are empty. Raises its CfsError."""
         machine = self._machine("client")
+        machine.scope = scope
         machine.wall.offset_ns += self.client_clock_ns
         section = replace(machine.configuration.client, cache_bytes=16 << 20)
         machine.configuration = replace(machine.configuration, client=section)
@@ -95,9 +97,10 @@ class Site:
         )
         return command
 
-    async def backup(self, verb: str, *options: object) -> Command:
-        """Run a `cfs backup` command on the run's repository."""
-        return await self.cfs("backup", verb, f"s3://{REPOSITORY}", *options, *S3_OPTIONS)
+    async def backup(self, verb: str, *options: object, repository: str = "") -> Command:
+        """Run a `cfs backup` command, by default on the run's repository."""
+        place = f"bucket/{repository}/" if repository else REPOSITORY
+        return await self.cfs("backup", verb, f"s3://{place}", *options, *S3_OPTIONS)
 
     async def job(self, command: str, /, **arguments: Any) -> bool:
         """Run a command that starts a job; return whether the job has succeeded."""

@@ -24,7 +24,6 @@ from tests.sim.pairs.ledger import BACKUPS, BLOCK, Blocks, Tree, Version
 from tests.sim.pairs.rig import TINY, Rig
 from tests.sim.pairs.s3 import BUCKET, S3
 from tests.sim.pairs.site import MASTER_KEY, Site
-from tests.sim.pairs.survey import TOP
 from tests.sim.pairs.timers import SCHEDULE_S, SETTLE_S
 
 DAY_S = 86_400
@@ -42,7 +41,10 @@ async def write(rig: Rig, count: int = 0) -> bool:
     """Write a new file, in a new directory or beside another file."""
     if len(rig.promises.live) >= FILES_MAX:
         return False
-    directories = [f"{TOP}/{rig.new_name('d')}", *map(posixpath.dirname, rig.promises.live)]
+    directories = [
+        f"{rig.ledger.top}/{rig.new_name('d')}",
+        *map(posixpath.dirname, rig.promises.live),
+    ]
     directory = rig.rng.choice(directories[:2])
     path = f"{directory}/{rig.new_name('f')}"
     await write_file(rig, path, rig.ledger.new_blocks(count or rig.rng.choice((1, 6, 6, 10))))
@@ -286,8 +288,8 @@ async def restore_snapshot(rig: Rig, *, abort: bool = False) -> bool:
     name, tree = rig.rng.choice(list(rig.promises.snapshots.items()))
     remove = rig.rng.random() < 0.5
     before = await inodes(rig)
-    source, rate = f"/.snapshots/{name}{TOP}", 2048 if abort else None
-    job = await _start_copy(rig, source, TOP, restore=True, remove=remove, rate=rate)
+    source, rate = f"/.snapshots/{name}{rig.ledger.top}", 2048 if abort else None
+    job = await _start_copy(rig, source, rig.ledger.top, restore=True, remove=remove, rate=rate)
     if abort or not await rig.primary.wait_for(job):
         rig.require(abort or rig.s3.unreachable, f"the restore of {name} failed")
         if await _aborted(rig, job, before):
@@ -299,7 +301,9 @@ async def restore_snapshot(rig: Rig, *, abort: bool = False) -> bool:
     damaged = rig.ledger.damaged[rig.primary.name]
     rig.require(damaged or not spared, f"{sorted(spared)} are not restored")
     if damaged and not rig.s3.unreachable:
-        live = await rig.primary.client(lambda files: survey.read_tree(files, rig.ledger, TOP))
+        live = await rig.primary.client(
+            lambda files: survey.read_tree(files, rig.ledger, rig.ledger.top)
+        )
         for path in set(changed) - spared.keys():
             lost = {b for b, found in zip(tree[path], live[path], strict=True) if found is None}
             rig.require(lost <= set(old[path]), f"{path} was replaced with unreadable data")
@@ -344,7 +348,7 @@ async def inodes(rig: Rig) -> dict[str, int]:
 async def clone(rig: Rig) -> bool:
     if len(rig.promises.live) >= FILES_MAX or not (path := _any_file(rig)):
         return False
-    source, target = posixpath.dirname(path), f"{TOP}/{rig.new_name('clone')}"
+    source, target = posixpath.dirname(path), f"{rig.ledger.top}/{rig.new_name('clone')}"
     rig.require(await _copy_tree(rig, source, target), f"the clone of {source} failed")
     for original, blocks in list(rig.promises.live.items()):
         if posixpath.dirname(original) == source:
@@ -364,11 +368,11 @@ async def undelete(rig: Rig) -> bool:
     if not rig.promises.trash:
         return False
     ino, name = rig.rng.choice(list(rig.promises.trash)), rig.new_name("undeleted")
-    directory = f"{TOP}/{rig.new_name('d')}"
+    directory = f"{rig.ledger.top}/{rig.new_name('d')}"
 
     async def work(files: Any) -> bool:
-        trash = await files.walk("/.snapshots/.trash")
-        entries = [e for e in await files.list_directory("/.snapshots/.trash") if e.ino == ino]
+        trash = await files.walk(rig.ledger.trash)
+        entries = [e for e in await files.list_directory(rig.ledger.trash) if e.ino == ino]
         if entries:
             parent = await files.make_directories(directory)
             await files.rename(trash.ino, entries[0].name, parent.ino, name.encode())
@@ -427,9 +431,11 @@ def _replace_files(rig: Rig, tree: Tree) -> None:
 
 async def set_quota(rig: Rig) -> bool:
     site = rig.primary
-    ino = (await site.command("resolve", path=TOP))["ino"]
+    ino = (await site.command("resolve", path=rig.ledger.top))["ino"]
     limit = protections.QUOTA_BYTES
-    job = (await site.command("quota_set", kind=TREE, id=ino, name=TOP, bytes=limit)).get("job")
+    job = (
+        await site.command("quota_set", kind=TREE, id=ino, name=rig.ledger.top, bytes=limit)
+    ).get("job")
     rig.require(not job or await site.follow(job), "the quota is not set")
     rig.promises.protections.add(protections.QUOTA)
     return True
@@ -479,18 +485,14 @@ async def fail_over_and_back(rig: Rig) -> bool:
 
 async def force_failover_and_fail_back(rig: Rig) -> bool:
     """Promote the secondary while the primary, which it cannot reach, gets a new file."""
-    old, new = rig.primary, rig.secondary
+    new = rig.secondary
     if new is None or not await rig.catch_up():
         return False
     await rig.check()
-    links = [(a, b) for a in old.cluster.machines for b in new.cluster.machines]
-    links += [(b, a) for a, b in links]
-    for link in links:
-        rig.network.block(*link)
-    await write_file(rig, f"{TOP}/{rig.new_name('d')}/diverged", rig.ledger.new_blocks(6))
-    await new.command("site_failover", site=new.name, accept_loss=True)
-    for link in links:
-        rig.network.unblock(*link)
+    with rig.partitioned():
+        path = f"{rig.ledger.top}/{rig.new_name('d')}/diverged"
+        await write_file(rig, path, rig.ledger.new_blocks(6))
+        await new.command("site_failover", site=new.name, accept_loss=True)
     await trio.sleep(SETTLE_S)
     if not rig.succeeded(await new.job("site_failback"), "the failback"):
         raise StaysFailedOver

@@ -22,8 +22,6 @@ from tests.sim.pairs.ledger import BLOCK, Ledger, Version
 from tests.sim.pairs.s3 import S3
 from tests.sim.pairs.site import REPOSITORY, Site
 
-TOP = "/data"
-"""The directory of all files other than S3 objects."""
 READ_S = 5.0
 
 Listing = dict[str, list[int | None]]
@@ -74,18 +72,20 @@ async def of_site(site: Site, ledger: Ledger) -> tuple[Listing, set[int]]:
     wanted = ledger.promised(site.name)
 
     async def work(files: Any) -> tuple[Listing, set[int]]:
-        live = await read_tree(files, ledger, TOP)
+        live = await read_tree(files, ledger, ledger.top)
         found = _blocks(live)
         if versions := dict.fromkeys((*ledger.promises.versions, *ledger.stranded.versions)):
             s3 = S3(files)
             with contextlib.suppress(IndexError):  # a secondary may lack the access key so far
                 found.update([await read_version(s3, ledger, version) for version in versions])
         if wanted - found:
-            found |= _blocks(await read_tree(files, ledger, "/.snapshots/.trash"))
+            found |= _blocks(await read_tree(files, ledger, ledger.trash))
             for entry in await files.list_directory("/.snapshots"):
                 if wanted - found and not entry.name.startswith(b"."):
                     top = f"/.snapshots/{entry.name.decode()}"
                     found |= _blocks(await read_tree(files, ledger, top))
+                    if wanted - found and ledger.top != "/data":  # no listing leads there
+                        found |= _blocks(await read_tree(files, ledger, top + ledger.top))
         return live, found & wanted
 
     return await site.client(work)

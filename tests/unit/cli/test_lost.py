@@ -4,11 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli.commands.lost import REMAINS
+from cfs.cli.commands.lost import Reach, advice
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import BY_NAME
 from cfs.core.api.secret_holders import SECRETS
+from cfs.core.api.volumes import DEFAULT_SCOPE, Scope
 
+REMAINS = {role: advice("lost", role, Reach()) for role in Role}
 REMEDIES = {
     "root.keys": "cfs key rotate --reseal",
     "root.smb": "cfs smb user add",
@@ -28,7 +30,23 @@ def test_a_lost_client_exposes_the_s3_keys_and_a_reader_does_not():
     assert told == {Role.META, Role.ADMIN, Role.CLIENT, Role.GATEWAY, Role.SITE}
 
 
+@pytest.mark.parametrize("role", [Role.CLIENT, Role.READER])
+def test_a_lost_tenant_exposes_only_the_keys_of_its_volume(role):
+    (step,) = advice("laptop", role, Reach(Scope(tenant=True), "red"))
+    assert step.endswith("cfs key rotate --volume red --reseal")
+
+
+def test_a_gateway_of_the_default_volume_exposes_no_secret_of_another():
+    steps = advice("gateway", Role.GATEWAY, Reach(DEFAULT_SCOPE, "default"))
+    assert any("S3 keys" in step for step in steps)
+    assert not any("volumes" in step for step in steps)
+
+
 def test_the_manual_has_the_table_of_secrets():
-    rows = [f"| {s.name} | {', '.join(sorted(s.receivers)) or 'none'} |\n" for s in SECRETS]
+    cells = [
+        (s.name, ", ".join(sorted(s.receivers)) or "none", s.audience if s.receivers else "")
+        for s in SECRETS
+    ]
+    rows = [f"| {' | '.join(row)} |\n" for row in cells]
     page = (Path(__file__).parents[3] / "docs/security.md").read_text()
-    assert f"|---|---|\n{''.join(rows)}\n" in page
+    assert f"|---|---|---|\n{''.join(rows)}\n" in page

@@ -7,8 +7,17 @@ import msgspec
 from cfs.core.api.admin.request import Request, Rules
 
 
+class Rotated(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of `KeyRotate`."""
+
+    version: int
+    """The number of the new key within the named volume, or else within the default volume."""
+    volumes: int = 0
+    """The number of further volumes that have a new key."""
+
+
 class Version(msgspec.Struct, frozen=True, kw_only=True):
-    """The version number of the cluster CA or the volume encryption key after a rotation."""
+    """The version number of the cluster CA after a rotation."""
 
     version: int
 
@@ -35,7 +44,9 @@ class CaRetire(Request[Version], frozen=True, kw_only=True):
     RULES = Rules("ca_retire")
 
 
-class KeyRotate(Request[Version], frozen=True, kw_only=True):
-    """Create a new volume encryption key, which encrypts all data written from now on."""
+class KeyRotate(Request[Rotated], frozen=True, kw_only=True):
+    """Create a new key for one volume or for each, which encrypts all data written from now on."""
 
     RULES = Rules("key_rotate", primary_only=True)
+
+    volume: str = ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cfs.core import levels
+from cfs.core.api.admin.jobs import JobId
 from cfs.core.api.admin.request import Request, Rules
 
 _FEATURE = "a volume"
@@ -54,6 +55,18 @@ class VolumeCreate(Request[VolumeCreated], frozen=True, kw_only=True):
     RULES = Rules("volume_create", level=levels.VOLUMES, feature=_FEATURE, primary_only=True)
 
     name: str
+    incomplete: bool = False
+    """Leaves the volume without tenants and exports until the next request, for a restore."""
+
+
+class VolumeRemove(Request[JobId], frozen=True, kw_only=True):
+    """Start the job that removes a volume, or return the one that is running."""
+
+    RULES = Rules("volume_remove", level=levels.VOLUMES, feature=_FEATURE, primary_only=True)
+
+    name: str
+    number: int = 0
+    """If not 0, the request is refused unless the name still belongs to this volume."""
 
 
 class VolumeChanged(msgspec.Struct, frozen=True, kw_only=True):

@@ -174,7 +174,8 @@ async def _plan_rmdir(space: Namespace, op: meta.Rmdir) -> Plan:
     await _check_removal(space, op, entry.ino)
     result = Plan()
     result.add(entry.ino, Empty(ino=entry.ino, thrown_from=(op.parent, op.name)))
-    result.add(op.parent, Detach(parent=op.parent, name=op.name, ino=entry.ino))
+    detach = Detach(parent=op.parent, name=op.name, ino=entry.ino, of_volume=bool(op.volume))
+    result.add(op.parent, detach)
     return result
 
 

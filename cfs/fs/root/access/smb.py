@@ -18,13 +18,14 @@ from cfs.core import levels
 from cfs.core.api import admin, smb
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_SMB
+from cfs.core.api.secret_holders import VOLUME_SMB_SECRETS
 from cfs.core.api.smb_domain import Domain
 from cfs.core.api.volumes import WHOLE_CLUSTER
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.root.smb_lease import SmbLease
 from cfs.fs.root.access import smb_domain
-from cfs.fs.root.access.volumes import ALLOW_ADVICE, name_of, number_at, number_of, serves_volumes
+from cfs.fs.root.access.volumes import ALLOW_ADVICE, name_of, number_at, number_of
 from cfs.fs.root.cluster.keys import admission
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
@@ -80,7 +81,7 @@ class SmbCommands:
 
     async def _poll(self, context: Context, request: smb.Poll, _payload: Any) -> smb.PollReply:
         whole = await self._read()
-        sees_all = serves_volumes(context.peer.role, context.peer.scope)
+        sees_all = VOLUME_SMB_SECRETS.is_held_by(context.peer.role, context.peer.scope)
         table = whole if sees_all else without_volumes(whole)
         digest = hashlib.sha256(SMB.encode(table)).digest()
         changed = None if digest == request.digest else table

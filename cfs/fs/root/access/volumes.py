@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from cfs.core import levels
-from cfs.core.api.cluster import Role
-from cfs.core.api.volumes import DEFAULT_NAME, DIRECTORY, WHOLE_CLUSTER, Scope
+from cfs.core.api.secret_holders import VOLUME_S3_KEYS
+from cfs.core.api.volumes import DEFAULT_NAME, DIRECTORY, Scope
 from cfs.core.errors import Refused
 from cfs.core.ids import DEFAULT_VOLUME
 from cfs.core.kv import Reader
@@ -18,7 +18,7 @@ def serves_volumes(role: str, scope: Scope) -> bool:
 
     A client of all volumes does not: it needs none of them to mount.
     """
-    return scope == WHOLE_CLUSTER and role not in (Role.CLIENT, Role.READER)
+    return VOLUME_S3_KEYS.is_held_by(role, scope)
 
 
 def number_of(state: Reader, name: str) -> int:

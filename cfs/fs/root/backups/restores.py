@@ -1,16 +1,17 @@
 """The root leader's steps in restoring a full backup into an empty cluster.
 
 The cluster keeps its own identity, nodes and master key. It adopts the backup's volume keys under
-new version numbers, so that chunks need no re-encryption. Every step may be repeated.
+new version numbers, so that chunks need no re-encryption. Volumes other than the default one keep
+their numbers and key versions. Every step may be repeated.
 
-An abort empties the shards again, and the garbage collector frees the data. The adopted keys stay,
-because the dedupe index may offer chunks under them to the next restore.
+An abort empties the shards again, and the garbage collector frees the data. The default volume's
+adopted keys stay, because the dedupe index may offer chunks under them to the next restore.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -21,15 +22,23 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api import admin, meta
 from cfs.core.api import backup as api
+from cfs.core.api.volumes import Phase as VolumePhase
+from cfs.core.api.volumes import Volume
 from cfs.core.errors import NotFound, Refused
 from cfs.core.formats import Format
+from cfs.core.ids import DEFAULT_VOLUME, volume_of_key
 from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Unload
-from cfs.core.root import commands, quotas, records, sites
+from cfs.core.root import commands, quotas, records, sites, volume_keys, volumes
 from cfs.core.root import event_texts as texts
+from cfs.core.root.machine import read_volume_keys
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
+from cfs.core.root.volume_keys import KEYS_PER_COMMAND
+from cfs.core.root.volume_removal import REMOVED_KEY, Removed
 from cfs.fs.backup.tree import END
 from cfs.fs.root.backups.catalog import Catalog
 from cfs.fs.root.namespace.quotas import Quotas
+from cfs.fs.root.namespace.volume_removal import KIND as REMOVAL
+from cfs.fs.root.namespace.volume_removal import spec_of
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
@@ -112,7 +121,11 @@ class Restores:
                     contents.restoring, contents.cursor = request.backup, b""
             self._require(request.backup)
             await self._enter(Phase.LOADING)
-            versions = {v: await self._adopt(key) for v, key in sorted(request.volume_keys.items())}
+            keys = sorted(request.volume_keys.items())
+            versions = {v: await self._adopt(key) for v, key in keys if not volume_of_key(v)}
+            others = [(v, key) for v, key in keys if volume_of_key(v)]
+            await self._adopt_unchanged(others)
+            versions |= {v: v for v, _ in others}
             return api.RestoreState(
                 versions=versions,
                 cursor=self._catalog.read().cursor,
@@ -135,6 +148,7 @@ class Restores:
                 await self._apply(request.settings)
             if request.finish:
                 await self._shards.command(EndLoad(), timeout_s=COMMAND_S)
+                await self._resume_removals()
                 await self._replica.note(texts.BACKUP_RESTORED(request.backup))
             async with self._catalog.changing() as contents:
                 contents.cursor = max(contents.cursor, request.cursor)
@@ -166,6 +180,8 @@ class Restores:
             version = records.get_counters(self._replica.state).key_version + 1
             blob = self._vault.new_volume_key(version)
             await self._replica.propose(commands.AddVolumeKey(version=version, blob=blob))
+            if volume_keys.versions(self._replica.state):
+                await self._replica.propose(commands.DropAdoptedKeys())
         await self._replica.note(texts.RESTORE_ABORTED(backup))
         async with self._catalog.changing() as contents:
             contents.restoring, contents.cursor = "", b""
@@ -191,9 +207,9 @@ class Restores:
 
     async def _close_shards(self) -> None:
         state = self._replica.state
-        if sites.read_site(state) is not None or quotas.read_all(state):
+        if sites.read_site(state) is not None or quotas.read_all(state) or volumes.read_all(state):
             raise Refused(
-                "this cluster has quotas or a second site: restore into a new cluster, or "
+                "this cluster has quotas, volumes or a second site: restore into a new cluster, or "
                 "restore one directory with --path"
             )
         # Shard 0 has the root directory and the clients' claims. If the cluster is in use, it
@@ -209,12 +225,32 @@ class Restores:
     async def _adopt(self, key: bytes) -> int:
         """Add a volume key unless the cluster has it; return its version."""
         async with self._vault.changing:
-            known = self._vault.volume_keys(self._replica.state)
+            known = self._vault.volume_keys(self._replica.state, DEFAULT_VOLUME)
             version = next((v for v in known if known[v] == key), max(known) + 1)
             if version not in known:
                 blob = self._vault.wrap_volume_key(version, key)
                 await self._replica.propose(commands.AddVolumeKey(version=version, blob=blob))
         return version
+
+    async def _adopt_unchanged(self, keys: Sequence[tuple[int, bytes]]) -> None:
+        """Add keys of other volumes than the default one, under their own versions."""
+        wrap = self._vault.wrap_volume_key
+        for at in range(0, len(keys), KEYS_PER_COMMAND):
+            async with self._vault.changing:
+                blobs = {v: wrap(v, key) for v, key in keys[at : at + KEYS_PER_COMMAND]}
+                await self._replica.propose(commands.AdoptVolumes(keys=blobs))
+
+    async def _add_volume(self, saved: Volume) -> None:
+        has_keys = bool(read_volume_keys(self._replica.state, saved.number))
+        volume = saved if has_keys else replace(saved, phase=VolumePhase.REMOVING)
+        await self._replica.propose(commands.AdoptVolumes(volumes=(volume,)))
+
+    async def _resume_removals(self) -> None:
+        """Finish the removal of the volumes that were being removed during the backup."""
+        for volume in volumes.read_all(self._replica.state):
+            if volume.phase == VolumePhase.REMOVING:
+                with suppress(Refused):  # an earlier attempt has started the job
+                    await self._jobs.start(REMOVAL, spec_of(volume), started_by="cluster")
 
     async def _apply(self, settings: api.Settings) -> None:
         propose = self._replica.propose
@@ -232,6 +268,10 @@ class Restores:
                         scope=plan.scope, path=plan.path, keep=plan.keep, volume=plan.volume
                     )
                 )
+            elif key.startswith(volumes.PREFIX):
+                await self._add_volume(records.decode(Volume, value))
+            elif key == REMOVED_KEY:
+                await propose(commands.AdoptVolumes(removed=records.decode(Removed, value)))
             elif key == records.TRASH_KEY:
                 trash = records.decode(records.TrashRecord, value)
                 await propose(commands.KeepTrash(keep_s=trash.keep_s))

@@ -17,9 +17,9 @@ import trio
 from cfs.core import levels
 from cfs.core.api import admin, meta
 from cfs.core.api import backup as api
-from cfs.core.errors import NotFound, Refused
+from cfs.core.errors import NotFound, Refused, Unavailable
 from cfs.core.ids import ROOT_INO
-from cfs.core.root import restore_hold, snapshots
+from cfs.core.root import restore_hold, snapshots, volume_copies
 from cfs.core.root.jobs import TEXT_MAX
 from cfs.fs.backup.manifest import derive_key
 from cfs.fs.root.backups.catalog import Catalog, Contents, Destination
@@ -35,6 +35,8 @@ from cfs.net.handlers import Handler
 DESTINATIONS_MAX = 16
 """The most destinations on record. Each keeps a snapshot."""
 
+SNAPSHOTS_MAX = 10
+"""The attempts to take a backup's snapshot between two changes of the volumes."""
 Method = Callable[[Any], Awaitable[Any]]
 
 
@@ -149,11 +151,18 @@ class BackupService:
         state = await self._lease(api.LeaseTarget(target=target, run=request.run))
         async with self._catalog.changing() as contents:
             self.register(contents, target)
-        await self._delete_snapshots(target, keep=request.base)
         name = f"{_tag(target).replace('/', '-')}-{state.now_ms}"
-        taken = await self._worker.take(
-            name, scope=ROOT_INO, path="/", schedule=_tag(target), local=True
-        )
+        for _ in range(SNAPSHOTS_MAX):  # the records of volumes must match their roots
+            await self._delete_snapshots(target, keep=request.base)
+            layout = volume_copies.layout(self._replica.state)
+            taken = await self._worker.take(
+                name, scope=ROOT_INO, path="/", schedule=_tag(target), local=True
+            )
+            if volume_copies.layout(self._replica.state) == layout:
+                break
+            name += "0"
+        else:
+            raise Unavailable("volumes keep being created or removed: try again")
         settings = self._restores.read_settings()
         return api.BackupPoint(
             snapshot=name,

@@ -197,14 +197,14 @@ class ShardGrowth:
                 raise Unavailable("a backup is being restored: finish cfs backup restore first")
             if digest != fingerprint(self._replica.state):
                 raise Unavailable("snapshots, trash or keys are changing")
-            await self._send(new, self._seed(template.state), LOCKED_COMMAND_S)
+            await self._send(new, self._seed(template.state, template.key_floors), LOCKED_COMMAND_S)
             if obstacle := self._obstacle():
                 raise Unavailable(obstacle)
             await self._replica.propose(
                 ActivateShards(count=new.stop, next_round=next_round, fingerprint=digest)
             )
 
-    def _seed(self, template: State) -> Seed:
+    def _seed(self, template: State, key_floors: tuple[int, ...]) -> Seed:
         """Combine shard 0's counters with the settings in the root group."""
         state = self._replica.state
         self._seed_number = max(self._seed_number, self._replica.require().term << 32) + 1
@@ -223,6 +223,7 @@ class ShardGrowth:
             quota_term=template.quota_term,
             caps=_empty_shares(state, self._replica.now_ms()),
             secondary=bool(sites.follows(state)),
+            key_floors=key_floors,
         )
 
     async def _template(self, after: bytes) -> Template:

@@ -71,7 +71,8 @@ class VolumeCommands:
             if volume is not None and volume.phase != Phase.CREATING:
                 number = volumes.require(self._replica.state, name).number
                 return admin.VolumeCreated(number=number, changed=False)
-            check_no_keys_elsewhere(self._replica.state)
+            if volume is None:
+                check_no_keys_elsewhere(self._replica.state)
             async with self._client() as files:
                 directory = await _directory_of_volumes(files)
                 number = await self._add(name) if volume is None else volume.number
@@ -81,7 +82,8 @@ class VolumeCommands:
                         f"the directory of an earlier volume {name} is in the way: choose another "
                         "name"
                     )
-            await self._replica.propose(commands.SetVolume(number=number, root=root.ino))
+            if not request.incomplete:
+                await self._replica.propose(commands.SetVolume(number=number, root=root.ino))
         return admin.VolumeCreated(number=number, changed=True)
 
     async def _add(self, name: str) -> int:
@@ -156,12 +158,14 @@ class VolumeCommands:
 
     async def _volumes(self, context: Context, _request: meta.Empty, _payload: Any) -> Volumes:
         state = await self._replica.read()
-        epoch = records.get_counters(state).volume_epoch
+        counters = records.get_counters(state)
         return Volumes(
-            epoch=epoch,
+            epoch=counters.volume_epoch,
             volumes=tuple(
                 v for v in volumes.read_all(state) if context.peer.scope.covers(v.number)
             ),
+            last_volume=counters.last_volume,
+            least_key=counters.least_key,
         )
 
 

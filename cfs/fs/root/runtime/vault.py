@@ -9,7 +9,7 @@ with the key that unwraps the CA secret.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 import msgspec
 import trio
@@ -83,6 +83,10 @@ class Vault:
         if volume == ALL_VOLUMES:
             self._keys = {version: self._keys[version] for version in wrapped}
         return {version: self._keys[version][1] for version in wrapped}
+
+    def forget_keys(self, secrets: Container[str]) -> None:
+        """Drop the unwrapped volume keys that are no longer among these secrets."""
+        self._keys = {v: key for v, key in self._keys.items() if volume_key_name(v) in secrets}
 
     def new_volume_key(self, version: int) -> bytes:
         """Create a volume key and return it wrapped."""

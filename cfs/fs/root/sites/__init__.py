@@ -5,6 +5,7 @@ follower      the secondary's side: fetches recovery points; read this first
 source        the primary's side: serves recovery points and hands over its role
 state         owns the site record and its role transitions
 link          the interface of the connection to the other site
+volume_sync   copies the keys of volumes
 checkpoints   how much each shard has staged
 chunks        copies chunks from the primary
 missing       tracks and retries the data that the primary could not supply
@@ -22,5 +23,6 @@ install       installs a group of changes atomically
 set_aside     stores the changes that were not merged
 conflicts     lists those changes
 resolving     applies or discards those changes
+volume_merge  reconciles the sites' volumes at failback
 settings      reconciles the sites' settings at failback
 """

@@ -9,6 +9,10 @@ are found in the same file here, or in the files that share their segment at the
 A replica never gets worse. A chunk that the primary cannot supply is searched for in all files
 here. If this site lacks it too, its extents are marked as missing (`missing`), unless they would
 replace readable data: then the recovery point is not published.
+
+A tenant can commit extents that name nothing, or another volume's chunk ids. So each volume is
+copied by itself, and only the default one can hold back a recovery point for long. The others rely
+on the local snapshot that `missing` takes.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt
+from cfs.core.ids import DEFAULT_VOLUME, in_volume, volume_of_key
 from cfs.core.meta import keys, pages
 from cfs.core.meta.chunk_search import MISSING, ref_of
 from cfs.core.meta.mirror import EVICTED
@@ -41,6 +46,8 @@ REFS_MAX = 1 << 18
 """Maximum cached chunk locations; the local dedupe index has the others."""
 STAGE_BYTES = 256 << 10
 """The maximum bytes of metadata from the primary site in one entry of a shard's Raft log."""
+DELAYS_MAX = 3
+"""The passes that may wait for a newer page in a volume other than the default one."""
 _PAGES = (b"e", b"he")
 
 Records = list[tuple[bytes, bytes]]
@@ -70,10 +77,29 @@ class Losses:
     """Keys of the pages that did not change although their data is gone: it is not garbage."""
     segments: dict[bytes, int] = field(default_factory=dict)
     """The pass that first failed to read each segment of the primary. No later one sees garbage."""
-    searched: dict[bytes, ChunkRef | None] = field(default_factory=dict)
-    """The results of searching all files here, by chunk id."""
+    searched: dict[int, dict[bytes, ChunkRef | None]] = field(default_factory=dict)
+    """The results of searching all files here, by volume and chunk id."""
+    delays: int = 0
+    """The passes that ended without some data."""
     marked: bool = False
     """Whether staged extents were newly marked as missing."""
+
+
+@dataclass(slots=True)
+class _Known:
+    """What one pass has learned about the chunks of one volume."""
+
+    volume: int
+    refs: dict[bytes, ChunkRef] = field(default_factory=dict)
+    gone: set[bytes] = field(default_factory=set)
+    missing: set[bytes] = field(default_factory=set)
+    """The chunks that are already marked as missing here."""
+
+    def unresolved(self, extents: Iterable[Extent]) -> list[Extent]:
+        return [t for t in extents if t.kind is ExtentKind.CHUNK and t.chunk_id not in self.refs]
+
+    def newly_lost(self, page: Iterable[Extent]) -> list[Extent]:
+        return [t for t in self.unresolved(page) if t.chunk_id not in self.missing]
 
 
 class Chunks:
@@ -107,10 +133,7 @@ class Chunks:
         self._losses = losses
         self._number = number
         self._class_of = class_of
-        self._refs: dict[bytes, ChunkRef] = {}
-        self._gone: set[bytes] = set()
-        self._missing: set[bytes] = set()
-        """The chunks that are already marked as missing here."""
+        self._volumes: dict[int, _Known] = {}
         self._condemned: set[bytes] = set()
         self.lacking: set[bytes] = set()
         """Keys of the extent lists that replication skipped because their data no longer exists."""
@@ -122,23 +145,26 @@ class Chunks:
         The chunks are durable on return. Returns the updated records, without the pages in
         `lacking`. Raises Corrupt if lost data would replace readable data.
         """
-        if len(self._refs) > REFS_MAX:
-            self._refs.clear()
-        extents: dict[bytes, list[Extent]] = {}
+        if sum(len(known.refs) for known in self._volumes.values()) > REFS_MAX:
+            for known in self._volumes.values():
+                known.refs.clear()
+        volumes: dict[int, dict[bytes, list[Extent]]] = {}
         for key, value in records:
             if value and key.startswith(_PAGES):
-                extents[key] = []
-                pages.decode_into(extents[key], keys.page_position(key)[1], value)
-        await self._copy(extents)
-        lost = {key: gone for key, page in extents.items() if (gone := self._newly_lost(page))}
-        lacking = {key for key, gone in lost.items() if not self._is_confirmed(key, gone)}
-        await self._salvage({key: gone for key, gone in lost.items() if key not in lacking})
+                page: list[Extent] = []
+                pages.decode_into(page, keys.page_position(key)[1], value)
+                volume = max((volume_of_key(t.key_version) for t in page), default=DEFAULT_VOLUME)
+                volumes.setdefault(volume, {})[key] = page
+        moved: dict[bytes, list[Extent]] = {}
+        lacking: set[bytes] = set()
+        for volume, extents in volumes.items():
+            known = self._volumes.setdefault(volume, _Known(volume))
+            lacking |= await self._settle(known, extents)
+            moved |= {key: [self._moved(known, t) for t in page] for key, page in extents.items()}
         self.lacking |= lacking
         self.records += len(records)
         return [
-            (key, pages.encode([self._moved(t) for t in extents[key]], since_of(value)))
-            if key in extents
-            else (key, value)
+            (key, pages.encode(moved[key], since_of(value))) if key in moved else (key, value)
             for key, value in records
             if key not in lacking
         ]
@@ -147,16 +173,27 @@ class Chunks:
         """Drop references to local segments being collected, so their chunks are stored again."""
         self._condemned.update(segments)
         self._uploader.forget(self._condemned)
-        self._refs = {c: r for c, r in self._refs.items() if r.segment not in self._condemned}
+        for known in self._volumes.values():
+            known.refs = {c: r for c, r in known.refs.items() if r.segment not in self._condemned}
         self._losses.searched.clear()
 
-    def _moved(self, extent: Extent) -> Extent:
+    async def _settle(self, known: _Known, extents: Mapping[bytes, Sequence[Extent]]) -> set[bytes]:
+        """Copy the chunks of one volume's pages; return the pages that must wait for newer ones."""
+        await self._copy(known, extents)
+        lost = {key: gone for key, page in extents.items() if (gone := known.newly_lost(page))}
+        lacking = {key for key, gone in lost.items() if not self._is_confirmed(key, gone)}
+        if known.volume != DEFAULT_VOLUME and self._losses.delays >= DELAYS_MAX:
+            lacking.clear()
+        await self._salvage(known, {key: gone for key, gone in lost.items() if key not in lacking})
+        return lacking
+
+    def _moved(self, known: _Known, extent: Extent) -> Extent:
         if extent.kind is not ExtentKind.CHUNK:
             return extent
-        ref = self._refs.get(extent.chunk_id)
+        ref = known.refs.get(extent.chunk_id)
         if ref is None:  # each pass has its own ids, because shards refuse collected ones forever
             suffix = hashlib.blake2b(extent.segment + keys.u64(self._number), digest_size=8)
-            return replace(extent, segment=MISSING + suffix.digest())
+            return replace(extent, segment=in_volume(MISSING + suffix.digest(), known.volume))
         return replace(
             extent,
             segment=ref.segment,
@@ -168,44 +205,38 @@ class Chunks:
             frames=ref.frames,
         )
 
-    def _unresolved(self, extents: Iterable[Extent]) -> list[Extent]:
-        return [t for t in extents if t.kind is ExtentKind.CHUNK and t.chunk_id not in self._refs]
-
-    def _newly_lost(self, page: Iterable[Extent]) -> list[Extent]:
-        return [t for t in self._unresolved(page) if t.chunk_id not in self._missing]
-
     def _is_confirmed(self, key: bytes, gone: Iterable[Extent]) -> bool:
         """Return whether a page's unreadable data is lost, and was not just collected."""
         seen = [self._losses.segments.setdefault(t.segment, self._number) for t in gone]
         return key in self._losses.pages or self._number not in seen
 
-    async def _copy(self, extents: Mapping[bytes, Sequence[Extent]]) -> None:
-        wanted = {t.chunk_id: t for page in extents.values() for t in self._unresolved(page)}
-        indexed = await self._uploader.find(list(wanted))
-        self._refs |= {c: ref for c, ref in indexed.items() if ref.raw == wanted[c].raw}
+    async def _copy(self, known: _Known, extents: Mapping[bytes, Sequence[Extent]]) -> None:
+        wanted = {t.chunk_id: t for page in extents.values() for t in known.unresolved(page)}
+        indexed = await self._uploader.find(list(wanted), known.volume)
+        known.refs |= {c: ref for c, ref in indexed.items() if self._fits(ref, wanted[c])}
         own = [
-            _range(key, rest) for key, page in extents.items() if (rest := self._unresolved(page))
+            _range(key, rest) for key, page in extents.items() if (rest := known.unresolved(page))
         ]
-        doubtful = await self._reuse(own, wanted)
-        if segments := sorted({t.segment for t in self._unresolved(wanted.values())}):
+        doubtful = await self._reuse(known, own, wanted)
+        if segments := sorted({t.segment for t in known.unresolved(wanted.values())}):
             searched = {span.ino for span in own}
             sharing = [span for span in await self._users(segments) if span.ino not in searched]
-            doubtful += await self._reuse(sharing, wanted)
-        await self._transfer(self._unresolved(wanted.values()))
+            doubtful += await self._reuse(known, sharing, wanted)
+        await self._transfer(known, known.unresolved(wanted.values()))
         for ref in doubtful:  # the primary cannot supply a better copy
-            self._refs.setdefault(ref.chunk_id, ref)
+            known.refs.setdefault(ref.chunk_id, ref)
 
     async def _reuse(
-        self, ranges: Sequence[FileRange], wanted: Mapping[bytes, Extent]
+        self, known: _Known, ranges: Sequence[FileRange], wanted: Mapping[bytes, Extent]
     ) -> list[ChunkRef]:
         """Use the sound copies of chunks in some file ranges here; return the other copies."""
         if not ranges:
             return []
-        found = (await self._locator.near(ranges, wanted.keys() - self._refs.keys())).refs
-        self._missing.update(ref.chunk_id for ref in found if ref.segment.startswith(MISSING))
+        found = (await self._locator.near(ranges, wanted.keys() - known.refs.keys())).refs
+        known.missing.update(ref.chunk_id for ref in found if ref.segment.startswith(MISSING))
         refs = [ref for ref in found if self._fits(ref, wanted[ref.chunk_id])]
         sound = await self._locator.sound(ref.segment for ref in refs) if refs else set()
-        self._refs |= {ref.chunk_id: ref for ref in refs if ref.segment in sound}
+        known.refs |= {ref.chunk_id: ref for ref in refs if ref.segment in sound}
         return [ref for ref in refs if ref.segment not in sound]
 
     def _fits(self, ref: ChunkRef, extent: Extent) -> bool:
@@ -214,46 +245,49 @@ class Chunks:
         )
         return exists and (ref.raw, ref.key_version) == (extent.raw, extent.key_version)
 
-    async def _transfer(self, extents: Iterable[Extent]) -> None:
+    async def _transfer(self, known: _Known, extents: Iterable[Extent]) -> None:
         by_class: dict[str, dict[bytes, list[ChunkRef]]] = {}
         for extent in extents:
-            if extent.chunk_id not in self._gone and not extent.segment.startswith(MISSING):
+            if extent.chunk_id not in known.gone and not extent.segment.startswith(MISSING):
                 by_segment = by_class.setdefault(self._class_of(extent.segment), {})
                 by_segment.setdefault(extent.segment, []).append(ref_of(extent))
         for name, by_segment in by_class.items():
-            await self._transfer_into(name, by_segment.values())
+            await self._transfer_into(known, name, by_segment.values())
 
-    async def _transfer_into(self, storage_class: str, segments: Iterable[list[ChunkRef]]) -> None:
+    async def _transfer_into(
+        self, known: _Known, storage_class: str, segments: Iterable[list[ChunkRef]]
+    ) -> None:
         batch: list[EncryptedChunk] = []
         size = 0
         for refs in segments:
             chunks = await self._remote.read_copies(refs)
-            self._gone |= {ref.chunk_id for ref in refs} - {chunk.chunk_id for chunk in chunks}
+            known.gone |= {ref.chunk_id for ref in refs} - {chunk.chunk_id for chunk in chunks}
             batch += chunks
             size += sum(len(chunk.blob) for chunk in chunks)
             if size >= BATCH_BYTES:
-                await self._store(batch, storage_class)
+                await self._store(known, batch, storage_class)
                 batch, size = [], 0
         if batch:
-            await self._store(batch, storage_class)
+            await self._store(known, batch, storage_class)
 
-    async def _salvage(self, lost: Mapping[bytes, Sequence[Extent]]) -> None:
+    async def _salvage(self, known: _Known, lost: Mapping[bytes, Sequence[Extent]]) -> None:
         """Search here for chunks that the primary has lost, and check what the rest replace."""
         if not lost:
             return
         wanted = {t.chunk_id: t for page in lost.values() for t in page}
         ranges = [_range(key, page) for key, page in lost.items()]
         if inline := (await self._locator.near(ranges, wanted, inline=True)).inline:
-            await self._store([encrypted(chunk) for chunk in inline])
-        searched = self._losses.searched
-        unknown = wanted.keys() - self._refs.keys() - searched.keys()
+            await self._store(known, [encrypted(chunk) for chunk in inline])
+        searched = self._losses.searched.setdefault(known.volume, {})
+        unknown = wanted.keys() - known.refs.keys() - searched.keys()
         found = await self._locator.everywhere(unknown)
         searched |= dict.fromkeys(unknown)
         searched |= {ref.chunk_id: ref for ref in found if self._fits(ref, wanted[ref.chunk_id])}
-        self._refs |= {c: ref for c in wanted if (ref := searched.get(c)) is not None}
-        left = {key: rest for key, page in lost.items() if (rest := self._unresolved(page))}
+        known.refs |= {c: ref for c in wanted if (ref := searched.get(c)) is not None}
+        left = {key: rest for key, page in lost.items() if (rest := known.unresolved(page))}
         live = [_range(key, [t]) for key, page in left.items() if key[:1] == b"e" for t in page]
-        if filled := (await self._locator.near(live, ())).filled:
+        is_guarded = known.volume == DEFAULT_VOLUME
+        if is_guarded and (filled := (await self._locator.near(live, ())).filled):
             raise Corrupt(
                 f"the primary cannot read the new data of inode {filled[0].ino}, so the secondary "
                 "keeps its recovery point: run cfs admin repair at the primary, or overwrite the "
@@ -261,9 +295,11 @@ class Chunks:
             )
         self._losses.marked |= bool(left)
 
-    async def _store(self, batch: Sequence[EncryptedChunk], storage_class: str = "") -> None:
+    async def _store(
+        self, known: _Known, batch: Sequence[EncryptedChunk], storage_class: str = ""
+    ) -> None:
         refs = await self._uploader.pack(batch, storage_class=storage_class)
-        self._refs |= {bytes(ref.chunk_id): ref for ref in refs}
+        known.refs |= {bytes(ref.chunk_id): ref for ref in refs}
         self.carried += sum(len(chunk.blob) for chunk in batch)
 
 

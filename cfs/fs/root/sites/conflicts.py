@@ -15,7 +15,7 @@ import msgspec
 
 from cfs.core.api import admin
 from cfs.core.errors import NotFound
-from cfs.core.root import commands
+from cfs.core.root import commands, volumes
 from cfs.core.root.machine import read_secret
 from cfs.core.root.sites import SECRET_CONFLICTS
 from cfs.fs.client.files import Files
@@ -79,25 +79,27 @@ class Conflicts:
         async with self._client() as files:
             return [
                 Conflict(entry.path, entry.beside)
-                for entry in await SetAside(files, mark).entries()
+                for aside in await SetAside.all(files, volumes.read_ready(self._replica.state))
+                if aside.mark == mark
+                for entry in map(aside.shown, await aside.entries())
             ]
 
     async def _list(self, request: admin.SiteConflicts, _by: str) -> admin.Conflicts:
         """Return one page of the changes that failbacks could not merge.
 
-        A cursor has the form FAILBACK/PAGE.
+        A cursor has the form [VOLUME'S PATH/]FAILBACK/PAGE.
         """
         entries: list[Entry] = []
         if not request.cursor:
-            earlier = [entry for entry in self.known() if not entry.beside.startswith(AREA + b"/")]
+            earlier = [entry for entry in self.known() if AREA + b"/" not in entry.beside]
             entries += [
                 Entry(path=path, beside=beside, change="modified", reason="both sites changed it")
                 for path, beside in await self._open(earlier)
             ]
         cursor = ""
-        if await self._exists(AREA):
+        if (ready := volumes.read_ready(self._replica.state)) or await self._exists(AREA):
             async with self._client() as files:
-                page, cursor = await _page(files, request.cursor)
+                page, cursor = await _page(await SetAside.all(files, ready), request.cursor)
             entries += page
         return admin.Conflicts(
             conflicts=tuple((spelled(entry.path), spelled(entry.beside)) for entry in entries),
@@ -142,15 +144,18 @@ def bounded(conflicts: Sequence[Conflict]) -> list[Conflict]:
     return kept
 
 
-async def _page(files: Files, cursor: str) -> tuple[list[Entry], str]:
+async def _page(areas: Sequence[SetAside], cursor: str) -> tuple[list[Entry], str]:
     """Return the page of failback conflicts at a cursor, and the next cursor (empty at the end)."""
     mark, _, digits = cursor.rpartition("/")
     number = int(digits) if digits.isdecimal() else 0
-    areas = await SetAside.all(files)
-    start = next((at for at, area in enumerate(areas) if area.mark == mark), 0)
+    start = next((at for at, area in enumerate(areas) if _name(area) == mark), 0)
     for area in areas[start:]:
-        number = number if area.mark == mark else 0
+        number = number if _name(area) == mark else 0
         page = await area.page(number)
         if page is not None:
-            return page, f"{area.mark}/{number + 1}"
+            return [area.shown(entry) for entry in page], f"{_name(area)}/{number + 1}"
     return [], ""
+
+
+def _name(area: SetAside) -> str:
+    return f"{area.prefix.decode()}/{area.mark}".removeprefix("/")

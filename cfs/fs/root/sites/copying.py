@@ -7,10 +7,15 @@ import hashlib
 import os
 import stat
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import msgspec
 
 from cfs.core.api.meta import Attr
 from cfs.core.api.protection import Protection
-from cfs.core.errors import FsError
+from cfs.core.errors import Corrupt, FsError
+from cfs.core.formats import UNREADABLE
+from cfs.core.meta.entries import RESERVED
 from cfs.fs.client.annexes import S3_METADATA_XATTR, rebind_etag
 from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
@@ -30,6 +35,8 @@ from cfs.fs.root.sites.differences import (
 TEMPORARY = b".cfs-merge-"
 """The name prefix of the temporary files and directories that a failback creates."""
 
+RECORD_BYTES_MAX = 256 << 20
+_T = TypeVar("_T")
 Reuse = Callable[[bytes, Attr], Awaitable[int]]
 """A function that finds an existing inode to hard-link instead of copying a file, or 0.
 
@@ -163,7 +170,8 @@ class Cloner:
 async def remove(files: Files, parent: int, name: bytes) -> None:
     """Remove a directory entry and everything below it, if it exists."""
     entries, name = EntryCopier(files, None), real_name(name)
-    await entries.remove(parent, name, await entries.find(parent, name))
+    if name not in RESERVED:
+        await entries.remove(parent, name, await entries.find(parent, name))
 
 
 async def directory(files: Files, parent: int, name: bytes, mode: int = 0o700) -> int:
@@ -191,10 +199,18 @@ async def write_record(files: Files, parent: int, name: bytes, data: bytes) -> N
     await files.rename(parent, partial, parent, name)
 
 
-async def read_record(files: Files, attr: Attr) -> bytes:
-    """Read a small, root-only file in which a failback has saved its state.
+async def read_list(files: Files, attr: Attr, kind: type[_T]) -> list[_T]:
+    """Read a list that `write_record` has stored as msgpack.
 
-    `write_record` writes such files.
+    In a volume, where tenants can replace the file, anything else counts as an empty list.
     """
-    async with opened(files, attr.ino) as handle:
-        return bytes(await files.read(handle, 0, attr.size))
+    if attr.volume and not (stat.S_ISREG(attr.mode) and attr.size <= RECORD_BYTES_MAX):
+        return []
+    try:
+        async with opened(files, attr.ino) as handle:
+            data = bytes(await files.read(handle, 0, attr.size))
+        return [msgspec.convert(item, kind) for item in msgspec.msgpack.decode(data, type=list)]
+    except (Corrupt, *UNREADABLE):
+        if not attr.volume:
+            raise
+        return []

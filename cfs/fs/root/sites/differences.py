@@ -1,9 +1,9 @@
 """Reads directory trees and finds the differences between them, for failback.
 
 Paths are bytes that start with a slash; the root directory is the empty path. Symbolic links are
-never followed. Two trees that descend from one another are compared by inode numbers and version
-counters (`differs`), unrelated files by their bytes (`equal`). No comparison asks which timestamp
-is later.
+never followed, and nothing leads out of a volume. Two trees that descend from one another are
+compared by inode numbers and version counters (`differs`), unrelated files by their bytes
+(`equal`). No comparison asks which timestamp is later.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ import msgspec
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ALL_VOLUMES, ROOT_INO
+from cfs.core.meta.entries import DOTS
 from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import identity, snapshot_ino
@@ -73,9 +74,9 @@ class Tree:
         self._entries = EntryCopier(files, None)
 
     @classmethod
-    def of_snapshot(cls, files: Files, slot: int) -> Tree:
-        """Return the tree of a snapshot of the whole file system."""
-        return cls(files, snapshot_ino(slot, ROOT_INO))
+    def of_snapshot(cls, files: Files, slot: int, root: int = ROOT_INO) -> Tree:
+        """Return the tree of one volume in a snapshot of the whole file system."""
+        return cls(files, snapshot_ino(slot, root))
 
     async def entries(self, directory: Attr | None, path: bytes) -> dict[bytes, Attr]:
         """List the directory at `path`. Anything that is not a directory has no entries."""
@@ -85,7 +86,7 @@ class Tree:
         listing = [entry async for page in self.files.pages(directory.ino) for entry in page]
         for listed in listing:
             attr = await self._entries.entry_attr(listed)
-            if attr is not None:
+            if attr is not None and attr.volume != ALL_VOLUMES:
                 name = ANNEX_PART if listed.name == ANNEX else listed.name
                 entries[name] = await self.resolve(attr, path + b"/" + name)
         return entries
@@ -102,7 +103,7 @@ class Tree:
 
     async def child(self, directory: Attr, name: bytes) -> Attr | None:
         """Look up a name in a directory; return None if it is absent or not a valid name."""
-        if not is_directory(directory):
+        if not is_directory(directory) or not name or name in DOTS:
             return None
         try:
             return await self._entries.find(directory.ino, real_name(name))
@@ -145,6 +146,18 @@ class Tree:
             about = path, identity(attr.ino), data, await self.permissions(attr)
             digest.update(msgspec.msgpack.encode(about))
         return digest.digest()
+
+
+class EmptyTree(Tree):
+    """A directory without its entries: the past of a volume that only one site has had."""
+
+    async def entries(self, directory: Attr | None, path: bytes) -> dict[bytes, Attr]:  # noqa: ARG002
+        """Return no entries."""
+        return {}
+
+    async def child(self, directory: Attr, name: bytes) -> Attr | None:  # noqa: ARG002
+        """Find no entry."""
+        return None
 
 
 def is_directory(attr: Attr | None) -> bool:

@@ -12,8 +12,8 @@ An interrupted job starts again from the top: the roles of both sites show which
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -31,8 +31,8 @@ from cfs.core.api.site import (
     Site,
 )
 from cfs.core.api.snapshots import Snapshot
-from cfs.core.errors import CfsError, NotFound, Refused, Unavailable
-from cfs.core.root import snapshots
+from cfs.core.errors import CfsError, FsError, NotFound, Refused, Unavailable
+from cfs.core.root import snapshots, volumes
 from cfs.core.root.machine import read_secret
 from cfs.core.root.records import JobState
 from cfs.core.root.sites import SECRET_FOLLOWS, SiteRecord, SiteRole
@@ -44,12 +44,14 @@ from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.conflicts import KEPT_BYTES_MAX, Client, Conflicts, bounded
 from cfs.fs.root.sites.differences import spelled
+from cfs.fs.root.sites.failover import Administer
 from cfs.fs.root.sites.link import Connect, Link
-from cfs.fs.root.sites.merge_plan import Options, Plan
+from cfs.fs.root.sites.merge_plan import AREA, Options, Plan
 from cfs.fs.root.sites.merging import Merging, SnapshotAccess, worth_listing
 from cfs.fs.root.sites.set_aside import SETTING, SetAside, mark_of, snapshot_names
 from cfs.fs.root.sites.settings import Outcome, Settings
 from cfs.fs.root.sites.state import SiteState
+from cfs.fs.root.sites.volume_merge import Pair, VolumeMerge
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.tasks import open_tasks
 
@@ -95,6 +97,7 @@ class Failback:
         conflicts: Conflicts,
         settings: Settings,
         take_keys: Callable[[Link], Awaitable[object]],
+        administer: Administer,
     ) -> None:
         """Set up the job that returns the primary role to the original site after a failover.
 
@@ -111,6 +114,7 @@ class Failback:
         self._conflicts = conflicts
         self._settings = settings
         self._take_keys = take_keys
+        self._administer = administer
         self.kind = JobKind(
             name=KIND, run=self.run, unit="entries", key=lambda _spec: KIND, check=self._check
         )
@@ -252,11 +256,14 @@ class Failback:
             site = self._site_state.record
             _require_stopped(remote)
             if site is None or remote.role != SiteRole.ASIDE:
-                return _report(remote.name, Plan(spec.options), None)
+                return _report(remote.name, {}, None)
             settings = await self._reconcile(link, remote, site, merge=not spec.no_merge)
-            async with self._merging(link, remote, site, context) as merging:
-                plan = await merging.plan(spec.options)
-        return _report(remote.name, plan, settings)
+            both = await VolumeMerge.fetch(link, self._replica, self._administer)
+            _check_independent(spec.options, both.pairs())
+            settings.carried.extend(f"the volume {v.name} is added" for v in both.new())
+            async with self._merging(link, remote, site, context, both) as mergings:
+                plans = {each.prefix: await each.plan(spec.options) for each in mergings}
+        return _report(remote.name, plans, settings)
 
     async def _poll_remote(
         self, link: Link, job: Job, number: int, context: JobContext
@@ -295,7 +302,12 @@ class Failback:
         site = self._site_state.record or site
         if site.common:  # its snapshot stays until an administrator deletes it
             async with self._client() as files:
-                await SetAside(files, mark_of(remote.name, site.term)).remove_if_empty()
+                mark = mark_of(remote.name, site.term)
+                await SetAside(files, mark).remove_if_empty()
+                for aside in await SetAside.all(files, volumes.read_ready(self._replica.state)):
+                    if aside.prefix and aside.mark == mark:
+                        with suppress(FsError):  # a tenant has protected it
+                            await aside.remove_if_empty()
             await self._site_state.change(site, msgspec.structs.replace(site, common=0))
         context.message = f"waiting for {remote.name} to catch up"
         remote = await link.call(SITE_STATE, GetSite())
@@ -316,23 +328,33 @@ class Failback:
         snapshot_access = SnapshotAccess(
             snapshot_names(mark, self._replica.cluster().name), self._slot, self._take
         )
+        both = await VolumeMerge.fetch(link, self._replica, self._administer)
+        if both.new():
+            await self._take_keys(link)
+            await both.carry_over()
+        _check_independent(spec.options, both.pairs())
         reconcile = partial(self._reconcile, link, remote, site)
         settings = await reconcile(merge=not spec.no_merge)
         await reconcile(merge=False, commit=True)  # revocations do not wait for the files
-        async with self._merging(link, remote, site, context) as merging:
-            await merging.run(spec.options, snapshot_access, settings.listed)
-        await self._conflicts.keep(bounded(await self._conflicts.of_failback(mark)))
+        async with self._merging(link, remote, site, context, both) as (default, *others):
+            await default.run(spec.options, snapshot_access, settings.listed, others)
+        await both.carry_quotas(self._settings.common(site.term))
+        conflicts = await self._conflicts.of_failback(mark)
+        await self._conflicts.keep(bounded([c for c in conflicts if c.beside.startswith(AREA)]))
         await reconcile(merge=not spec.no_merge, commit=True)
 
     @asynccontextmanager
     async def _merging(
-        self, link: Link, remote: Site, site: SiteRecord, context: JobContext
-    ) -> AsyncIterator[Merging]:
+        self, link: Link, remote: Site, site: SiteRecord, context: JobContext, both: VolumeMerge
+    ) -> AsyncIterator[list[Merging]]:
+        """Yield the merge of the default volume, followed by those of the others."""
+
         def note(message: str) -> None:
             context.message = message
 
         async with self._client() as here, open_tasks() as nursery:
-            yield Merging(
+            merging = partial(
+                Merging,
                 there=await link.client(nursery),
                 here=here,
                 slot=self._common(site).epoch % SLOTS,
@@ -341,6 +363,7 @@ class Failback:
                 pace=context.pace,
                 took=context.advance,
             )
+            yield [merging(pair=pair) for pair in (None, *both.pairs())]
             nursery.cancel_scope.cancel()
 
     async def _reconcile(
@@ -389,14 +412,23 @@ def _require_stopped(remote: Site) -> None:
         raise Unavailable(f"{remote.name} has not learned of the failover yet")
 
 
-def _report(site: str, plan: Plan, settings: Outcome | None) -> dict[str, Any]:
+def _check_independent(options: Options, pairs: Sequence[Pair]) -> None:
+    """Raise Refused for a directory in a volume that is not merged."""
+    roots = (b"", *(pair.volume.path.encode() for pair in pairs))
+    known = {root + path for root in roots for path in options.within(root).independent}
+    for path in sorted(options.independent - known):
+        raise Refused(f"--independent {spelled(path)}: no such volume is at both sites")
+
+
+def _report(site: str, plans: Mapping[bytes, Plan], settings: Outcome | None) -> dict[str, Any]:
     """Format a failback plan as a job result: all counts, and as many changes as fit."""
     aside = [(item.path, SETTING, item.reason) for item in settings.listed] if settings else []
     merged: list[tuple[bytes, str, str]] = []
-    for unit in plan.units:
-        (aside if unit.reason else merged).extend(
-            (item.path, item.kind, unit.reason) for item in worth_listing(unit.changes)
-        )
+    for root, plan in plans.items():
+        for unit in plan.units:
+            (aside if unit.reason else merged).extend(
+                (root + item.path, item.kind, unit.reason) for item in worth_listing(unit.changes)
+            )
     rows, size = [], 0
     for path, change, reason in (*aside, *merged):
         action = "set aside" if reason else "merge"

@@ -46,7 +46,7 @@ from cfs.core.errors import (
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.place import classes
-from cfs.core.root import commands, rounds
+from cfs.core.root import commands, rounds, sites
 from cfs.core.root import event_texts as texts
 from cfs.core.root.machine import read_secret
 from cfs.core.root.records import Phase, get_counters
@@ -65,7 +65,7 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
-from cfs.fs.root.sites import space
+from cfs.fs.root.sites import space, volume_sync
 from cfs.fs.root.sites.checkpoints import Checkpoints
 from cfs.fs.root.sites.chunks import Chunks, Losses, Metered, Records, batches
 from cfs.fs.root.sites.link import Connect, Incoming, Link
@@ -455,6 +455,7 @@ class Follower:
         await self._keys(link)
         copied = await self._stage_all(link, point, site)
         if self._checkpoints.lacking:
+            self._losses.delays += 1
             raise Unavailable(
                 "some data was garbage-collected during the transfer: the next recovery "
                 "point replaces it"
@@ -574,6 +575,7 @@ class Follower:
             else:
                 blob = self._vault.new_volume_key(version)  # a placeholder for a retired key
             await self._replica.propose(commands.AddVolumeKey(version=version, blob=blob))
+        await volume_sync.take_keys(link, reply.keys, self._replica, self._vault)
         return reply
 
     async def _wait_for_collector(self) -> None:
@@ -707,14 +709,22 @@ class Follower:
         return done
 
     async def _mirror(self, point: RecoveryPoint) -> None:
-        await self._replica.propose(
-            commands.Mirror(
-                records=point.records,
-                next_snapshot=point.next_snapshot,
-                quota_version=point.quota_version,
-                quota_base=point.quota_base,
-            )
+        state = self._replica.state
+        counters = get_counters(state)
+        command = commands.Mirror(
+            records=point.records,
+            next_snapshot=point.next_snapshot,
+            quota_version=point.quota_version,
+            quota_base=point.quota_base,
         )
+        if (
+            point.records != sites.shared(state)
+            or point.quota_version != counters.quota_version
+            or point.next_snapshot > counters.next_snapshot
+            or point.quota_base > counters.quota_base
+        ):
+            async with self._vault.changing:  # it may destroy keys
+                await self._replica.propose(command)
 
     # --- publishing
 

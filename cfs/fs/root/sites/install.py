@@ -28,6 +28,7 @@ import structlog
 from cfs.core.api.locking import OFFSET_MAX, LockKind
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
+from cfs.core.meta.entries import DOTS
 from cfs.fs.client import bucket_settings
 from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
@@ -146,11 +147,20 @@ class Installer:
             if name.startswith(copying.TEMPORARY):
                 continue
             journal, _, phase = name.partition(b".")
-            steps = msgspec.msgpack.decode(await copying.read_record(files, attr), type=list[Step])
+            steps = await self._own(await copying.read_list(files, attr, Step), attr.volume)
             # After the last swap, people may have relied on the new versions for a long time.
             if phase == _SWAPPING and await self._is_swapped(steps):
                 phase = await self._advance(journal, phase, _INSTALLED)
             await self._conclude(journal, phase, steps)
+
+    async def _own(self, steps: list[Step], volume: int) -> list[Step]:
+        """Return the steps of a journal that stay in its volume, whose tenants can write it."""
+        inodes = [await self._entries.attr(step.ino) for step in steps]
+        return [
+            step
+            for step, attr in zip(steps, inodes, strict=True)
+            if (attr is None or attr.volume == volume) and step.name not in DOTS
+        ]
 
     async def install(
         self,

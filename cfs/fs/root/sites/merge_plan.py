@@ -29,6 +29,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from cfs.core.api.meta import Attr
+from cfs.core.api.volumes import DIRECTORY
 from cfs.core.errors import Refused
 from cfs.fs.client.numbers import identity
 from cfs.fs.root.sites.applications import application_of, database_files, may_be_replayed, stem_of
@@ -67,6 +68,17 @@ class Options:
     merge: bool = True
     independent: frozenset[bytes] = frozenset()
     """Directories whose subdirectories a failback merges independently of each other."""
+
+    def within(self, root: bytes) -> Options:
+        """Return the options for the volume whose root has this path, with paths from there."""
+        own = (path for path in self.independent if _root_of(path) == root)
+        return Options(self.merge, frozenset(path.removeprefix(root) for path in own))
+
+
+def _root_of(path: bytes) -> bytes:
+    """Return the path of the root of a path's volume; empty for the default volume."""
+    parts = path.split(b"/")
+    return b"/".join(parts[:3]) if parts[1:2] == [DIRECTORY] else b""
 
 
 @dataclass

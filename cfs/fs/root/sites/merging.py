@@ -7,6 +7,8 @@
 4. Each unit that the promoted site left alone is installed in the live tree (`install`).
 5. All other changes are listed in an index, and stay where step 3 put them.
 
+Each volume is a tree of its own, which goes through these steps with the same snapshots.
+
 The merge can be interrupted anywhere and run again with the same `mark`. The snapshots make the
 plan the same each time, and every step recognises its finished work.
 """
@@ -15,12 +17,14 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError, Refused
+from cfs.core.ids import ROOT_INO
 from cfs.fs.client import bucket_settings
 from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
@@ -30,6 +34,7 @@ from cfs.fs.root.sites.applications import database_files
 from cfs.fs.root.sites.differences import (
     ANNEX_PART,
     Change,
+    EmptyTree,
     Pace,
     Tree,
     differs,
@@ -51,13 +56,14 @@ from cfs.fs.root.sites.set_aside import (
     SnapshotNames,
     link_to_common,
 )
+from cfs.fs.root.sites.volume_merge import Pair
 from cfs.net.tasks import run_all
 
 COPIED_ENTRIES_MAX = 5000
 """Largest file system, in files and directories, that failback copies whole from the old primary.
 
 A copy of a larger one would cost an inode and quota for every unchanged file, so its unchanged
-parts are links into the last common snapshot.
+parts are links into the last common snapshot. So are those of every other volume than the default.
 """
 AT_ONCE = 8
 
@@ -85,19 +91,23 @@ class Merging:
         note: Callable[[str], None],
         pace: Pace,
         took: Callable[[int], None],
+        pair: Pair | None = None,
     ) -> None:
         """Set up a merge from the old primary (`there`) into the promoted site (`here`).
 
-        `slot` identifies their common snapshot.
+        `slot` identifies their common snapshot, and `pair` a volume other than the default one.
 
         `note` receives progress messages, and `took` the number of entries copied.
         """
         self._there, self._here = there, here
-        self._old_primary, self._live = Tree(there), Tree(here)
-        self._common = Tree.of_snapshot(here, slot)
+        self._volume = pair.volume if pair else None
+        self._aside = SetAside(here, mark, self._volume)
+        self._old_primary = Tree(there, pair.other_root if pair else ROOT_INO)
+        self._live = Tree(here, self._aside.root)
+        self._common = Tree.of_snapshot(here, slot, self._aside.root)
+        self.prefix = self._aside.prefix
         self._entries = EntryCopier(here, None)
         self._slot = slot
-        self._aside = SetAside(here, mark)
         self._note = note
         self._pace = pace
         self._took = took
@@ -110,50 +120,97 @@ class Merging:
         By default the live tree is compared.
         """
         self._note("comparing the trees of both sites")
+        if self._volume and await self._entries.attr(self._common.root) is None:
+            self._common = EmptyTree(self._here, (promoted or self._live).root)
         return await make_plan(
             common=self._common,
             old_primary=self._old_primary,
             promoted=promoted or self._live,
-            options=options,
+            options=options.within(self.prefix),
             pace=self._pace,
         )
 
     async def run(
-        self, options: Options, snapshots: SnapshotAccess, settings: Sequence[Entry] = ()
+        self,
+        options: Options,
+        snapshots: SnapshotAccess,
+        settings: Sequence[Entry] = (),
+        volumes: Sequence[Merging] = (),
     ) -> None:
-        """Merge the old primary's changes, and record the unmerged ones as conflicts.
+        """Merge the old primary's changes here and in `volumes`, and record the unmerged ones.
 
         They are listed together with `settings`. Everything is durable on return.
         """
-        aside, names = self._aside, snapshots.names
-        if not await aside.is_listed():
+        names = snapshots.names
+        if not await self._aside.is_listed():  # it is listed last
             slot = snapshots.find(names.promoted) or await snapshots.take(
                 names.promoted, self._live.root
             )
-            promoted = Tree.of_snapshot(self._here, slot)
-            plan = await self.plan(options, promoted)
-            kept = await self._keep(plan, snapshots)
-            entries = await self._install(plan, promoted, kept)
-            await aside.write_index([*entries, *settings])
-        await aside.tidy(names.common)
+            plans: dict[Merging, Plan] = {}
+            for merging in (*volumes, self):
+                plan = await merging.plan(options, merging.in_snapshot(slot))
+                if plan.units or merging is self:
+                    plans[merging] = plan
+            kept = snapshots.find(names.old_primary)
+            if not kept:
+                self._note("copying the changes of the old primary")
+                for merging, plan in plans.items():
+                    await merging.keep(plan, names.common)
+                kept = await snapshots.take(names.old_primary, await self._aside.directory(b"tree"))
+            for merging, plan in plans.items():
+                listed = settings if merging is self else ()
+                await merging.merge(plan, slot, kept, names.common, listed)
+        for merging in (*volumes, self):
+            await merging.tidy(names.common)
         await self._here.sync()
 
-    # --- keeping the old primary's tree
+    def in_snapshot(self, slot: int) -> Tree:
+        """Return this volume's tree in a snapshot of the promoted site."""
+        return Tree.of_snapshot(self._here, slot, self._live.root)
 
-    async def _keep(self, plan: Plan, snapshots: SnapshotAccess) -> KeptTree:
-        names, top = snapshots.names, await self._aside.directory(b"tree")
-        slot = snapshots.find(names.old_primary)
-        if not slot:
-            self._note("copying the changes of the old primary")
-            await self._copy_tree(plan, top, names.common)
+    async def keep(self, plan: Plan, common_name: str) -> None:
+        """Copy the old primary's tree, durably."""
+        with self._naming_volume():
+            await self._copy_tree(plan, await self._aside.directory(b"tree"), common_name)
             await self._here.sync()
-            slot = await snapshots.take(names.old_primary, top)
-        return KeptTree(self._here, snapshot_ino(slot, top), self._common, names.common)
+
+    async def merge(
+        self, plan: Plan, promoted: int, kept: int, common_name: str, settings: Sequence[Entry]
+    ) -> None:
+        """Install what can be merged from the snapshot `kept`, and list the rest, unless done."""
+        aside = self._aside
+        with self._naming_volume():
+            if not await aside.is_listed():
+                top = snapshot_ino(kept, await aside.directory(b"tree"))
+                source = KeptTree(self._here, top, self._common, common_name)
+                entries = await self._install(plan, self.in_snapshot(promoted), source)
+                await aside.write_index([*entries, *settings])
+
+    async def tidy(self, common_name: str) -> None:
+        """Remove the copies that no conflict needs."""
+        with self._naming_volume():
+            await self._aside.tidy(common_name)
+
+    @contextmanager
+    def _naming_volume(self) -> Iterator[None]:
+        try:
+            yield
+        except FsError as error:
+            if self._volume is None or error.errno not in REFUSALS:
+                raise
+            name = self._volume.name
+            raise Refused(
+                f"the old primary's changes cannot be kept in the volume {name} ({error}): raise "
+                f"its limits with cfs volume set {name}, or clear the chattr flags of its root, "
+                "then run cfs failback again"
+            ) from error
+
+    # --- keeping the old primary's tree
 
     async def _copy_tree(self, plan: Plan, top: int, common_name: str) -> None:
         changed = {path for change in plan.old_primary for path in lineage(change.path)}
         companions = {path for change in plan.old_primary for path in database_files(change.path)}
-        whole = _copied_whole(plan)
+        whole = _copied_whole(plan, 0 if self._volume else COPIED_ENTRIES_MAX)
 
         async def copy(parent: int, directory: bytes, item: tuple[bytes, Attr]) -> None:
             name, attr = item
@@ -164,7 +221,7 @@ class Merging:
                     await self._copy(attr, parent, name)
                     return
             except FsError as error:
-                if error.errno != errno.EDQUOT:
+                if error.errno != errno.EDQUOT or (self._volume and path in changed):
                     raise
                 await copying.remove(self._here, parent, copying.temporary_name(name))
                 if path in changed:
@@ -350,9 +407,9 @@ def worth_listing(changes: Sequence[Change]) -> list[Change]:
     ]
 
 
-def _copied_whole(plan: Plan) -> set[bytes]:
+def _copied_whole(plan: Plan, entries_max: int) -> set[bytes]:
     """Return the directories that failback copies in full, including their unchanged files."""
-    if plan.entry_count <= COPIED_ENTRIES_MAX:
+    if plan.entry_count <= entries_max:
         return {b""}
     applications = (plan.application_at(change.path) for change in plan.old_primary)
     return {path for path in applications if path is not None}

@@ -16,10 +16,10 @@ import trio
 
 from cfs.core import levels
 from cfs.core.errors import NotFound, Refused
-from cfs.core.ids import ROOT_INO
+from cfs.core.ids import ROOT_INO, volume_of_key
 from cfs.core.meta.chunk_search import MISSING
 from cfs.core.meta.queries import Reference
-from cfs.core.root import snapshots
+from cfs.core.root import snapshots, volume_removal
 from cfs.core.root.sites import SiteRecord
 from cfs.fs.data.segment_reader import SegmentReader
 from cfs.fs.root.cluster.health.replication_lag import Observed
@@ -105,11 +105,14 @@ class MissingData:
         self._cursor = 0, _FIRST
 
     async def _missing(self, first: int, after: bytes) -> AsyncIterator[tuple[int, Reference]]:
+        """Yield the missing segments, except those of removed volumes, which no key can read."""
+        removed = volume_removal.removed(self._replica.state)
         for shard in range(first, self._replica.cluster().shard_count):
             async for row in self._locator.references(shard, after if shard == first else _FIRST):
                 if not row.segment.startswith(MISSING):
                     break
-                yield shard, row
+                if not any(volume_of_key(chunk.key_version) in removed for chunk in row.chunks):
+                    yield shard, row
 
     def _kept(self) -> list[str]:
         ready = snapshots.ready(self._replica.state, local=True)

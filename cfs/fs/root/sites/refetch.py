@@ -187,7 +187,9 @@ class Refetcher:
             lambda timeout_s: link.call(SITE_COPIES, request, timeout_s=timeout_s),
             lambda: link.call(SITE_STATE, GetSite()),
         )
-        return [*map(encrypted, copies.inline), *await remote.read_copies(copies.refs)]
+        wanted = {(chunk.chunk_id, chunk.key_version) for chunk in lost}
+        refs = [ref for ref in copies.refs if (ref.chunk_id, ref.key_version) in wanted]
+        return [*map(encrypted, copies.inline), *await remote.read_copies(refs)]
 
     async def _switch(
         self, shard: int, segment: bytes, chunks: Sequence[EncryptedChunk], refs: Sequence[ChunkRef]

@@ -95,7 +95,7 @@ class SiteReplication:
         failback = Failback(
             replica=replica, connect=connect, snapshots=snapshots, jobs=jobs, client=client,
             site_state=site_state, conflicts=conflicts, take_keys=self.follower.take_volume_keys,
-            settings=settings,
+            settings=settings, administer=administer,
         )  # fmt: skip
         resolving = Resolving(replica=replica, snapshots=snapshots, jobs=jobs, client=client)
         self.feature = self._declare(

@@ -16,10 +16,10 @@ import msgspec
 from cfs.core.api import admin
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.ids import ROOT_INO
-from cfs.core.root import sites, snapshots
+from cfs.core.root import sites, snapshots, volumes
 from cfs.core.root.records import JobState
 from cfs.fs.client.files import Files
-from cfs.fs.client.numbers import SLOTS, snapshot_ino
+from cfs.fs.client.numbers import SLOTS
 from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
@@ -69,15 +69,17 @@ class Resolving:
         if primary := sites.follows(self._replica.state):
             raise Refused(f"this site is read-only: run the command at the primary, {primary}")
         async with self._client() as files:
-            selected = await _selected(files, request)
+            selected = await self._selected(files, request)
         for path in request.paths:
-            if not any(_matches(entry, path) for _, entries in selected for entry in entries):
+            if not any(_matches(a.shown(e), path) for a, entries in selected for e in entries):
                 raise NotFound(
                     f"nothing in {spelled(AREA)} is set aside at or below {path}: give a path as "
                     "cfs site conflicts prints it"
                 )
+        others = len({aside.mark for aside, _ in selected}) > 1
         for aside, entries in selected if request.apply else ():
-            _check_applicable(aside, entries, request, others=len(selected) > 1)
+            _check_applicable(aside, [aside.shown(e) for e in entries], request, others=others)
+            _whole(aside, entries, request)
         for job in self._jobs.active(KIND):
             if job.state == JobState.FAILED:
                 await self._jobs.control(job.number, state=JobState.CANCELLED)
@@ -88,20 +90,24 @@ class Resolving:
         request = msgspec.convert(job.spec, admin.SiteResolve)
         before = f"before-apply-{job.number}"
         async with self._client() as files:
-            for aside, entries in await _selected(files, request):
-                installer = Installer(Tree(files), await aside.directory(b"work"))
-                await installer.recover()
+            selected, installers, slot = await self._selected(files, request), [], 0
+            for aside, _ in selected:
+                installers.append(
+                    Installer(Tree(files, aside.root), await aside.directory(b"work"))
+                )
+                await installers[-1].recover()
+            for (aside, entries), installer in zip(selected, installers, strict=True):
                 done = entries
                 if request.apply:
                     context.message = "applying"
-                    source = self._kept(files, aside)
-                    whole = [_parsed(path, entries) for path in request.paths if request.whole]
+                    source = await self._kept(files, aside)
+                    slot = slot or await self._keep(before)
                     done = await apply(
                         aside,
                         entries,
-                        whole,
+                        _whole(aside, entries, request),
                         installer,
-                        base=await self._keep(files, before),
+                        base=Tree.of_snapshot(files, slot, aside.root),
                         source=source,
                         pace=context.pace,
                     )
@@ -113,31 +119,47 @@ class Resolving:
             return {"applied": context.done, "snapshot": before}
         return {"discarded": context.done}
 
-    def _kept(self, files: Files, aside: SetAside) -> KeptTree:
+    async def _selected(
+        self, files: Files, request: admin.SiteResolve
+    ) -> list[tuple[SetAside, list[Entry]]]:
+        selected = []
+        for aside in await SetAside.all(files, volumes.read_ready(self._replica.state)):
+            entries = [
+                entry
+                for entry in await aside.entries()
+                if any(_matches(aside.shown(entry), path) for path in request.paths)
+            ]
+            if entries:
+                selected.append((aside, entries))
+        return selected
+
+    async def _kept(self, files: Files, aside: SetAside) -> KeptTree:
         existing = {snapshot.name: snapshot for snapshot in snapshots.ready(self._replica.state)}
         names = snapshot_names(aside.mark, "")
         kept, common = existing.get(names.old_primary), existing.get(names.common)
-        if kept is None:
+        tree = None if kept is None else Tree.of_snapshot(files, kept.epoch % SLOTS, aside.root)
+        top = None if tree is None else await tree.find(aside.path + b"/tree")
+        if top is None:
             raise Refused(
                 f"the snapshot {names.old_primary} has been deleted: copy the files that you need "
-                f"from {spelled(aside.path)}/tree, then run cfs site discard"
+                f"from {spelled(aside.prefix + aside.path)}/tree, then run cfs site discard"
             )
         return KeptTree(
             files,
-            snapshot_ino(kept.epoch % SLOTS, kept.scope),
-            None if common is None else Tree.of_snapshot(files, common.epoch % SLOTS),
+            top.ino,
+            None if common is None else Tree.of_snapshot(files, common.epoch % SLOTS, aside.root),
             names.common,
         )
 
-    async def _keep(self, files: Files, before: str) -> Tree:
-        """Take a snapshot of the live tree."""
+    async def _keep(self, before: str) -> int:
+        """Take a snapshot of the live tree, and return the id by which clients address it."""
         existing = {snapshot.name for snapshot in snapshots.ready(self._replica.state)}
         name, attempt = before, 1
         while name in existing:  # an interrupted run took it, and people may have written since
             attempt += 1
             name = f"{before}-{attempt}"
         taken = await self._snapshots.take(name, scope=ROOT_INO, path="/")
-        return Tree.of_snapshot(files, taken.epoch % SLOTS)
+        return taken.epoch % SLOTS
 
 
 async def apply(
@@ -204,25 +226,19 @@ async def _top(base: Tree, source: Tree, path: bytes) -> bytes:
     return path
 
 
-async def _selected(files: Files, request: admin.SiteResolve) -> list[tuple[SetAside, list[Entry]]]:
-    selected = []
-    for aside in await SetAside.all(files):
-        entries = [
-            entry
-            for entry in await aside.entries()
-            if any(_matches(entry, path) for path in request.paths)
-        ]
-        if entries:
-            selected.append((aside, entries))
-    return selected
-
-
 def _matches(entry: Entry, path: str) -> bool:
     """Return whether a failback conflict is at or below a path; `/` matches settings too."""
     if path == "/":
         return True
     prefix = path.rstrip("/") + "/"
     return (spelled(entry.path) + "/").startswith(prefix) or spelled(entry.beside) == path
+
+
+def _whole(aside: SetAside, entries: Sequence[Entry], request: admin.SiteResolve) -> list[bytes]:
+    """Return the directories of one volume that a request replaces whole. Raises Refused."""
+    shown = [aside.shown(entry) for entry in entries]
+    paths = [p for p in request.paths if request.whole and any(_matches(e, p) for e in shown)]
+    return [_parsed(path, shown)[len(aside.prefix) :] for path in paths]
 
 
 def _parsed(path: str, entries: Sequence[Entry]) -> bytes:
@@ -240,7 +256,8 @@ def _check_applicable(
     if others:
         raise Refused(
             "these paths were set aside by more than one failback: name the files below "
-            f"{spelled(aside.path)} that cfs site conflicts prints, or discard the older ones"
+            f"{spelled(aside.prefix + aside.path)} that cfs site conflicts prints, or discard the "
+            "older ones"
         )
     named = {path.rstrip("/") for path in request.paths}
     for entry in entries:
@@ -255,5 +272,3 @@ def _check_applicable(
                 f"{spelled(application)}, which can only be replaced whole: name that directory, "
                 f"or copy {spelled(entry.beside)} yourself"
             )
-    for path in request.paths if request.whole else ():
-        _parsed(path, entries)

@@ -10,6 +10,9 @@ at every feature level and its size is not limited:
         index/N                  msgpack: a list of `Entry`. The directory appears when it is whole
         work/                    the journals of `install`
 
+Each volume has such a directory in its own root, so its data and names stay in it. Paths start at
+that root.
+
 An entry is open for as long as its `beside` file exists.
 
 Before anything is merged, `tree` holds the whole tree of the old primary, and a snapshot of it is
@@ -28,6 +31,7 @@ import msgspec
 
 from cfs.core.api.meta import Attr
 from cfs.core.api.snapshots import FAILBACK_PREFIX
+from cfs.core.api.volumes import Volume
 from cfs.core.errors import FsError, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
@@ -133,31 +137,49 @@ class KeptTree(Tree):
 class SetAside:
     """The directory that holds the changes which one failback did not merge."""
 
-    def __init__(self, files: Files, mark: str) -> None:
+    def __init__(self, files: Files, mark: str, volume: Volume | None = None) -> None:
         self.mark = mark
+        self.root = volume.root if volume else int(ROOT_INO)
+        self.prefix = volume.path.encode() if volume else b""
+        """The path of the volume's root, as administrators see it."""
         self.path = AREA + b"/" + mark.encode()
         self._files = files
-        self._live = Tree(files)
+        self._live = Tree(files, self.root)
 
     @classmethod
-    async def all(cls, files: Files) -> list[SetAside]:
-        """Return the directories of all failbacks, oldest first."""
-        live = Tree(files)
-        area = await live.find(AREA)
-        marks = map(spelled, await live.entries(area if _is_ours(area) else None, AREA))
-        terms = {mark: mark.rpartition("-")[2] for mark in marks}
-        ordered = sorted((int(term), mark) for mark, term in terms.items() if term.isdecimal())
-        return [cls(files, mark) for _, mark in ordered]
+    async def all(cls, files: Files, volumes: Iterable[Volume] = ()) -> list[SetAside]:
+        """Return the directories of all failbacks, volume by volume and oldest first."""
+        found: list[SetAside] = []
+        for volume in (None, *volumes):
+            live = Tree(files, volume.root if volume else ROOT_INO)
+            area = await live.find(AREA)
+            marks = map(spelled, await live.entries(area if _is_ours(area) else None, AREA))
+            terms = {mark: mark.rpartition("-")[2] for mark in marks}
+            ordered = sorted((int(term), mark) for mark, term in terms.items() if term.isdecimal())
+            found += [cls(files, mark, volume) for _, mark in ordered]
+        return found
+
+    def shown(self, entry: Entry) -> Entry:
+        """Return an entry with the paths that administrators use."""
+        path, application = entry.path, entry.application
+        return msgspec.structs.replace(
+            entry,
+            path=path.replace(b":", b":" + self.prefix, 1)
+            if entry.change == SETTING
+            else self.prefix + path,
+            beside=self.prefix + entry.beside,
+            application=None if application is None else self.prefix + application,
+        )
 
     async def directory(self, name: bytes) -> int:
         """Return a subdirectory, creating it and its parents if they are missing."""
         files, area = self._files, await self._live.find(AREA)
         if area is not None and not _is_ours(area):
             raise Refused(
-                f"{spelled(AREA)} is not a directory that only root can change: rename it, then "
-                "run cfs failback again"
+                f"{spelled(self.prefix + AREA)} is not a directory that only root can change: "
+                "rename it, then run cfs failback again"
             )
-        top = await copying.directory(files, ROOT_INO, name_of(AREA), 0o755)
+        top = await copying.directory(files, self.root, name_of(AREA), 0o755)
         own = await copying.directory(files, top, self.mark.encode())
         return await copying.directory(files, own, name)
 
@@ -202,8 +224,7 @@ class SetAside:
         attr = await self._live.find(self.path + b"/index/%d" % number)
         if attr is None:
             return None
-        data = await copying.read_record(self._files, attr)
-        entries = msgspec.msgpack.decode(data, type=list[Entry])
+        entries = await copying.read_list(self._files, attr, Entry)
         closed: set[Entry] = set()
 
         async def check(entry: Entry) -> None:
@@ -266,7 +287,7 @@ class SetAside:
         if area is not None and _is_ours(area) and not await self.entries():
             await self._drop(area.ino, self.mark.encode())
             if not await self._live.entries(area, AREA):
-                await self._files.rmdir(ROOT_INO, name_of(AREA))
+                await self._files.rmdir(self.root, name_of(AREA))
         await self._files.sync()
 
     async def _drop(self, parent: int, name: bytes) -> None:

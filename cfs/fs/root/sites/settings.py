@@ -19,12 +19,12 @@ import msgspec
 from cfs.core import levels
 from cfs.core.api import root
 from cfs.core.api.methods import ROOT_KEYS, SITE_SETTINGS
-from cfs.core.api.quota import NAMES, UNLIMITED
+from cfs.core.api.quota import NAMES, UNLIMITED, VOLUME
 from cfs.core.api.s3 import Access, Bucket
 from cfs.core.api.site import GetSettings, Site, SiteSettings
 from cfs.core.errors import NotFound
 from cfs.core.ids import ALL_VOLUMES
-from cfs.core.kv import MemoryStore
+from cfs.core.kv import Reader
 from cfs.core.root import commands, quotas, sites, snapshots, volumes
 from cfs.fs.root.access import s3
 from cfs.fs.root.runtime.replica import RootReplica
@@ -32,6 +32,7 @@ from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.sites.link import Link
 from cfs.fs.root.sites.set_aside import SETTING, Entry
+from cfs.fs.root.sites.volume_merge import list_changes, state_of
 from cfs.net.handlers import Context, Handler, handles
 
 SECRET = "site-baseline"  # noqa: S105 - a name
@@ -78,6 +79,11 @@ class Settings:
         """
         state = self._replica.state
         await self._store(_baseline(term, s3.read_access(self._vault, state), sites.shared(state)))
+
+    def common(self, term: int) -> Reader:
+        """Return the replicated records as they were at a promotion, or else as they are now."""
+        base = self._load(term)
+        return state_of(base.records) if base else self._replica.state
 
     async def reconcile(
         self, link: Link, remote: Site, *, term: int, promoted_ms: int, merge: bool, commit: bool
@@ -186,6 +192,7 @@ def list_records(base: Baseline, theirs: Records | None, ours: Records) -> Itera
         )
         yield Entry(path=b"settings:unknown", change=SETTING, reason=reason)
         return
+    yield from list_changes(state_of(base.records), state_of(theirs), state_of(ours))
     before, there, here = map(_described, (base.records, theirs, ours))
     for name in sorted(before.keys() | there.keys()):
         if there.get(name) in (before.get(name), here.get(name)):
@@ -215,9 +222,7 @@ def _described(records: Records) -> dict[str, str]:
 
     Fields that change automatically are omitted.
     """
-    state = MemoryStore()
-    for key, value in records:
-        state.put(key, value)
+    state = state_of(records)
     descriptions = {"trash:keep": f"{snapshots.trash(state).keep_s} s"}
     for snapshot in snapshots.ready(state, volume=ALL_VOLUMES):
         scheduled = _SCHEDULED if snapshot.schedule else ""
@@ -235,7 +240,7 @@ def _described(records: Records) -> dict[str, str]:
             "inodes": quota.inodes_hard,
             "soft inodes": quota.inodes_soft,
         }
-        if quota.phase != quotas.QuotaPhase.CLEARING:
+        if quota.phase != quotas.QuotaPhase.CLEARING and quota.domain.kind != VOLUME:
             text = "".join(f"{n} {unit}, " for unit, n in limits.items() if n != UNLIMITED)
             name = f"quota:{NAMES[quota.domain.kind]}:{quota.name}"
             descriptions[name] = f"{text}{quota.grace_s} s of grace"

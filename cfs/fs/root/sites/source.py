@@ -15,7 +15,7 @@ from cfs.core.api.methods import SITE_FOLLOW, SITE_INTRODUCE, SITE_MOMENT, SITE_
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Unavailable
 from cfs.core.kv import Reader
 from cfs.core.meta import commands as shard_commands
-from cfs.core.root import restore_hold, sites
+from cfs.core.root import restore_hold, sites, volume_copies
 from cfs.core.root.records import get_counters
 from cfs.core.root.replication import is_paused, read_replication
 from cfs.core.root.sites import SiteRecord, SiteRole, read_site
@@ -106,6 +106,7 @@ class Source:
         self.asked_at = trio.current_time()
         number, now_ms = self._next(), self._replica.now_ms()
         shard_count = self._replica.cluster().shard_count
+        layout = volume_copies.layout(self._replica.state)
         await self._snapshots.mark_recovery_point(number)
         if current is not None and current.handed:  # renumber the handed-over recovery point
             await self._site_state.change(
@@ -114,6 +115,8 @@ class Source:
         await self._replica.read()
         if self._replica.cluster().shard_count != shard_count:
             raise Unavailable("shards were added while the recovery point was marked: try again")
+        if volume_copies.layout(self._replica.state) != layout:
+            raise Unavailable("a volume changed while the recovery point was marked: try again")
         return self._described(number, now_ms)
 
     def _admit(self, context: Context) -> str:

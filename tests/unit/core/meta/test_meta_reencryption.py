@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from cfs.core.api.meta import CopyRange, Extent
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Condemned, FsError
-from cfs.core.meta import commands, reencryption
+from cfs.core.ids import first_key_version
+from cfs.core.meta import commands, key_floors, read, reencryption, seeding
 from cfs.core.meta.reencryption import OldKeyQuery, old_pages
 from tests.model.shard_world import World, check, chunk, inline
 from tests.unit.core.meta.test_meta_files import commit, file, layout, segment
@@ -109,3 +110,16 @@ def test_invalid_replacements_are_refused() -> None:
     gone = (*pages, pages[0][:-1] + b"\7")
     assert world.one(0, commands.Reencrypt(pages=gone, chunks=((old, longer),))).replaced == 0
     check(world)
+
+
+def test_each_volume_has_its_own_floor_also_in_an_added_shard() -> None:
+    old, added = World(), World(2)
+    red, blue = first_key_version(1), first_key_version(2)
+    old.one(0, commands.RetireKeys(below=0, floors=(red + 1,)))
+    old.one(0, commands.RetireKeys(below=0, floors=(red,)))  # a delayed command
+    assert old.kvs[0].get(b"f\0\1").hex() == "010000000091ce00010002"
+    floors = seeding.template(old.kvs[0], seeding.GetTemplate()).key_floors
+    added.one(1, commands.Seed(number=1, key_floors=floors))
+    for kv in (old.kvs[0], added.kvs[1]):
+        versions = (1, red, red + 1, blue)
+        assert [v for v in versions if key_floors.is_retired(kv, read.totals(kv), v)] == [red]

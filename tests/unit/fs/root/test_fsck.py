@@ -15,6 +15,7 @@ import pytest
 from cfs.core.api.methods import InternalReply
 from cfs.core.errors import Unavailable
 from cfs.core.ids import ROOT_INO
+from cfs.core.kv import MemoryStore
 from cfs.core.meta import keys, queries
 from cfs.core.meta.records import INODE
 from cfs.core.root.records import JobRecord, JobState
@@ -56,7 +57,7 @@ async def nothing(*_words: Any) -> str:
 async def check(world: World, shards: Shards) -> dict[str, Any]:
     """Run the fsck job and return its result."""
     view: Any = SimpleNamespace(map=world.map)
-    replica: Any = SimpleNamespace(propose=nothing)
+    replica: Any = SimpleNamespace(propose=nothing, state=MemoryStore())
     job = FsckJob(
         replica=replica,
         view=view,

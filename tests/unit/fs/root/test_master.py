@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 from pathlib import Path
 from types import SimpleNamespace
@@ -45,6 +44,7 @@ class Cluster:
         self.calls = FakeCalls()
         self.offline: set[int] = set()
         self.steps_left = -1
+        self.applied = 0
         self.entropy = SeededEntropy()
         vault = Vault(FIRST, self.entropy)
         self.volume_key = self.entropy.random_bytes(32)
@@ -68,7 +68,7 @@ class Cluster:
         home = self.homes[number]
         config = SimpleNamespace(voters=tuple(NAMES))
         replica: Any = SimpleNamespace(
-            group=SimpleNamespace(state=self.state),
+            group=self,
             state=self.state,
             read=self.read,
             nodes=self.listed,
@@ -113,8 +113,8 @@ class Cluster:
 
     async def propose(self, command: Any) -> int:
         self.step()
-        index = next(COUNT)
-        return self.machine.apply(self.state, index, commands.encode(command)).unwrap()
+        self.applied = next(COUNT)
+        return self.machine.apply(self.state, self.applied, commands.encode(command)).unwrap()
 
     async def call(self, node: int, method: str, request: Any, *_: Any, timeout_s: float) -> Any:
         if request.keys and not request.alone:
@@ -145,8 +145,10 @@ class Cluster:
         async with trio.open_nursery() as nursery:
             for number in NAMES.keys() - self.offline:
                 nursery.start_soon(self.nodes[number].run)
-            with contextlib.suppress(Crash):
+            try:
                 result = await self.nodes[leader].replace(record, context)
+            except* Crash:
+                pass
             self.steps_left = -1
             nursery.cancel_scope.cancel()
         return result, context.cursor

@@ -79,6 +79,9 @@ class Cluster:
         await trio.lowlevel.checkpoint()
         return self.state
 
+    async def settle(self) -> None:
+        await trio.lowlevel.checkpoint()
+
     async def propose(self, command: Any) -> int:
         self.step()
         self.index += 1

@@ -18,12 +18,14 @@ from collections.abc import Collection
 from typing import Any
 
 from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.volumes import Phase, Volume
 from cfs.core.errors import Refused, Unavailable
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME
 from cfs.core.kv import Reader
-from cfs.core.root import records
+from cfs.core.root import records, volumes
 from cfs.core.root.events import may_have_revoked
 from cfs.core.root.records import CertificateRecord, NodeRecord, long_key
-from cfs.net.certificates import AUTHORITY_VALID_S, Subject
+from cfs.net.certificates import AUTHORITY_VALID_S, SKEW_S, Subject
 from cfs.net.clocks import format_time
 
 KEPT_MS = AUTHORITY_VALID_S * 1000
@@ -77,6 +79,28 @@ def check_renewal(state: Reader, peer: Any, now_ms: int) -> None:
             ),
             reason="forgotten",
         )
+
+
+def check_tenant(state: Reader, peer: Any) -> None:
+    """Raise Refused if a peer is confined to a volume that no longer exists."""
+    if peer.scope.volume not in (DEFAULT_VOLUME, ALL_VOLUMES):
+        volume_of(state, peer)
+
+
+def volume_of(state: Reader, peer: Any) -> Volume:
+    """Return a tenant's volume. Raises Refused.
+
+    A restore of the metadata skips volume numbers, but a second restore of the same backup gives
+    out the same ones. The certificates from between the two are unrecorded, and too old.
+    """
+    volume = volumes.find(state, peer.scope.volume)
+    subject: Subject | None = getattr(peer, "subject", None)
+    if volume is not None and volume.phase != Phase.REMOVING:
+        if subject is None or _record(state, peer.serial) is not None:
+            return volume
+        if subject.not_before_s + SKEW_S >= volume.created_ms // 1000:
+            return volume
+    raise Refused(f"the volume of {peer.name} was removed{_REJOIN_ADVICE}")
 
 
 def is_revoked(state: Reader, serial: int) -> bool:

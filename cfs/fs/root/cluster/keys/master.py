@@ -4,7 +4,7 @@ A metadata node stores the current key (`master.key`) and, during a rotation, th
 (`master.next`). Either can unwrap the root group's secrets.
 
 1. The root leader creates the next key, and every running metadata node stores it durably.
-2. The root group's secrets are rewrapped one by one, starting with the CA key.
+2. The root group's secrets are rewrapped, starting with the CA key.
 3. Once the next key has unwrapped every secret for `SETTLE_S`, each node deletes the old key.
 
 If the leader dies between any two steps, its successor continues with the key that it received or,
@@ -35,6 +35,7 @@ from cfs.fs.root.runtime.vault import Vault
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls, Entropy, Threads
+from cfs.net.tasks import run_all
 from cfs.net.workers import Worker
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
@@ -49,6 +50,7 @@ It exceeds the time for which an earlier root leader's entry, possibly wrapped w
 be in flight.
 """
 CALL_S = 5.0
+REWRAPS_AT_ONCE = 32
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 
 
@@ -91,6 +93,8 @@ class MasterKey:
         self._threads = threads
         self._writing = trio.Lock()
         self._checked: Mapping[str, bytes] | None = None
+        self._checked_at = 0
+        """The log index at which the secrets were those in `_checked`."""
         self._rewrapped_since: float | None = None
         next_key = node_directory.next_master_key()
         vault.next_key = next_key if next_key != vault.master_key else b""
@@ -115,16 +119,21 @@ class MasterKey:
         group = self._replica.group
         if group is None:
             return
-        secrets = wrapped_secrets(group.state)
-        if self._rewrapped_since is None and secrets == self._checked:
+        is_settled = self._rewrapped_since is None and self._checked is not None
+        if is_settled and group.applied == self._checked_at:
             return
+        secrets, applied = wrapped_secrets(group.state), group.applied
+        if is_settled and secrets == self._checked:
+            self._checked_at = applied
+            return
+        self._vault.forget_keys(secrets)
         unreadable = [
             n for n, blob in secrets.items() if self._vault.unwrapping_key(n, blob) is None
         ]
         if unreadable:
             await self._fetch_from_peers(unreadable[0], secrets[unreadable[0]])
             return
-        self._checked = secrets
+        self._checked, self._checked_at = secrets, applied
         next_key = self._vault.next_key
         if (
             not next_key
@@ -255,12 +264,16 @@ class MasterKey:
         async with vault.changing:
             secrets = wrapped_secrets(await self._replica.read())
             context.total = len(secrets)
-            first = records.SECRET_CA  # after this one, all new secrets use the new key
-            for name in sorted(secrets, key=lambda name: (name != first, name)):
+
+            async def rewrap(name: str) -> None:
                 if vault.unwrapping_key(name, secrets[name]) != key:
                     blob = vault.rewrap(name, secrets[name], key)
                     await self._replica.propose(commands.PutSecret(name=name, blob=blob))
                 context.advance(1)
+
+            first = records.SECRET_CA  # after this one, all new secrets use the new key
+            await rewrap(first)
+            await run_all(rewrap, sorted(secrets.keys() - {first}), at_once=REWRAPS_AT_ONCE)
 
     async def _has_only_new(self, node: Node) -> bool:
         try:

@@ -1,11 +1,14 @@
-"""Administrative commands that rotate the CA and the volume key."""
+"""Administrative commands that rotate the CA and the keys of volumes."""
 
 from __future__ import annotations
 
 from cfs.core.api import admin
-from cfs.core.errors import Refused
+from cfs.core.api.volumes import DEFAULT_NAME, Phase
+from cfs.core.errors import NotFound, Refused
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, counter_of_key
 from cfs.core.kv import Reader
-from cfs.core.root import commands, records, restore_hold, sites
+from cfs.core.root import commands, records, restore_hold, sites, volume_keys, volumes
+from cfs.core.root.volume_keys import KEYS_PER_COMMAND
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import Vault
@@ -62,24 +65,52 @@ class RotationCommands:
         )
         return admin.Version(version=version)
 
-    async def _key_rotate(self, _request: admin.KeyRotate, _by: str) -> admin.Version:
-        check_no_keys_elsewhere(self._replica.state)
-        async with self._vault.changing:
-            version = records.get_counters(self._replica.state).key_version + 1
-            blob = self._vault.new_volume_key(version)
-            await self._replica.propose(commands.AddVolumeKey(version=version, blob=blob))
-        return admin.Version(version=version)
+    async def _key_rotate(self, request: admin.KeyRotate, _by: str) -> admin.Rotated:
+        number = volume_number(self._replica.state, request.volume)
+        first, *others = await rotate_keys(self._replica, self._vault, number)
+        return admin.Rotated(version=counter_of_key(first), volumes=len(others))
 
     def _now_ms(self) -> int:
         return self._clock.time_ns() // 1_000_000
 
 
+def volume_number(state: Reader, name: str) -> int:
+    """Return a volume's number, or `ALL_VOLUMES` for an empty name. Raises NotFound, Refused."""
+    if name in ("", DEFAULT_NAME):
+        return DEFAULT_VOLUME if name else ALL_VOLUMES
+    return volumes.require(state, name).number
+
+
+async def rotate_keys(replica: RootReplica, vault: Vault, number: int) -> list[int]:
+    """Give one volume or all a new key, and return the new versions in order. Raises Refused."""
+    async with vault.changing:
+        await replica.settle()
+        check_no_keys_elsewhere(replica.state)
+        counters, known = records.get_counters(replica.state), volume_keys.versions(replica.state)
+        versions = [
+            volume_keys.version_after(known[volume.number][-1], counters.least_key)
+            for volume in volumes.read_all(replica.state)
+            if number in (volume.number, ALL_VOLUMES) and volume.phase != Phase.REMOVING
+        ]
+        for at in range(0, len(versions), KEYS_PER_COMMAND):
+            keys = {v: vault.new_volume_key(v) for v in versions[at : at + KEYS_PER_COMMAND]}
+            await replica.propose(commands.RotateKeys(keys=keys))
+        if number in (DEFAULT_VOLUME, ALL_VOLUMES):
+            version = counters.key_version + 1
+            blob = vault.new_volume_key(version)
+            await replica.propose(commands.AddVolumeKey(version=version, blob=blob))
+            versions.insert(0, version)
+    if not versions:
+        raise NotFound("the volume was removed meanwhile; see cfs volume list")
+    return versions
+
+
 def check_no_keys_elsewhere(state: Reader) -> None:
     """Raise Refused if the other site may have given out the next key version or volume number."""
     site = sites.read_site(state)
-    if site is not None and site.common:
+    if site is not None and (site.common or site.opening == sites.PromotionPhase.ALONE):
         raise Refused(
-            f"{site.peer} may have created a volume key since the failover: run "
+            f"{site.peer} may have created a volume or a key since the failover: run "
             "cfs failback first, or abandon that site with cfs site forget"
         )
     if site is not None and site.peer and restore_hold.is_rolled_back(state):

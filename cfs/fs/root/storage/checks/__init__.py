@@ -1,10 +1,11 @@
 """Consistency checks of stored data and metadata.
 
-scrub      the job that verifies all stored data
-stripes    walks all segments and verifies each stripe
-replicas   compares metadata replicas
-comparer   runs the replica comparison on a schedule
-fsck       the job that checks the namespace
-tallies    counts the directory entries of each inode
-ancestry   checks that directories are connected to the root
+scrub       the job that verifies all stored data
+stripes     walks all segments and verifies each stripe
+replicas    compares metadata replicas
+comparer    runs the replica comparison on a schedule
+fsck        the job that checks the namespace
+tallies     counts the directory entries of each inode
+boundaries  checks that volumes are whole and separate
+ancestry    checks that directories are connected to the root
 """

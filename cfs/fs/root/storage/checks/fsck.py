@@ -11,7 +11,8 @@ unchanged.
 Detected: entries whose inode is missing or of another type; inodes without an entry; wrong link
 counts and directory sizes; unlinked inodes that are not being reclaimed; extents that do not tile a
 file or are not counted; directories disconnected from the root; wrong shard totals and quota usage;
-a trash index or name index that differs from its primary records.
+a trash index or name index that differs from its primary records; entries, extents and keys
+of another volume; volumes without a root or a key, and roots without a volume.
 Repaired: counts, dangling entries, unlinked inodes and indexes. The rest needs an operator, because
 nothing is ever deleted to make counts agree.
 """
@@ -41,6 +42,7 @@ from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.paths import Paths
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
+from cfs.fs.root.storage.checks import boundaries
 from cfs.fs.root.storage.checks.ancestry import Ancestry
 from cfs.fs.root.storage.checks.tallies import Links, Tallies
 from cfs.net.ports import WallClock
@@ -132,6 +134,8 @@ class FsckJob:
         if self._view.map.level >= levels.SHARD_INDEXES:
             context.message = "indexes"
             confirmed += await self._check_indexes()
+        incomplete = await boundaries.of_volumes(self._replica, self._paths)
+        confirmed += [Fault(ino, "volume", detail) for ino, detail in incomplete.items()]
         repaired_count = await self._report(confirmed, context, repair=repair)
         await self._replica.propose(
             commands.CloseFindings(kinds=("namespace",), before_ms=job.started_ms)
@@ -174,7 +178,7 @@ class FsckJob:
         for shard in self._shard_numbers():
             async for page in pages(partial(entries, shard), b""):
                 _count(page.rows, suspects, tallies, scan)
-                scan.faults += await self._dangling(page.rows, suspects)
+                scan.faults += await self._check_entries(page.rows, suspects)
                 del scan.faults[SUSPECTS_MAX:]
         if context is not None:
             context.message = "inodes"
@@ -238,7 +242,7 @@ class FsckJob:
             )
             scan.faults.append(Fault(-1 - shard, "totals", detail))
 
-    async def _dangling(
+    async def _check_entries(
         self, rows: tuple[check.EntryRow, ...], suspects: set[int] | None
     ) -> list[Fault]:
         wanted: dict[int, list[int]] = {}
@@ -246,11 +250,20 @@ class FsckJob:
             if suspects is None or row.ino in suspects:
                 wanted.setdefault(shard_of(Ino(row.ino)), []).append(row.ino)
         gone: set[int] = set()
+        volume_of: dict[int, int] = {}
         for shard, inos in wanted.items():
             query = check.EntriesOf(inos=tuple(inos))
             answer = await self._query(shard, query)
-            gone.update(msgspec.msgpack.decode(answer, type=check.Missing).inos)
-        return [_dangling_fault(row) for row in rows if row.ino in gone]
+            found = msgspec.msgpack.decode(answer, type=check.Missing)
+            gone.update(found.inos)
+            volume_of |= dict.fromkeys(inos, 0) | found.volumes
+        state, found_rows = self._replica.state, (row for row in rows if row.ino in volume_of)
+        return [_dangling_fault(row) for row in rows if row.ino in gone] + [
+            Fault(row.ino, f"volume {row.parent}", detail)
+            for row in found_rows
+            if row.ino not in gone
+            and (detail := boundaries.of_entry(state, row, volume_of[row.ino]))
+        ]
 
     async def _confirm(self, faults: list[Fault], context: JobContext) -> list[Fault]:
         if not faults:

@@ -46,8 +46,9 @@ from cfs.core.api.methods import (
 )
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Condemned, Corrupt, NotFound, Unavailable
-from cfs.core.ids import ShardId, group_of
+from cfs.core.ids import DEFAULT_VOLUME, ShardId, group_of, volume_of_key, volume_of_segment
 from cfs.core.kv import Writer
+from cfs.core.levels import Newer
 from cfs.core.meta import queries
 from cfs.core.place.classes import group_of_segment
 from cfs.core.root import jobs, records, rounds
@@ -163,6 +164,10 @@ def _unfinished(job: JobRecord) -> str:
     return f"{message}; it {state}{reason}: cfs admin job resume {job.number}"
 
 
+_Chunk = tuple[bytes, int]
+"""A chunk's id and key version. Clients choose the ids, so volumes can share one."""
+
+
 @dataclass(slots=True)
 class _Referred:
     """A data segment that the metadata restored from a backup refers to."""
@@ -170,7 +175,7 @@ class _Referred:
     data: int = 1
     """Number of fragments needed to read the data segment."""
     shards: set[int] = field(default_factory=set)
-    chunks: dict[bytes, None] = field(default_factory=dict)
+    chunks: dict[_Chunk, None] = field(default_factory=dict)
     """Ids of the chunks that restored metadata refers to and that have not been found yet."""
     held: set[int] = field(default_factory=set)
     """Indexes of the fragments that storage nodes have."""
@@ -305,7 +310,7 @@ class Relinker:
                 state = referred.setdefault(row.segment, _Referred(row.data))
                 state.data = max(state.data, row.data)
                 state.shards.add(shard)
-                state.chunks.update(dict.fromkeys(chunk.chunk_id for chunk in row.chunks))
+                state.chunks.update(dict.fromkeys((c.chunk_id, c.key_version) for c in row.chunks))
             if len(rows) == REFERRED_PAGE:
                 bounds.append(rows[-1].segment)
 
@@ -351,12 +356,15 @@ class Relinker:
 
     async def _locate_by_index(
         self, context: JobContext, missing: _Missing
-    ) -> dict[bytes, ChunkRef]:
+    ) -> dict[_Chunk, ChunkRef]:
         """Locate missing chunks through the dedupe index."""
         wanted = {chunk for state in missing.values() for chunk in state.chunks}
-        locations: dict[bytes, ChunkRef] = {}
-        if wanted:
-            refs = (await self._index.find(list(wanted))).values()
+        locations: dict[_Chunk, ChunkRef] = {}
+        by_volume: dict[int, list[bytes]] = {}
+        for chunk_id, version in sorted(wanted):
+            by_volume.setdefault(volume_of_key(version), []).append(chunk_id)
+        for volume, chunk_ids in by_volume.items():
+            refs = (await self._index.find(chunk_ids, volume)).values()
             segments = {
                 ref.segment: Segment(ref.segment, Profile(ref.data, ref.parity), ref.segment_length)
                 for ref in refs
@@ -366,10 +374,10 @@ class Relinker:
 
     async def _locate_by_scan(
         self, context: JobContext, missing: _Missing
-    ) -> dict[bytes, ChunkRef]:
+    ) -> dict[_Chunk, ChunkRef]:
         """Locate missing chunks by reading the chunk table of every stored data segment."""
         wanted = {chunk for state in missing.values() for chunk in state.chunks}
-        locations: dict[bytes, ChunkRef] = {}
+        locations: dict[_Chunk, ChunkRef] = {}
         after = b""
         while len(locations) < len(wanted):
             listed: dict[bytes, Segment] = {}
@@ -400,8 +408,8 @@ class Relinker:
         self,
         context: JobContext,
         segments: Iterable[Segment],
-        wanted: Collection[bytes],
-        locations: dict[bytes, ChunkRef],
+        wanted: Collection[_Chunk],
+        locations: dict[_Chunk, ChunkRef],
     ) -> None:
         """Search the chunk tables of readable data segments for missing chunks; record the hits."""
 
@@ -410,10 +418,15 @@ class Relinker:
             if name in self._refused:
                 return
             await context.pace(min(HEAD_BYTES, segment.length))
-            rows = [r for r in await self._table(segment) if r.chunk_id in wanted]
+            rows = [
+                row
+                for row in await self._table(segment)
+                if (row.chunk_id, row.key_version) in wanted
+                and volume_of_key(row.key_version) == volume_of_segment(name)
+            ]
             if rows and await self._is_readable(segment):
                 for row in rows:
-                    locations[row.chunk_id] = ChunkRef(
+                    locations[row.chunk_id, row.key_version] = ChunkRef(
                         chunk_id=row.chunk_id,
                         segment=name,
                         data=profile.data,
@@ -433,6 +446,10 @@ class Relinker:
             return await _with_retries(lambda: self._relocator.table(segment))
         except (Corrupt, NotFound):
             return ()
+        except Newer:
+            if volume_of_segment(segment.segment_id) == DEFAULT_VOLUME:
+                raise
+            return ()  # a tenant may have made it up
 
     async def _is_readable(self, segment: Segment) -> bool:
         """Return whether a data segment has enough fragments, on its members or on other nodes."""
@@ -451,7 +468,7 @@ class Relinker:
     # --- switching
 
     async def _relink(
-        self, context: JobContext, missing: _Missing, locations: Mapping[bytes, ChunkRef]
+        self, context: JobContext, missing: _Missing, locations: Mapping[_Chunk, ChunkRef]
     ) -> _Missing:
         """Update restored metadata with the chunks' new locations; return those still missing."""
         left: _Missing = {}
@@ -464,7 +481,7 @@ class Relinker:
             if refs:
                 await self._refer(name, refs, state.shards)
             for ref in located:
-                del state.chunks[ref.chunk_id]
+                del state.chunks[ref.chunk_id, ref.key_version]
             if state.chunks:
                 left[name] = state
             elif refs:

@@ -115,6 +115,7 @@ class Site:
             conflicts=conflicts,
             settings=None,
             take_keys=None,
+            administer=None,
         )  # type: ignore[arg-type]
         self.jobs.kind = self.failback.kind
         self.site_state = site_state
