@@ -345,6 +345,8 @@ cfs node token --role meta,storage,client
 cfs node token --role reader --valid-hours 24
 # Create a token for a client that can reach only one volume
 cfs node token --volume physics
+# Create the token of a Kubernetes cluster that may use two volumes
+cfs node token --role provisioner --name k8s --volume apps,scratch
 # List the unused tokens
 cfs node tokens
 # Revoke all of them
@@ -467,8 +469,8 @@ cfs nfs unlock 192.0.2.7
 cfs serve gateway --dir /var/lib/cfs/gateway --nfs
 # Serve NFS and SMB, as root
 cfs serve gateway --dir /var/lib/cfs/gateway --nfs --smb
-# Run the Kubernetes driver
-cfs serve csi --endpoint unix:///csi/csi.sock
+# Run the controller of the Kubernetes driver
+cfs serve csi --endpoint unix:///csi/csi.sock --token-file /etc/cfs/token
 # Serve plain HTTP on port 9000
 cfs serve gateway --dir /var/lib/cfs/gateway --s3 0.0.0.0:9000
 # Serve HTTPS with virtual-hosted buckets

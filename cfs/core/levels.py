@@ -47,6 +47,8 @@ OFFICE = 7
 """From this level, one gateway runs Samba, with `fruit`, and NFS lock owners have an address."""
 VOLUMES = 7
 """The feature level for volumes, and for certificates that name their scope."""
+PROVISIONERS = 7
+"""The feature level for the role `provisioner` and its methods."""
 CLASSES = 7
 """The feature level for disk classes and storage classes."""
 STALLS = 6

@@ -146,6 +146,13 @@ groups:
         annotations:
           summary: "A node's certificate expires within days and is not being renewed"
           description: "check the node's log and restart it; cfs status shows the details"
+      - alert: CfsProvisionerEnding
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="provisioner_ending"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="provisioner_ending"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The token of a Kubernetes driver expires within 30 days, or predates a CA rotation"
+          description: "create another with cfs node token --role provisioner, and update the Secret; cfs status shows the details"
       - alert: CfsNodeDown
         expr: (max by (job, cluster, name, role) (cfs_cluster_node{state="down"} or 0 * cfs_cluster_node) or last_over_time((max by (job, cluster, name, role) (cfs_cluster_node{state="down"} or 0 * cfs_cluster_node))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m

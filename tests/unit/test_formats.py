@@ -46,6 +46,8 @@ from cfs.fs.root.backups.catalog import CATALOG
 from cfs.fs.root.backups.checks import CHECKS
 from cfs.fs.root.backups.restores import ATTEMPT
 from cfs.fs.root.cluster.maintenance.windows import WINDOWS
+from cfs.fs.root.provisioning import records as claim_records
+from cfs.fs.root.provisioning.grants import GRANTS
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.storage.segments.retained import KEPT
 from cfs.fs.root.storage.tier import settings as tier_settings
@@ -271,6 +273,8 @@ SPECIMENS = {
     "cfs.fs.root.backups.catalog": secret_table(CATALOG),
     "cfs.fs.root.backups.checks": secret_table(CHECKS),
     "cfs.fs.root.cluster.maintenance.windows": secret_table(WINDOWS),
+    "cfs.fs.root.provisioning.grants": secret_table(GRANTS),
+    "cfs.fs.root.provisioning.records": (lambda: json(format=2), claim_records.decode),
     "cfs.fs.root.backups.restores": secret_table(ATTEMPT),
     "cfs.fs.root.storage.segments.retained": secret_table(KEPT),
     "cfs.fs.root.access.s3": secret_table(s3_commands.ACCESS),

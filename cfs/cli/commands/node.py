@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any
@@ -66,28 +67,51 @@ def token(
         str,
         typer.Option(
             help=(
-                "meta, storage, client, reader (a read-only client), gateway or admin; or "
-                "a list such as meta,storage,client."
+                "meta, storage, client, reader (a read-only client), gateway, admin or "
+                "provisioner (Kubernetes); or a list such as meta,storage,client."
             )
         ),
     ] = "",
     volume: Annotated[
-        str, typer.Option(help="Confine the client to this volume. Implies --role client.")
+        str,
+        typer.Option(
+            help="Confine the client to this volume; implies --role client. A provisioner can have "
+            "a list."
+        ),
     ] = "",
+    name: Annotated[str, typer.Option(help="Name of a provisioner and of its directory.")] = "",
     read_only: Annotated[  # noqa: FBT002
         bool, typer.Option("--read-only", help="Let the client only read, as the role reader does.")
     ] = False,
     all_volumes: Annotated[  # noqa: FBT002
         bool, typer.Option("--all-volumes", help="Let the client reach every volume.")
     ] = False,
-    valid_hours: Annotated[float, typer.Option(help="Hours until the token expires.")] = 1.0,
+    valid_hours: Annotated[
+        float | None,
+        typer.Option(help="Hours until the token expires. Default: 1; for a provisioner, a year."),
+    ] = None,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Create a single-use join token for a new machine.
 
     Run this as an administrator, then pass the token to `cfs node join` on the new machine. A
     client reaches only the default volume, unless you name another or all. A gateway reaches all.
+
+    A provisioner's token is reusable, and goes into a Kubernetes Secret. Its holder can read and
+    change every file in its volumes. Another token of the same name keeps the claims and, without
+    --volume, the volumes.
     """
+    if valid_hours is not None and not math.isfinite(valid_hours):
+        raise ConfigurationError(f"{valid_hours} is not a number of hours; correct --valid-hours")
+    if name or Role.PROVISIONER in role:
+        if role != Role.PROVISIONER or not name or read_only or all_volumes:
+            raise ConfigurationError(
+                "a provisioner has a name and no other role; write --role provisioner --name NAME, "
+                "optionally with --volume"
+            )
+        _provisioner_token(directory, name, volume, valid_hours, as_json=as_json)
+        return
+    valid_hours = 1.0 if valid_hours is None else valid_hours
     if not (role or volume or read_only or all_volumes):
         raise typer.BadParameter("name the new member's role, or a --volume", param_hint="--role")
     roles = [item.strip() for item in (role or Role.CLIENT).split(",")]
@@ -106,6 +130,26 @@ def token(
     )
     valid_s = int(valid_hours * 3600)
     report("created", combined, as_json=as_json, token=combined, roles=roles, valid_s=valid_s)
+
+
+def _provisioner_token(
+    directory: Path, name: str, volumes: str, valid_hours: float | None, *, as_json: bool
+) -> None:
+    request = api.ProvisionerToken(
+        name=name,
+        volumes=tuple(item.strip() for item in volumes.split(",")) if volumes else (),
+        valid_s=None if valid_hours is None else int(valid_hours * 3600),
+    )
+    made = call_admin(directory, request)
+    report(
+        "created",
+        made.token,
+        as_json=as_json,
+        token=made.token,
+        roles=[Role.PROVISIONER],
+        serial=made.token_id,
+        expires_ms=made.expires_ms,
+    )
 
 
 def make_token(

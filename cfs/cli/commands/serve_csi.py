@@ -1,10 +1,9 @@
-"""`cfs serve csi`: the Kubernetes driver. Each service is imported only if it is requested."""
+"""`cfs serve csi`: the controller of the Kubernetes driver, which is imported only to run."""
 
 # ruff: noqa: PLC0415
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Annotated
 
@@ -18,24 +17,28 @@ DRIVER_NAME = "csi.cfs"
 
 def csi(
     endpoint: Annotated[str, typer.Option(help="Unix socket to listen on: PATH or unix://PATH.")],
+    token_file: Annotated[
+        Path, typer.Option(help="File with the output of `cfs node token --role provisioner`.")
+    ],
     driver_name: Annotated[
         str, typer.Option(help="Name by which StorageClasses refer to the driver.")
     ] = DRIVER_NAME,
 ) -> None:
-    """Run the CSI driver for Kubernetes.
+    """Run the controller of the CSI driver for Kubernetes.
 
-    The Helm chart runs this command, as the controller and on every node.
+    It creates, expands, copies and deletes the volumes of claims. The Helm chart runs this command.
     """
     from cfs.fs.csi import driver, identity
+    from cfs.fs.csi.controller import Controller
+    from cfs.fs.csi.link import Link
     from cfs.fs.node import logs
     from cfs.fs.node.configuration import LogSection
     from cfs.fs.node.version import VERSION
 
     socket = socket_path(endpoint)
     logs.configure(LogSection())
-    handlers = {**identity.handlers(driver_name, VERSION)}
-    workers: list[Callable[[], Awaitable[object]]] = []
-    trio.run(driver.run, socket, handlers, workers)
+    handlers = {**identity.handlers(driver_name, VERSION), **Controller(Link(token_file)).handlers}
+    trio.run(driver.run, socket, handlers)
 
 
 def socket_path(endpoint: str) -> Path:

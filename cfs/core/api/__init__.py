@@ -30,6 +30,7 @@
     s3            access keys and buckets (gateway -> root leader)
     trees         cloning and restoring directory trees (client -> root leader)
     volumes       volumes, and the scope of a certificate
+    provisioning  claims, snapshots and node certificates (Kubernetes driver -> root leader)
     claims        the names and directories of Kubernetes claims
     loads         the load and stored bytes of volumes (any node or client -> root leader)
     quota         quota reservations, limits and usage

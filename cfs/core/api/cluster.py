@@ -38,6 +38,8 @@ class Role(enum.StrEnum):
     """The certificate role of a client that may only read the file system."""
     SITE = "site"
     """The certificate role of the peer site in replication. See `cfs.fs.root.sites`."""
+    PROVISIONER = "provisioner"
+    """The certificate role of the Kubernetes driver. See `cfs.fs.root.provisioning`."""
 
 
 def effective_scope(role: str, named: Scope) -> Scope:

@@ -37,6 +37,7 @@ from cfs.core.api import (
     loads,
     meta,
     moving,
+    provisioning,
     quota,
     repack,
     reports,
@@ -215,11 +216,14 @@ _ANY = _ENROLLED | _SITE
 _E = meta.Empty
 _metas = frozenset({_META})
 _admins = frozenset({_ADMIN})
+_provisioners = frozenset({Role.PROVISIONER})
 _writers = _USERS | _metas
 _scrubbers = frozenset({_META, _STORAGE, _ADMIN})
 
 # root
-ROOT_MAP = _row(1, "root.map", root.GetMap, root.GetMapReply, _ANY | {Role.ENROL}, _OWN)
+ROOT_MAP = _row(
+    1, "root.map", root.GetMap, root.GetMapReply, _ANY | {Role.ENROL} | _provisioners, _OWN
+)
 ROOT_SESSION = _row(2, "root.session", root.NewSession, root.NewSessionReply, _READERS, _SHARED)
 ROOT_KEYS = _row(
     3,
@@ -387,6 +391,16 @@ ROOT_GATEWAY = _row(
     200, "root.gateway", gateways.GatewayHeartbeat, gateways.GatewayOrders, _USERS, _DENIED
 )
 META_RECEIPT = _row(201, "meta.receipt", gateways.GetReceipt, gateways.Receipt, _USERS, _DENIED)
+
+# Kubernetes
+ROOT_PROVISION = _row(
+    270, "root.provision", provisioning.Provision, provisioning.Items, _provisioners
+)
+ROOT_CLAIMS = _row(271, "root.claims", provisioning.ListItems, provisioning.Items, _provisioners)
+ROOT_GRANT = _row(272, "root.grant", provisioning.GetGrant, provisioning.GrantReply, _provisioners)
+ROOT_ENROL_NODE = _row(
+    273, "root.enrol_node", provisioning.EnrolNode, root.EnrolReply, _provisioners
+)
 
 # full backups
 META_RECORDS = _row(160, "meta.records", backup.ReadRecords, backup.RecordPage, _metas | _admins)

@@ -35,6 +35,7 @@ async def call_by_address(
     request: RequestT,
     *,
     timeout_s: float,
+    attempt_s: float = ATTEMPT_S,
     needless: Callable[[root.GetMapReply], bool] = lambda _reply: False,
 ) -> ReplyT | None:
     """Find the cluster leader, call it and return its reply.
@@ -50,7 +51,7 @@ async def call_by_address(
             address = await search.leader(needless)
             if address is None:
                 return None
-            return await search.call(address, method, request)
+            return await search.call(address, method, request, attempt_s)
         except NotLeader as error:
             failure, search.hint = error, error.leader
         except (Retryable, DeadlineExceeded) as error:
@@ -112,10 +113,14 @@ class _Search:
         return self._addresses.get(reply.root_leader or 0, address)
 
     async def call(
-        self, address: tuple[str, int], method: Method[RequestT, ReplyT], request: RequestT
+        self,
+        address: tuple[str, int],
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        timeout_s: float = ATTEMPT_S,
     ) -> ReplyT:
         """Call one node over a dedicated connection."""
-        reply, _ = await self._pool.call_address(*address, method, request, timeout_s=ATTEMPT_S)
+        reply, _ = await self._pool.call_address(*address, method, request, timeout_s=timeout_s)
         return reply
 
     def is_final(self, error: Refused) -> bool:

@@ -48,6 +48,8 @@ async def join(
     clock decides whether the token has expired, because this machine's may be wrong.
     """
     token = decode_token(token_text)
+    if token.role == Role.PROVISIONER:
+        raise Refused("a provisioner's token does not join a machine: give it to cfs serve csi")
     if role and role != token.role:
         raise Refused(f"this token is for the role {token.role}, not {role}")
     if token.role in (Role.META, Role.STORAGE) and not (host and port):

@@ -334,7 +334,7 @@ _RANGES: dict[str, tuple[float, float]] = {
 }
 """The allowed range of numeric configuration settings; unlisted ones must not be negative."""
 _CHOICES = {
-    "node.role": tuple(role.value for role in Role),
+    "node.role": tuple(role.value for role in Role if role != Role.PROVISIONER),
     "network.transport": ("tcp", "rdma"),
     "client.binding": ("kernel", "pyfuse3"),
     "log.level": ("debug", "info", "warning", "warn", "error", "critical", "fatal", "notset"),

@@ -24,6 +24,7 @@ from cfs.fs.root.namespace.features import Namespace
 from cfs.fs.root.namespace.shard_growth import Lock
 from cfs.fs.root.namespace.tree_jobs import Connect
 from cfs.fs.root.namespace.volume_removal import VolumeRemoval
+from cfs.fs.root.provisioning.service import Provisioning
 from cfs.fs.root.reports.service import Reports
 from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.ports import Host
@@ -108,6 +109,7 @@ class RootServer:
             *self.storage.features,
             *access.features,
             *self._volume_removal(runtime),
+            *self._provisioning(runtime, cluster),
             self.backups.feature,
             *([self.sites.feature] if self.sites else []),
             *self.reports.features,
@@ -142,6 +144,13 @@ class RootServer:
         if trees is None:
             return []
         return [VolumeRemoval(runtime, trees.client, self.namespace.quotas, users).feature]
+
+    def _provisioning(self, runtime: Runtime, cluster: Cluster) -> list[Feature]:
+        if (trees := self.namespace.trees) is None:
+            return []
+        return [
+            Provisioning(runtime, self.namespace, trees.client, self.status, cluster.audit).feature
+        ]
 
     def _sites(
         self, runtime: Runtime, links: Links | None, data: DataPath | None

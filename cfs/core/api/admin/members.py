@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.api.admin.request import Done, Request, Rules
 
 
@@ -27,6 +28,17 @@ class TokenCreate(Request[Token], frozen=True, kw_only=True):
     """The only volume that the client may reach, as a tenant."""
     all_volumes: bool = False
     """Whether a client reaches all volumes. A gateway does, unless `volume` is the default one."""
+
+
+class ProvisionerToken(Request[Token], frozen=True, kw_only=True):
+    """Create a provisioner's reusable token. `token_id` is its certificate's serial number."""
+
+    RULES = Rules("provisioner_token", level=levels.PROVISIONERS, feature="a provisioner")
+
+    name: str
+    volumes: tuple[str, ...] = ()
+    """The volumes for all tokens of this name; by default as before, or the default volume."""
+    valid_s: int | None = None
 
 
 class TokenRevoke(Request[Done], frozen=True, kw_only=True):

@@ -50,7 +50,11 @@ class QuotaShares:
             own = Domain(VOLUME, scope.volume)
             mine = (own,) if quota.is_limited(quota.usage(state, own)) else ()
             return GetLimitsReply(version=self.version, domains=(EVERY_TREE, *mine))
-        domains = [domain for domain, usage in quota.usages(state) if quota.is_limited(usage)]
+        # With Kubernetes there are thousands of trees, which come first.
+        after = Domain(TREE, quota.ALL) if scope.volume == DEFAULT_VOLUME else None
+        domains = [
+            domain for domain, usage in quota.usages(state, after) if quota.is_limited(usage)
+        ]
         if scope.volume == DEFAULT_VOLUME:
             domains = [domain for domain in domains if domain.kind not in (TREE, VOLUME)]
             domains.append(EVERY_TREE)

@@ -77,6 +77,10 @@ class AuditLog:
             actor=message.actor or audit.Actor(),
             arguments=audit.describe(arguments),
         )
+        return await self.begin(action)
+
+    async def begin(self, action: Action) -> Action:
+        """Record that an action starts, and return it with the number for its outcome."""
         return replace(action, request=await self._append(action))
 
     async def record(self, action: Action) -> None:

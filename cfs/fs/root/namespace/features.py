@@ -89,8 +89,8 @@ class Namespace:
             Feature(commands=shard_commands.table, jobs=[self.growth.kind]),
         ]
         self.trees: TreeJobs | None = None
+        self.undo = undo = UndoSnapshots(replica, snapshots)
         if connect is not None:
-            undo = UndoSnapshots(replica, snapshots)
             self.trees = trees = TreeJobs(
                 replica=replica,
                 jobs=jobs,
@@ -107,4 +107,4 @@ class Namespace:
             self.features.append(Feature(commands=volumes.table, handlers=volumes.handlers))
 
     def _read_by(self, snapshot: Snapshot) -> int:
-        return 0 if self.trees is None else self.trees.reads(snapshot)
+        return 0 if self.trees is None else self.trees.reads(snapshot) or self.undo.owner(snapshot)

@@ -29,16 +29,17 @@ from cfs.core.ids import ALL_VOLUMES, ROOT_INO, Ino, shard_of
 from cfs.core.meta import totals
 from cfs.core.meta.visibility import INO_END
 from cfs.core.root import quotas
-from cfs.core.root.quotas import QuotaPhase, QuotaRecord
+from cfs.core.root.quotas import ForgetQuota, QuotaPhase, QuotaRecord
 from cfs.core.root.records import JobState
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.namespace.quotas import Quotas, add_up
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.runner import Jobs
-from cfs.fs.root.runtime.paths import Paths
+from cfs.fs.root.runtime.paths import CONCURRENCY, Paths
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.retry import pages
+from cfs.net.tasks import run_until_error
 
 JOB_POLL_S = 0.1
 TRIES = 3
@@ -105,13 +106,44 @@ class QuotaCommands:
     async def _remove(self, request: admin.QuotaRemove, by: str) -> admin.QuotaJob:
         domain = _domain(request)
         record = quotas.require(self._replica.state, domain)
-        for job in self._jobs.active("quota"):
-            same = job.spec == {"kind": domain.kind, "id": domain.id}
-            if same and record.phase != QuotaPhase.CLEARING:
-                await self._jobs.control(job.number, state="cancelled")
         if record.phase != QuotaPhase.CLEARING:
-            await self._worker.put(record, phase=QuotaPhase.CLEARING)
+            await self._begin_clearing(record)
         return admin.QuotaJob(job=await self._job(domain, by))
+
+    async def _begin_clearing(self, record: QuotaRecord) -> None:
+        if number := self._active_job(record.domain):
+            await self._jobs.control(number, state="cancelled")
+        await self._worker.put(record, phase=QuotaPhase.CLEARING)
+
+    async def limit_tree(
+        self, ino: int, path: str, size: int, inodes: int, *, is_unused: bool = False
+    ) -> None:
+        """Set a directory's hard limits, and return when they are enforced.
+
+        If it `is_unused`, which is empty and unknown to other clients, no job is started and no
+        writer pauses. An existing limit of inodes is not removed.
+        """
+        domain = Domain(TREE, ino)
+        record = quotas.find(self._replica.state, domain)
+        if is_unused and record is None:
+            await self._check_not_nested(ino)
+            new = QuotaRecord(domain=domain, name=path, phase=QuotaPhase.MARKING)
+            record = await self._worker.put(new, bytes_hard=size, inodes_hard=inodes)
+        if is_unused and record and record.bytes_hard == size and not self._active_job(domain):
+            if record.phase != QuotaPhase.ACTIVE:
+                await self._worker.enforce(record, is_unused=True)
+            return
+        limit = None if inodes == UNLIMITED else inodes
+        request = admin.QuotaSet(kind=TREE, id=ino, name=path, bytes=size, inodes=limit)
+        if number := (await self.set(request, "a provisioner")).job:
+            await self._wait(number, path)
+
+    async def forget_tree(self, ino: int) -> None:
+        """Remove the quota, if any, of a tree that is being deleted, without walking the tree."""
+        if (record := quotas.find(self._replica.state, Domain(TREE, ino))) is not None:
+            await self._begin_clearing(record)
+            await self._worker.lift(record.domain)
+            await self._replica.propose(ForgetQuota(domain=record.domain))
 
     async def restore(self, former: int, directory: int, *, anywhere: bool) -> None:
         """Move the quota of a removed directory to the directory that a restore created.
@@ -136,13 +168,13 @@ class QuotaCommands:
             record = await self._worker.put(new, phase=QuotaPhase.MARKING)
             await self._remove(admin.QuotaRemove(kind=TREE, id=old.domain.id), by)
         if record.phase in {QuotaPhase.MARKING, QuotaPhase.LIMITING}:
-            number = await self._job(domain, by)
-            while (job := self._jobs.find(number)).state == JobState.RUNNING:  # noqa: ASYNC110
-                await trio.sleep(JOB_POLL_S)
-            if job.state != JobState.DONE:
-                raise Refused(
-                    f"job {number}, which sets the quota of {record.name}, is {job.state}"
-                )
+            await self._wait(await self._job(domain, by), record.name)
+
+    async def _wait(self, number: int, name: str) -> None:
+        while (job := self._jobs.find(number)).state == JobState.RUNNING:  # noqa: ASYNC110
+            await trio.sleep(JOB_POLL_S)
+        if job.state != JobState.DONE:
+            raise Refused(f"job {number}, which sets the quota of {name}, is {job.state}")
 
     async def restore_above(self, directory: int) -> None:
         """Reapply a deleted directory's quota if it was recreated at or above a given directory."""
@@ -177,34 +209,44 @@ class QuotaCommands:
         return None
 
     async def _job(self, domain: Domain, by: str) -> int:
-        for job in self._jobs.active("quota"):
-            if job.spec == {"kind": domain.kind, "id": domain.id}:
-                return job.number
         spec = {"kind": domain.kind, "id": domain.id}
-        return await self._jobs.start("quota", spec, started_by=by)
+        return self._active_job(domain) or await self._jobs.start("quota", spec, started_by=by)
+
+    def _active_job(self, domain: Domain) -> int:
+        spec = {"kind": domain.kind, "id": domain.id}
+        return next((job.number for job in self._jobs.active("quota") if job.spec == spec), 0)
 
     async def _check_not_nested(self, top: int) -> None:
         """Raise Refused if a new directory quota would contain, or lie within, an existing one."""
-        mine = await self._ancestors(top)
-        for other in quotas.read_all(self._replica.state):
-            if not quotas.is_tree(other):
-                continue
-            if other.domain.id in mine:
-                raise _nested(f"{other.name} above it")
+        parents: dict[int, int] = {}
+        for ino in await self._ancestors(top, parents):
+            if above := quotas.find(self._replica.state, Domain(TREE, ino)):
+                raise _nested(f"{above.name} above it")
+        if not (await self._paths.attributes(top)).size:
+            return
+
+        async def check(other: QuotaRecord) -> None:
             try:
-                theirs = await self._ancestors(other.domain.id)
+                theirs = await self._ancestors(other.domain.id, parents)
             except CfsError:
-                continue  # its directory was removed
+                return  # its directory was removed
             if top in theirs:
                 raise _nested(f"{other.name} in it")
 
-    async def _ancestors(self, ino: int) -> Collection[int]:
+        trees = filter(quotas.is_tree, quotas.read_all(self._replica.state))
+        await run_until_error(check, trees, at_once=CONCURRENCY)
+
+    async def _ancestors(self, ino: int, parents: dict[int, int]) -> Collection[int]:
+        """Return a directory and those above it; `parents` remembers the steps between calls."""
         ancestors = {ino}
         while ino != ROOT_INO:
-            attr = await self._paths.attributes(ino)
-            ino = attr.parent
-            if ino in ancestors or not ino or attr.volume == ALL_VOLUMES:
-                break  # a quota of the root does not cover the volumes
+            if ino not in parents:
+                attr = await self._paths.attributes(ino)
+                # A quota of the root does not cover the volumes.
+                parents[ino] = 0 if attr.volume == ALL_VOLUMES else attr.parent
+            ino = parents[ino]
+            if ino in ancestors or not ino:
+                break
             ancestors.add(ino)
         return ancestors
 

@@ -6,6 +6,10 @@ each shard has a *cap*, which it enforces locally. A shard that needs more asks 
 (`grant_capacity`), which moves caps between shards. Caps are lowered before any is raised, so
 their sum never exceeds the limit. In-flight commands of an earlier root leader are rejected by
 their term.
+
+Clients keep each shard's list of limited domains until its version changes, so every new limit is
+announced with a higher version than all before it. A limit on a directory that no client uses yet
+needs no freeze.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ import trio
 from cfs.core.api.methods import META_INTERNAL, Internal, ReplyT
 from cfs.core.api.quota import UNLIMITED, Domain, QuotaNeed, RequestQuota
 from cfs.core.errors import Refused, Unavailable
-from cfs.core.ids import ShardId, group_of
+from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import queries, totals
 from cfs.core.meta.quota_commands import Cap
@@ -70,6 +74,7 @@ class Quotas:
         self._hold_still = while_frozen
         self._worker = worker
         self._sharing = trio.Lock()
+        self._announcing = trio.Lock()
         self._enforced: dict[Domain, tuple[int, int]] = {}
 
     def excluded(self) -> trio.Lock:
@@ -86,13 +91,24 @@ class Quotas:
 
     # --- enforcement
 
-    async def enforce(self, record: QuotaRecord) -> QuotaRecord:
+    async def enforce(self, record: QuotaRecord, *, is_unused: bool = False) -> QuotaRecord:
         """Start enforcing a quota's limits in all metadata shards.
 
-        The quota must be in the LIMITING phase. Raises Retryable.
+        A tree must be marked, unless it `is_unused`: an empty directory in which no client works
+        yet. Raises Retryable.
         """
+        if is_unused:
+            top = record.domain.id
+            mark = shard_commands.MarkTree(ino=top, project=top, was=0, hash58=0, slot=-1)
+            await self._shards.command(group_of(shard_of(Ino(top))), mark, timeout_s=CALL_TIMEOUT_S)
+        async with self._announcing:
+            record = await self.put(record, phase=QuotaPhase.LIMITING)  # which raises the version
+            await self._announce(record, freeze=not is_unused)
+        return await self.put(record, phase=QuotaPhase.ACTIVE)
+
+    async def _announce(self, record: QuotaRecord, *, freeze: bool) -> None:
         version = get_counters(self._replica.state).quota_version
-        epoch = FREEZE_ID_BASE + version
+        epoch = FREEZE_ID_BASE + version if freeze else 0
         limits = quotas.limits(record, self._now_ms())
 
         async def set_caps() -> None:
@@ -102,14 +118,14 @@ class Quotas:
                 await self._set(record.domain, caps, version=version, epoch=epoch)
 
         try:
-            await self._hold_still(epoch, set_caps)
+            await (self._hold_still(epoch, set_caps) if freeze else set_caps())
         except Refused as error:
             raise Unavailable(str(error)) from error
-        return await self.put(record, phase=QuotaPhase.ACTIVE)
 
     async def lift(self, domain: Domain) -> None:
         """Remove the quota limits of a tree, user or group from all metadata shards."""
-        async with self._sharing:
+        async with self._announcing, self._sharing:
+            self._enforced.pop(domain, None)
             version = get_counters(self._replica.state).quota_version
             cap = Cap(domain=domain, bytes=UNLIMITED, inodes=UNLIMITED)
             await self._set(domain, [cap] * self._count, version=version)

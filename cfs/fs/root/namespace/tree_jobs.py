@@ -245,12 +245,7 @@ class TreeJobs:
                 if quotas is not None and source.project and source.nlink:
                     await quotas.restore_above(spec.parent)
                 await copy.begin(spec.source, spec.parent, spec.name)
-            checkpoint_at = trio.current_time()
-            while await copy.step():
-                if trio.current_time() - checkpoint_at >= CHECKPOINT_S:
-                    await self._checkpoint(files, copy, context)
-                    checkpoint_at = trio.current_time()
-            await self._checkpoint(files, copy, context)
+            await copy_to_the_end(files, copy, context)
             tasks.cancel_scope.cancel()
         if not self._abort_of(job.number):
             await self._undo_snapshots.delete(job.number)
@@ -322,13 +317,6 @@ class TreeJobs:
             context.done = copy.cursor.done.entries
         done = copy.cursor.done
         return done.files + done.directories, guard.kept + done.locked
-
-    @staticmethod
-    async def _checkpoint(files: Files, copy: TreeCopy, context: JobContext) -> None:
-        cursor = msgspec.msgpack.encode(copy.cursor)
-        entries = copy.cursor.done.entries
-        await files.sync()
-        context.advance(max(0, entries - context.done), cursor=cursor)
 
     @asynccontextmanager
     async def _client_in(self, volume: int) -> AsyncIterator[Files]:
@@ -450,6 +438,23 @@ class TreeJobs:
         value = admin.plain(msgspec.structs.replace(job, spec=None))
         # a mount shows the job only to callers that can see this directory
         return root.AdminReply(value=value | {"parent": _spec(self._jobs.find(number).spec).parent})
+
+
+async def copy_to_the_end(files: Files, copy: TreeCopy, context: JobContext) -> None:
+    """Run a job's tree copy that has begun, with checkpoints; the copy is durable on return."""
+    checkpoint_at = trio.current_time()
+    while await copy.step():
+        if trio.current_time() - checkpoint_at >= CHECKPOINT_S:
+            await _checkpoint(files, copy, context)
+            checkpoint_at = trio.current_time()
+    await _checkpoint(files, copy, context)
+
+
+async def _checkpoint(files: Files, copy: TreeCopy, context: JobContext) -> None:
+    cursor = msgspec.msgpack.encode(copy.cursor)
+    entries = copy.cursor.done.entries
+    await files.sync()
+    context.advance(max(0, entries - context.done), cursor=cursor)
 
 
 async def _free_client() -> None:

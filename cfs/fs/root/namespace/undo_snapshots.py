@@ -2,6 +2,7 @@
 
 This *undo snapshot* is a local one with the tag `restore/JOB`. It is deleted when the restore or
 its abort ends. After a cancellation or a crash, the worker in `snapshots` deletes it.
+A job that copies a Kubernetes claim keeps its source in the same way.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import trio
 from cfs.core import levels
 from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import Refused
-from cfs.core.root import commands, snapshots
+from cfs.core.root import commands, jobs, snapshots
 from cfs.fs.root.namespace.snapshots import UNDO_TAG, Snapshots, undo_snapshots
 from cfs.fs.root.runtime.replica import RootReplica
 
@@ -39,13 +40,23 @@ class UndoSnapshots:
         ready = undo_snapshots(self._replica.state)
         return next((one for one in ready if one.schedule == f"{UNDO_TAG}{job}"), None)
 
-    async def take(self, job: int, *, scope: int, path: str, volume: int) -> None:
+    def owner(self, snapshot: Snapshot) -> int:
+        """Return the number of the unfinished job whose undo snapshot this is, or 0."""
+        numbers = (
+            job.number for job in jobs.read_jobs(self._replica.state) if not jobs.is_over(job)
+        )
+        return next((n for n in numbers if snapshot.schedule == f"{UNDO_TAG}{n}"), 0)
+
+    async def take(
+        self, job: int, *, scope: int, path: str, volume: int, stem: str = "before-restore"
+    ) -> None:
         """Take a job's undo snapshot, if the feature level has them. Raises Refused, Retryable."""
         if self._replica.require().level < levels.UNDO_SNAPSHOTS:
             return
         async with self._turn:
             await trio.sleep_until(self._rested_at)
-            began, name, tag = trio.current_time(), self._free_name(job), f"{UNDO_TAG}{job}"
+            began = trio.current_time()
+            name, tag = self._free_name(f"{stem}-{job}"), f"{UNDO_TAG}{job}"
             try:
                 await self._taker.take(
                     name, scope=scope, path=path, schedule=tag, local=True, volume=volume
@@ -63,8 +74,8 @@ class UndoSnapshots:
         if (snapshot := self.of(job)) is not None:
             await self._replica.propose(commands.DeleteSnapshot(epoch=snapshot.epoch))
 
-    def _free_name(self, job: int) -> str:
-        state, stem = self._replica.state, f"before-restore-{job}"
+    def _free_name(self, stem: str) -> str:
+        state = self._replica.state
         records = (*snapshots.read_snapshots(state), *snapshots.read_snapshots(state, local=True))
         taken = {record.snapshot.name for record in records}
         names = (f"{stem}.{number}" if number > 1 else stem for number in count(1))

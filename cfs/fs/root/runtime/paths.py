@@ -93,22 +93,24 @@ class Paths:
         finding an inode's name means reading its entire parent directory.
         """
         paths: dict[int, str] = {}
-        above = {path.rpartition("/")[0]: 0 for path in last_paths.values()}
+        above = {"": int(ROOT_INO)}
 
-        async def enter(path: str) -> None:
-            with suppress(CfsError):
-                above[path] = await self.resolve(path)
+        async def enter(path: str) -> int:
+            if path not in above:
+                parent, _, name = path.rpartition("/")
+                above[path] = await self.resolve(name, top=await enter(parent))
+            return above[path]
 
         async def find(ino: int) -> None:
             path, _, name = last_paths[ino].rpartition("/")
             with suppress(CfsError):
-                if above[path] and name and await self.resolve(name, top=above[path]) == ino:
+                is_plausible = name and path.count("/") < DEPTH_MAX
+                if is_plausible and await self.resolve(name, top=await enter(path)) == ino:
                     plain = last_paths[ino].encode(errors="surrogateescape")
                     paths[ino] = plain.decode(errors="backslashreplace")
                     return
             paths[ino] = await self.path_of(ino)
 
-        await run_all(enter, list(above), at_once=CONCURRENCY)
         await run_all(find, last_paths, at_once=CONCURRENCY)
         return paths
 

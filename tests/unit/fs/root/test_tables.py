@@ -22,6 +22,7 @@ from cfs.fs.bucket.port import Account
 from cfs.fs.root.access import api_tokens, gateways, nfs, s3, smb
 from cfs.fs.root.backups import catalog, checks, restores
 from cfs.fs.root.cluster.maintenance import windows
+from cfs.fs.root.provisioning import grants
 from cfs.fs.root.reports import stored
 from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
@@ -82,6 +83,7 @@ VALUES = {
             machine="c", nodes=(1, 2), gateways=("g",), started_ms=3, until_ms=4, started_by="a"
         )
     ],
+    "provisioners": [grants.Grant(name="k", volumes={"v": 1}, serial=2)],
     "restore": restores.Attempt(fence=2, phase=restores.Phase.FAILED),
     "kept-segments": retained.Kept(generation=2, wanted=True, segments={b"s": 1}, everything=2),
     "reports": stored.Settings(prices=reports.Prices(disk_tb_month=1.5), webhook_url="u"),
@@ -105,6 +107,7 @@ TABLES = {
         checks.CHECKS,
         restores.ATTEMPT,
         retained.KEPT,
+        grants.GRANTS,
         windows.WINDOWS,
         stored.SETTINGS,
         stored.HISTORY,

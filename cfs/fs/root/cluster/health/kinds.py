@@ -107,6 +107,13 @@ CERTIFICATE_ENDING = Kind(
     fact="a node's certificate expires within days and is not being renewed",
     action="check the node's log and restart it",
 )
+PROVISIONER_ENDING = Kind(
+    name="provisioner_ending",
+    severity=WARNING,
+    after_s=HOUR_S,
+    fact="the token of a Kubernetes driver expires within 30 days, or predates a CA rotation",
+    action="create another with cfs node token --role provisioner, and update the Secret",
+)
 
 # --- nodes
 

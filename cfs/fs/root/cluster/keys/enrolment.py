@@ -47,6 +47,8 @@ class EnrolmentCommands:
             raise Malformed(
                 f"{role!r} is not a role: use meta, storage, client, reader, gateway or admin"
             )
+        if role == Role.PROVISIONER:
+            raise Malformed("a provisioner does not join: create its token with a --name")
         if role == Role.SITE:
             levels.require(levels.SITES, self._replica.require().level, "a second site")
         scope = self._scope_of(request)

@@ -1,0 +1,4 @@
+"""The driver's processes on a Kubernetes node.
+
+capability    checks how a volume is to be mounted
+"""
