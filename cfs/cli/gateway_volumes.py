@@ -91,7 +91,8 @@ def claim_all_volumes(directory: Path) -> None:
     if member.role != Role.GATEWAY or home.identity().subject.scope != DEFAULT_SCOPE:
         return
     with suppress(CfsError):  # it is not allowed, or the start reports the same error
-        if call_root(directory, ROOT_MAP, GetMap(have_epoch=0)).map.level >= levels.VOLUMES:
+        cluster = call_root(directory, ROOT_MAP, GetMap(have_epoch=0)).map
+        if cluster is not None and cluster.level >= levels.VOLUMES:
             key = new_key()
             request = RenewCertificate(csr=make_request(key), all_volumes=True)
             home.write_identity(*renewed(member, key, call_root(directory, ROOT_RENEW, request)))

@@ -342,7 +342,7 @@ def test_every_protocol_keeps_to_the_limits_of_a_volume(tenants, tmp_path):
             "SMB write": lambda: tenants.smb("red", f"put {tmp_path}/data paced/smb"),
             "SMB read": lambda: tenants.smb("red", f"get paced/s3 {tmp_path}/back"),
         }
-        # One second can be saved up, and the last request is paid for afterwards.
+        # The last request is paid for afterwards.
         assert not [name for name, action in transfers.items() if seconds(action) < 3]
         tenants.admin("volume", "set", "red", "--bandwidth", "none", "--operations", "5")
         time.sleep(3)

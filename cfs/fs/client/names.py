@@ -77,10 +77,7 @@ class Names:
         """Look up a name in a directory. Raises ENOENT, ENOTDIR, ENAMETOOLONG, EACCES."""
         self.annexes.check_name(name)
         if parent >= SNAPSHOT_BIT or name == SNAPSHOTS:
-            attr = await self._snapshots.lookup(parent, name, caller)
-            if attr.volume == ALL_VOLUMES and not self.client.reaches_volumes:
-                raise FsError(errno.ENOENT)
-            return attr
+            return await self._snapshots.lookup(parent, name, caller)
         if len(name) > NAME_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG)
         if name in DOTS:  # sent when the kernel resolves a file handle, not a path

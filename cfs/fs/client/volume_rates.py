@@ -6,54 +6,24 @@ Servers enforce these limits only for tenants, because a gateway's connections c
 
 from __future__ import annotations
 
-import math
-from collections import Counter
 from collections.abc import Mapping
 
-import trio
-
 from cfs.core.api.volumes import Limits
+from cfs.net.pacer import Pace
 
-BURST_S = 1.0
-"""How much unused allowance a volume can save."""
-RECHECK_S = 1.0
-"""The longest sleep before a waiting request looks whether its limit has changed."""
 WAITING_MAX = 48
 """The most waiting requests of one volume; more than one NFS connection can have in progress."""
 ALL_WAITING_MAX = 256
 """From this many waiting requests on, each volume gets only one more."""
 
 
-class _Rate:
-    """A token bucket that can go into debt, so that one request may exceed the burst."""
-
-    def __init__(self, per_s: int) -> None:
-        self.per_s = per_s
-        self.queue = trio.StrictFIFOLock()
-        self._paid_at = -math.inf
-
-    def delay_s(self) -> float:
-        return self._paid_at - trio.current_time()
-
-    def is_free(self) -> bool:
-        return not self.queue.locked() and self.delay_s() <= 0
-
-    def charge(self, amount: int) -> None:
-        if self.per_s:
-            self._paid_at = max(self._paid_at, trio.current_time() - BURST_S) + amount / self.per_s
-
-    def change(self, per_s: int) -> None:
-        if per_s != self.per_s:
-            self.per_s, self._paid_at = per_s, -math.inf
-
-
 class VolumeRates:
     """The limits of one process, by volume number. A volume without limits costs one lookup."""
 
     def __init__(self) -> None:
-        self._operations: dict[int, _Rate] = {}
-        self._bytes: dict[int, _Rate] = {}
-        self._waiting: Counter[int] = Counter()
+        self._operations: dict[int, Pace] = {}
+        self._bytes: dict[int, Pace] = {}
+        self._waiting = 0
 
     @property
     def limits_operations(self) -> bool:
@@ -76,8 +46,8 @@ class VolumeRates:
 
     def is_congested(self, volume: int) -> bool:
         """Return whether a new request should be refused, to leave room for other volumes."""
-        waiting = self._waiting[volume]
-        return waiting > 0 and (waiting >= WAITING_MAX or self._waiting.total() >= ALL_WAITING_MAX)
+        waiting = sum(of[volume].waiters for of in (self._operations, self._bytes) if volume in of)
+        return waiting >= (1 if self._waiting >= ALL_WAITING_MAX else WAITING_MAX)
 
     def try_operation(self, volume: int) -> bool:
         """Count a request if it needs no waiting."""
@@ -85,7 +55,7 @@ class VolumeRates:
 
     async def operation(self, volume: int) -> None:
         """Count a request, and wait for its turn."""
-        await self._take(self._operations.get(volume), volume, 1)
+        await self._spend(self._operations.get(volume), 1)
 
     def try_transfer(self, volume: int, count: int) -> bool:
         """Count bytes if they need no waiting."""
@@ -93,43 +63,38 @@ class VolumeRates:
 
     async def transfer(self, volume: int, count: int) -> None:
         """Count bytes, and wait for their turn."""
-        await self._take(self._bytes.get(volume), volume, count)
+        await self._spend(self._bytes.get(volume), count)
 
     def may_write(self, volume: int) -> bool:
         """Return whether earlier transfers are paid for. Follow up with `wrote`."""
-        return (rate := self._bytes.get(volume)) is None or rate.delay_s() <= 0
+        return (pace := self._bytes.get(volume)) is None or pace.is_open()
 
     def wrote(self, volume: int, count: int) -> None:
         """Count bytes without waiting."""
-        if (rate := self._bytes.get(volume)) is not None:
-            rate.charge(count)
+        if (pace := self._bytes.get(volume)) is not None:
+            pace.charge(count)
 
-    async def _take(self, rate: _Rate | None, volume: int, amount: int) -> None:
-        if rate is None or _try(rate, amount):
-            return
-        self._waiting[volume] += 1
-        try:
-            async with rate.queue:
-                while (delay_s := rate.delay_s()) > 0:  # noqa: ASYNC110 - it waits for a time
-                    await trio.sleep(min(delay_s, RECHECK_S))
-                rate.charge(amount)
-        finally:
-            self._waiting[volume] -= 1
-            if not self._waiting[volume]:
-                del self._waiting[volume]
+    async def _spend(self, pace: Pace | None, amount: int) -> None:
+        if pace is not None:
+            self._waiting += 1
+            try:
+                await pace.spend(amount, is_urgent=bool)
+            finally:
+                self._waiting -= 1
 
 
-def _try(rate: _Rate | None, amount: int) -> bool:
-    if rate is None:
+def _try(pace: Pace | None, amount: int) -> bool:
+    if pace is None:
         return True
-    if is_free := rate.is_free():
-        rate.charge(amount)
+    if is_free := not pace.waiters and pace.is_open():
+        pace.charge(amount)
     return is_free
 
 
-def _update(rates: dict[int, _Rate], wanted: Mapping[int, int]) -> None:
-    for volume in rates.keys() | {volume for volume, per_s in wanted.items() if per_s}:
-        per_s = wanted.get(volume, 0)
-        rates.setdefault(volume, _Rate(per_s)).change(per_s)
-        if not per_s:
-            del rates[volume]
+def _update(paces: dict[int, Pace], wanted: Mapping[int, int]) -> None:
+    for volume in paces.keys() | {volume for volume, rate in wanted.items() if rate}:
+        pace = paces.setdefault(volume, Pace())
+        pace.set(wanted.get(volume, 0))
+        pace.wake()
+        if not pace.rate:
+            del paces[volume]

@@ -172,7 +172,7 @@ class Gateway:
 
     async def _enter(self, signed: Signed | None, volume: str, bucket: str) -> Namespace:
         """Return a request's namespace; a signed request waits for its volume's limits."""
-        namespace = self._access.namespace(signed and signed.key, volume)
+        namespace = self._access.namespace(None if signed is None else signed.key, volume)
         if signed is None or not namespace.volume:
             return namespace
         if namespace is NOWHERE:

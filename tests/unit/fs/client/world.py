@@ -129,7 +129,7 @@ class Peer:
         self.world = world
         self.name = name
         self.role = Role.CLIENT
-        self.scope = DEFAULT_SCOPE
+        self.scope = world.scope
         self.closed = trio.Event()
         self.hung_up_at = math.inf
         self.files: Files | None = None
@@ -318,6 +318,9 @@ STORES = (11, 12, 13)
 
 
 class World:
+    scope = DEFAULT_SCOPE
+    """The scope of the clients that connect next."""
+
     def __init__(self) -> None:
         self.clock = Clock()
         self.shared = SharedGroup(1)
@@ -423,8 +426,11 @@ class World:
             for watcher in group.watchers:
                 watcher(group)
 
-    async def client(self, name: str, session: int | None = None, **limits: Any) -> Files:
+    async def client(
+        self, name: str, session: int | None = None, role: Role = Role.CLIENT, **limits: Any
+    ) -> Files:
         peer = Peer(self, name)
+        peer.role = role
         files = Files(
             pool=Pool(self, peer),
             view=View(self.map),

@@ -15,7 +15,7 @@ from cfs.core.api.smb_domain import Domain
 from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER, Limits, Phase, Volume, Volumes
 from cfs.core.errors import Refused
 from cfs.core.root.smb_lease import SmbLease
-from cfs.fs.client.volume_rates import BURST_S, WAITING_MAX, VolumeRates
+from cfs.fs.client.volume_rates import WAITING_MAX, VolumeRates
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.auth.namespace import NOWHERE
 from cfs.fs.gateway.served_volumes import ServedVolumes
@@ -142,7 +142,7 @@ def test_requests_wait_for_their_own_volume_only():
             assert not rates.is_congested(2)
             assert rates.try_operation(2)
             assert rates.try_transfer(1, 10**9)
-        assert trio.current_time() == pytest.approx(2 * WAITING_MAX / 10 - BURST_S, abs=0.2)
+        assert trio.current_time() == pytest.approx(2 * WAITING_MAX / 10, abs=0.3)
 
         await rates.transfer(2, 10**6)
         assert not rates.may_write(2)

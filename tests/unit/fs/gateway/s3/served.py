@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import stat
 import threading
 import urllib.error
 import urllib.request
@@ -16,11 +17,15 @@ import trio
 from botocore.config import Config
 from msgspec.structs import replace
 
+from cfs.core.api.cluster import Role
 from cfs.core.api.s3 import Access, Bucket, Key
+from cfs.core.api.volumes import DIRECTORY, WHOLE_CLUSTER, Limits, Phase, Volume, Volumes
+from cfs.core.ids import ALL_VOLUMES, ROOT_INO, first_key_version
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.gateway import Gateway, refuse
 from cfs.fs.gateway.s3.protocol.hosts import Hosts
+from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.net.http import connection
 from cfs.net.http.service import Service
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
@@ -57,7 +62,11 @@ These are the layouts of feature level 1 (`.s3`) and level 4.
 class Served:
     """A running test gateway, plus a second file system client that stands in for a mount."""
 
-    def __init__(self, level: int, table: Access | None = None) -> None:
+    def __init__(
+        self, level: int, table: Access | None = None, volumes: dict[str, Limits] | None = None
+    ) -> None:
+        self._limits = volumes or {}
+        """The limits of the volumes to create, which are numbered from 1."""
         self.level = level
         self._table = table
         self.world: World
@@ -103,7 +112,7 @@ class Served:
         async with open_world() as world, trio.open_nursery() as nursery:
             self.world = world
             world.map = replace(world.map, level=self.level)
-            access = AccessTable(self._access)
+            access = AccessTable(self._access, volumes=await self._make_volumes())
             await nursery.start(access.run)
             self.gateway = gateway = Gateway(
                 files=await world.client("gateway"),
@@ -121,14 +130,45 @@ class Served:
             await self._ended.wait()
             nursery.cancel_scope.cancel()
 
+    async def _make_volumes(self) -> ServedVolumes:
+        """Create the volumes, which hold only small files, and let every client reach them."""
+        if not self._limits:
+            return ServedVolumes()
+        world, mode, inline = self.world, stat.S_IFDIR | 0o755, self.world.data.inline
+        world.map, world.scope = replace(world.map, volume_epoch=1), WHOLE_CLUSTER
+        world.data.inline = lambda at, data, volume=0: replace(
+            inline(at, data), key_version=first_key_version(volume)
+        )
+        maker = await world.client("maker", role=Role.META)
+        top, made = await maker.make_volume_root(ROOT_INO, DIRECTORY, mode, ALL_VOLUMES), []
+        for number, (name, limits) in enumerate(self._limits.items(), 1):
+            root = (await maker.make_volume_root(top.ino, name.encode(), mode, number)).ino
+            made.append(
+                Volume(
+                    number=number,
+                    name=name,
+                    phase=Phase.READY,
+                    created_ms=0,
+                    root=root,
+                    limits=limits,
+                )
+            )
+
+        async def fetch() -> Volumes:
+            return Volumes(epoch=1, volumes=tuple(made))
+
+        return ServedVolumes(fetch)
+
     async def _access(self) -> Access:
         return self._table or Access(keys=(ROOT, ANN, BOB, CYD, GUEST), buckets=BUCKETS)
 
 
 @contextlib.contextmanager
-def serve(level: int = 1, table: Access | None = None) -> Iterator[Served]:
+def serve(
+    level: int = 1, table: Access | None = None, volumes: dict[str, Limits] | None = None
+) -> Iterator[Served]:
     connection.LOG = mock.Mock()  # another thread's lines would land between those of pytest
-    served = Served(level, table)
+    served = Served(level, table, volumes)
     served._thread.start()
     assert served._ready.wait(20)
     yield served
