@@ -290,7 +290,7 @@ def _fork(job: Options, before: Callable[[], None] | None) -> tuple[int, int]:
         os.close(reader)
         faulthandler.enable()
         faulthandler.register(signal.SIGXCPU, chain=True)
-        resource.setrlimit(resource.RLIMIT_CPU, (SEED_S, SEED_S + 10))
+        resource.setrlimit(resource.RLIMIT_CPU, (_limit_s(job), _limit_s(job) + 10))
         if before is not None:
             before()
         report: Any = run_seed(job)
@@ -302,11 +302,16 @@ def _fork(job: Options, before: Callable[[], None] | None) -> tuple[int, int]:
         os._exit(0)
 
 
+def _limit_s(job: Options) -> int:
+    """Return the CPU time after which a run counts as stuck."""
+    return SEED_S + 4 * job.days
+
+
 def _reap(pid: int, job: Options, data: bytes) -> Report:
     _, status = os.waitpid(pid, 0)
     if data:
         return pickle.loads(data)
     why = f"the process ended with status {status}"
     if os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGXCPU:
-        why = f"took more than {SEED_S} s of CPU time"
+        why = f"took more than {_limit_s(job)} s of CPU time"
     return Report(seed=job.seed, violations=[why])
