@@ -44,7 +44,7 @@ from cfs.core.errors import (
     SessionExpired,
     Unavailable,
 )
-from cfs.core.ids import ShardId, serial_start
+from cfs.core.ids import Ino, ShardId, serial_start, shard_of
 from cfs.core.meta import commands, keys, mirror, quota, read, reservations, visibility
 from cfs.core.meta.intents import Phase
 from cfs.core.meta.records import STATE
@@ -61,6 +61,7 @@ from cfs.fs.meta.leases.revocations import Revocations
 from cfs.fs.meta.leases.turns import Turns
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.freezer import Freezer
+from cfs.fs.meta.shard.full_disk import ReserveShares
 from cfs.fs.meta.shard.quota_share import QuotaShares
 from cfs.fs.meta.shard.read_barrier import ReadBarrier
 from cfs.fs.meta.shard.session_sweep import SessionSweep
@@ -185,6 +186,7 @@ class ShardLeader:
         self.unlocked: dict[bytes, trio.Event] = {}
         self.numbers_paid_at: dict[int, float] = {}
         """By volume, the time until which its tenants have used up their rate of inode numbers."""
+        self.reserve_shares = ReserveShares()
         self._session_sweep = SessionSweep()
         self._clock, self._expiry_clock = clock, expiry_clock
         self._level = level
@@ -581,8 +583,9 @@ class ShardLeader:
         for count, held in enumerate(request.held, 1):
             state = self.group.state
             found = visibility.volume_of(state, held.ino)
+            may_appear = found is None and shard_of(Ino(held.ino)) == self.shard
             if found == volume or (
-                found is None and reservations.covers(state, request.session, volume, held.ino)
+                may_appear and reservations.covers(state, request.session, volume, held.ino)
             ):
                 visible.append(held)
             if not count % HELD_AT_ONCE:

@@ -88,6 +88,8 @@ class Mutations:
             if isinstance(op, meta.Acquire) and op.more:
                 await leader.free_soon(session.session, op.more, of_readers=True)
         full = self._is_full(leader.group)
+        if (scope := session.peer.scope).tenant:
+            leader.reserve_shares.charge(scope.volume, request.ops, full=full)
         if request.tentative:
             request = tentative.settle(leader, session, request, full=full)
         results: list[OpResult] = []
