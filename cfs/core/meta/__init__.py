@@ -24,6 +24,7 @@ volumes            keeps inodes and extents within their volume
 visibility         the inodes that exist for a caller of one volume
 reservations       the inode numbers that each session has reserved
 key_floors         the oldest key that each volume accepts
+work               bounds the work of one log entry for volumes
 class_commands     the storage class commands
 classes            the storage classes of inodes
 misplaced          finds data outside the storage class of its files

@@ -68,6 +68,8 @@ class Draft:
         self.ledger = Ledger(kv)
         self.volume: int | None = None
         """`ClientOps.volume` of the operations that are being applied."""
+        self.work = 0
+        """The work that the batch has done for volumes; see `work`."""
         self.now = 0
         if expiry_ns and time_ns - expiry_ns < _AHEAD_NS_MAX < self.state.hlc - time_ns:
             self.state.hlc = time_ns  # a wrong clock left it in the future

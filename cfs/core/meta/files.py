@@ -26,6 +26,7 @@ from cfs.core.meta import (
     reencryption,
     trimming,
     volumes,
+    work,
 )
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.records import INLINE, MARK, Inline, Inode, Mark
@@ -79,8 +80,11 @@ def write_extents(
     end = extents.end_of(tiles)
     difference = 0
     empty = not inode.size and not inode.doomed
+    work.spend(draft, inode.volume, len(tiles))
     for group in _groups(tiles):
         stop = group[-1].offset + group[-1].length
+        if not empty:
+            work.spend_on_range(draft, inode.volume, ino, group[0].offset, stop)
         window = pages.Window([], []) if empty else pages.load(draft, ino, group[0].offset, stop)
         empty = False
         difference += pages.store(draft, ino, window, extents.overlay(window.tiles, group))

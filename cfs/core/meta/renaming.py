@@ -14,7 +14,7 @@ import stat
 from cfs.core.api.meta import Attr, Rename
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
-from cfs.core.meta import access, links, locks, protection, quota
+from cfs.core.meta import access, links, locks, protection, quota, work
 from cfs.core.meta.draft import Draft, cross_shard
 from cfs.core.meta.entries import NAME_BYTES_MAX, RESERVED, find, remove_entry, require, set_entry
 from cfs.core.meta.namespace import check_empty, check_same, exists
@@ -187,7 +187,9 @@ def _check_ancestry(draft: Draft, moved: int, old_parent: int, new_parent: int) 
         if not draft.is_local(ino):
             raise cross_shard(ino)
         locks.check_ino_free(draft, ino)
-        ino = draft.inode(ino).parent
+        ancestor = draft.inode(ino)
+        work.spend(draft, ancestor.volume, 1)
+        ino = ancestor.parent
     raise FsError(errno.ELOOP, f"directory {new_parent} is nested too deeply")
 
 

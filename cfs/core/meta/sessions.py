@@ -43,6 +43,7 @@ from cfs.core.meta import (
     leases,
     receipts,
     reservations,
+    work,
 )
 from cfs.core.meta.commands import (
     ClientOp,
@@ -117,6 +118,7 @@ def _run(draft: Draft, command: ClientOps) -> list[OpResult]:
             applied = max(applied, seq)
             continue
         try:
+            work.check_left(draft)
             result = _apply(draft, command.session, seq, op)
         except Retryable as error:
             draft.rollback()

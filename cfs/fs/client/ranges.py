@@ -6,7 +6,7 @@ earlier writes are committed first, and concurrent writes apply on top.
 
 The shard performs copies within a shard. For a copy from a snapshot or another shard, the client
 commits extents that refer to the same segments; only small inline extents are duplicated. A long
-hole takes one commit, whatever its length.
+hole takes one commit, whatever its length, unless it replaces very many extents in a volume.
 """
 
 from __future__ import annotations
@@ -94,6 +94,11 @@ class Ranges:
             if handle.flags & SYNCED:
                 await self._contents.fsync(fh)
             return
+        await self._commit_hole(handle, mode, offset, stop)
+
+    async def _commit_hole(self, handle: Handle, mode: int, offset: int, stop: int) -> None:
+        """Apply `fallocate` in the shard, in halves while the range has too many extents."""
+        file = handle.file
 
         def operation() -> meta.Commit | None:
             keeps = bool(mode & KEEP_SIZE)
@@ -108,7 +113,14 @@ class Ranges:
                 mtime_ns=self.client.clock.time_ns(),
             )
 
-        await self._change(handle, operation)
+        try:
+            await self._change(handle, operation)
+        except FsError as error:
+            if error.errno != errno.E2BIG or stop - offset < 2:
+                raise
+            middle = (offset + stop) // 2
+            await self._commit_hole(handle, mode, offset, middle)
+            await self._commit_hole(handle, mode, middle, stop)
 
     async def _check_space(self, count: int, storage_class: str) -> None:
         space = self.client.space
@@ -268,11 +280,7 @@ class Ranges:
         count = min(length, found[0].offset + found[0].length - start)
         if count < SHARE_BYTES_MAX:
             return 0
-        hole, clock = Extent(offset=to, length=count), self.client.clock
-        await self._change(
-            handle,
-            lambda: meta.Commit(ino=handle.file.ino, extents=(hole,), mtime_ns=clock.time_ns()),
-        )
+        await self._commit_hole(handle, ZERO_RANGE, to, to + count)
         return count
 
     async def _layout(self, source: File, start: int, length: int) -> meta.LayoutReply:

@@ -23,8 +23,9 @@ from msgspec.structs import replace
 from cfs.core.api import meta
 from cfs.core.api.journal import JournalId, JournalRecord
 from cfs.core.api.methods import METHODS
+from cfs.core.api.root import GetStatus
 from cfs.core.errors import CfsError, SessionExpired, SessionUnknown
-from cfs.core.ids import shard_of
+from cfs.core.ids import shard_of, volume_of_key
 from cfs.core.meta import acl, read
 from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.spreading import SPREAD_XATTR
@@ -33,7 +34,7 @@ from cfs.net.tasks import run_all
 from tests.sim import checks
 from tests.sim.isolation import requests
 from tests.sim.isolation.probes import NEED_AUTHORITY, Watch
-from tests.sim.isolation.scene import BLUE, RED, SHARDS, Rogue, Scene
+from tests.sim.isolation.scene import BLUE, RED, SETTLE_S, SHARDS, Rogue, Scene
 
 CPU_S_MAX = 2.0
 """The CPU time that one round of requests may take, on all nodes and the tenant together."""
@@ -260,6 +261,10 @@ async def fuzz(scene: Scene, seed: int, count: int) -> str:
     await scene.cluster.wait_healthy(60)
     for volume in (BLUE.volume, 0):
         await scene.owners[volume].check_working()
+    await trio.sleep(SETTLE_S)
+    for shard in SHARDS:  # a tenant's chunk must not hold up the packing of the others'
+        inline = read.inline_candidates(scene.state(shard), 1 << 63, 10_000)
+        assert all(volume_of_key(chunk.key_version) == RED.volume for chunk in inline)
     await scene.command("trash_keep", keep_s=0)
     await trio.sleep(2 * trash.POLL_S)
     with trio.fail_after(300):
@@ -268,4 +273,5 @@ async def fuzz(scene: Scene, seed: int, count: int) -> str:
     violations = checks.tree(scene.cluster) + checks.replicas(scene.cluster)
     assert not violations, violations
     scene.check_nodes()
+    print(*(await scene.cluster.operator.call("root.status", GetStatus())).problems, sep="\n")
     return f"seed {seed}: {dict(fuzzer.outcomes)}, applied {dict(sorted(APPLIED.items()))}"

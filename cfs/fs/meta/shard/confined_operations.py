@@ -55,8 +55,6 @@ def check_request(request: meta.Mutate, scope: Scope) -> None:
         return
     if max(len(request.ops), len(request.tentative)) > OPERATIONS_MAX:
         raise Malformed(f"a request has more than {OPERATIONS_MAX} operations: send fewer at once")
-    if request.chained and any(type(op) is meta.CopyRange for op in request.ops):
-        raise Malformed("a range copy cannot be chained: send it in a request of its own")
 
 
 class ConfinedOperations:

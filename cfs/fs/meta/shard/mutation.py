@@ -110,7 +110,7 @@ class Mutations:
             else:
                 stop = start + 1
                 while stop < len(ops) and (
-                    request.chained or not (full or self._starts_entry(leader, ops[stop]))
+                    request.chained or not (full or self._starts_entry(leader, session, ops[stop]))
                 ):
                     stop += 1
                 may_wait = () if request.chained else ops[start:stop]
@@ -129,9 +129,10 @@ class Mutations:
             loaded=leader.spreader.is_loaded(),
         )
 
-    def _starts_entry(self, leader: ShardLeader, op: Any) -> bool:
-        """Return whether an operation cannot join a log entry: it spans shards, or takes long."""
-        return type(op) is meta.CopyRange or self._transactions.spans(leader, op)
+    def _starts_entry(self, leader: ShardLeader, session: Session, op: Any) -> bool:
+        """Return whether an operation spans shards, or a tenant could make that slow to decide."""
+        moves = type(op) is meta.Rename and op.parent != op.new_parent
+        return (moves and session.peer.scope.tenant) or self._transactions.spans(leader, op)
 
     async def _refuse_for_space(
         self, leader: ShardLeader, session: Session, request: meta.Mutate, start: int

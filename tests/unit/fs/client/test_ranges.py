@@ -313,3 +313,23 @@ def test_copying_a_sparse_file_takes_as_many_steps_as_it_has_extents() -> None:
         assert await a.lseek(target, 1 << 41, os.SEEK_DATA) == places[-1]
 
     run(scenario, seeds=1)
+
+
+def test_a_hole_over_too_many_extents_is_punched_in_parts(monkeypatch) -> None:
+    def spend_on_range(_draft, _volume, _ino, start, stop):
+        if stop - start > 300 << 20:
+            raise FsError(errno.E2BIG)
+
+    monkeypatch.setattr("cfs.core.meta.work.spend_on_range", spend_on_range)
+
+    async def scenario(world: World) -> None:
+        files = await world.client("a")
+        fh, _ = await files.create_file(1, b"image", 0o644, os.O_RDWR)
+        offsets = [0, 400 << 20, 900 << 20, 1 << 30]
+        for offset in offsets:
+            await files.write(fh, offset, b"data")
+        await files.fallocate(fh, 3, 2, (1 << 30))
+        found = [bytes(await files.read(fh, offset, 4)) for offset in offsets]
+        assert found == [b"da\0\0", bytes(4), bytes(4), b"\0\0ta"]
+
+    run(scenario)

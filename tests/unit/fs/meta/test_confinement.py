@@ -15,7 +15,7 @@ from cfs.core.api.snapshots import FindNames, GetChanged
 from cfs.core.api.trash import ListTrash
 from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER, Scope
 from cfs.core.errors import FsError, Malformed, Unavailable
-from cfs.core.meta import changed_inodes, commands, keys, ledger, read
+from cfs.core.meta import changed_inodes, commands, keys, ledger, read, work
 from cfs.core.meta.visibility import BLOCK
 from cfs.fs.meta.leases import lock_queue
 from cfs.fs.meta.shard import confined_operations, full_disk, trash, xattrs
@@ -139,6 +139,46 @@ def test_sparse_files_cannot_overflow_the_stored_usage(monkeypatch):
         red, _ = await tenants(world)
         ops = [meta.SetAttr(ino=await red.create(b"%d" % n), size=16 << 40) for n in range(3)]
         assert [r.error and r.error[1] for r in await red.send(*ops)] == [None, None, errno.EDQUOT]
+
+    run(test)
+
+
+def test_reservations_of_quota_cannot_overflow_it_either():
+    async def test(world, *_peers):
+        red, _ = await tenants(world)
+        for number in range(200):
+            ino = await red.create(b"%d" % number, lease=meta.Lease.WRITE)
+            (result,) = await red.send(meta.Charge(ino=ino, size=1, want=(1 << 63) - 1))
+        assert result.error[1] == errno.EDQUOT
+
+    run(test)
+
+
+def test_an_entry_does_only_so_much_work_for_a_volume(monkeypatch):
+    monkeypatch.setattr(work, "SHARED_MAX", 100)
+    monkeypatch.setattr(work, "ALONE_MAX", 400)
+
+    async def test(world, *_peers):
+        red, _ = await tenants(world)
+        ino = await red.create(b"file", lease=meta.Lease.WRITE)
+        byte = {
+            "length": 1,
+            "raw": 1,
+            "chunk_id": bytes(32),
+            "inline": b"x",
+            "key_version": 1 << 16,
+        }
+        extents = [meta.Extent(offset=n, kind=meta.ExtentKind.INLINE, **byte) for n in range(900)]
+        commits = [meta.Commit(ino=ino, extents=tuple(extents[n : n + 300])) for n in (0, 300, 600)]
+        for done in (1, 2, 3):
+            request = meta.Mutate(shard=0, session=red.session, first_seq=9, acked=9, ops=commits)
+            results = (await red.call("meta.mutate", request)).results
+            assert [result.error is None for result in results].count(True) == done
+        holes = [
+            meta.Commit(ino=ino, extents=(meta.Extent(offset=0, length=n),)) for n in (900, 450)
+        ]
+        assert (await red.send(holes[0], first_seq=20))[0].error[1] == errno.E2BIG
+        assert (await red.send(holes[1]))[0].attrs[0].allocated == 450
 
     run(test)
 
