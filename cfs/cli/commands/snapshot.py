@@ -97,7 +97,12 @@ def list_snapshots(
 ) -> None:
     """List the snapshots of one volume, oldest first, and its snapshot schedules."""
     inside = stored_path(_full_path(path, volume))
-    volume, number = _volume_at(directory, inside)
+    try:
+        volume, number = _volume_at(directory, inside)
+    except NotFound:
+        if path is None or not is_mounted(path):
+            raise
+        volume, number = DEFAULT_NAME, DEFAULT_VOLUME  # without volumes, /.volumes is ordinary
     reply: GetSnapshotsReply = call_root(directory, ROOT_SNAPSHOTS, GetSnapshots(volume=number))
     snapshots = [item for item in reply.snapshots if related(item.path, inside)]
     # local and replicated snapshots arrive separately

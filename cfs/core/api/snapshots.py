@@ -76,7 +76,7 @@ class RunStage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     stage: Stage
 
 
-class Snapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class Snapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):
     """A completed, readable snapshot."""
 
     epoch: int

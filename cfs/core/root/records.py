@@ -303,7 +303,7 @@ class SnapshotPhase(enum.IntEnum):
     """The snapshot is hidden from users, but shards still have to drop it."""
 
 
-class Share(msgspec.Struct, frozen=True, array_like=True):
+class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A scheduled snapshot of a volume's directory, in an epoch that other volumes share."""
 
     LEVEL: ClassVar[int] = levels.VOLUMES
@@ -321,7 +321,7 @@ class SnapshotRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     shares: Annotated[tuple[Share, ...], Since(levels.VOLUMES)] = ()
     """The snapshots that the record stands for, if `snapshot` has the volume `ALL_VOLUMES`.
 
-    Its name is then their time stamp, and its schedule is their period.
+    Its name is then their time stamp, and its schedule is their period. They are sorted by volume.
     """
 
 

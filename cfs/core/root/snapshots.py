@@ -19,14 +19,17 @@ epochs from `LOCAL` on. Functions with an argument `local` work on one kind or t
 from __future__ import annotations
 
 import time
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from itertools import zip_longest
+from operator import attrgetter
 from typing import ClassVar, TypeVar
 
 import msgspec
 
 from cfs.core.api.snapshots import LOCAL, Snapshot, is_local
+from cfs.core.api.volumes import Phase
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME
 from cfs.core.kv import Reader, Writer
@@ -64,6 +67,7 @@ PERIODS_S = {"minutely": 60, "hourly": 3600, "daily": 86_400, "weekly": 7 * 86_4
 
 Due = tuple[ScheduleRecord, str]
 """A schedule, and one of its periods."""
+_VOLUME = attrgetter("volume")
 _Placed = TypeVar("_Placed", Snapshot, ScheduleRecord)
 
 
@@ -145,6 +149,9 @@ def with_full_paths(kv: Reader, placed: Collection[_Placed]) -> list[_Placed]:
 def begin(kv: Writer, command: commands.BeginSnapshot) -> int:
     """Record a new snapshot and return its epoch."""
     check_name(command.name)
+    shares = tuple(sorted((s for s in command.shares if _is_ready(kv, s.volume)), key=_VOLUME))
+    if not (shares or _is_ready(kv, command.volume)):
+        raise Refused("the volume of the snapshot does not exist, or is being removed")
     local = isinstance(command, commands.BeginLocalSnapshot)
     existing = read_snapshots(kv, local=local)
     if len(existing) >= SNAPSHOTS_MAX:
@@ -164,7 +171,7 @@ def begin(kv: Writer, command: commands.BeginSnapshot) -> int:
         schedule=command.schedule,
         volume=command.volume,
     )
-    record = SnapshotRecord(snapshot=snapshot, phase=SnapshotPhase.TAKING, shares=command.shares)
+    record = SnapshotRecord(snapshot=snapshot, phase=SnapshotPhase.TAKING, shares=shares)
     names = {(one.volume, one.name) for one in _held(record, ALL_VOLUMES)}
     for other in existing:
         for one in () if other.phase == SnapshotPhase.DELETING else _held(other, command.volume):
@@ -227,6 +234,8 @@ def schedule(kv: Writer, command: commands.SetSchedule) -> int:
     if not command.keep:
         kv.delete(key)
         return 0
+    if (volume := volumes.find(kv, command.volume)) and volume.phase == Phase.REMOVING:
+        raise Refused(f"the volume {volume.name} is being removed; see cfs admin jobs")
     record = ScheduleRecord(
         scope=command.scope, path=command.path, keep=command.keep, volume=command.volume
     )
@@ -340,13 +349,19 @@ def check_name(name: str) -> None:
         )
 
 
+def _is_ready(kv: Reader, number: int) -> bool:
+    volume = volumes.find(kv, number)
+    return number == DEFAULT_VOLUME or (volume is not None and volume.phase == Phase.READY)
+
+
 def _held(record: SnapshotRecord, volume: int) -> Iterator[Snapshot]:
     """Yield the snapshots of a volume that a record stands for."""
     common = record.snapshot
     if common.volume != ALL_VOLUMES and volume in (common.volume, ALL_VOLUMES):
         yield common
     period, local = common.schedule, is_local(common.epoch)
-    for share in record.shares if volume else ():
+    at = bisect_left(record.shares, volume, key=_VOLUME)
+    for share in record.shares if volume == ALL_VOLUMES else record.shares[at : at + 1]:
         if volume in (share.volume, ALL_VOLUMES):
             subdirectory = 0 if share.path == "/" else share.scope
             yield Snapshot(

@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import pytest
 
+from cfs.core.api.volumes import Phase, Volume
 from cfs.core.errors import Refused
 from cfs.core.ids import ALL_VOLUMES
 from cfs.core.root import commands as c
-from cfs.core.root import records, snapshots
+from cfs.core.root import records, snapshots, volumes
 from cfs.core.root.records import Share, SnapshotPhase
 from tests.unit.core.root.test_root_machine import Root
 from tests.unit.core.root.test_snapshots import HOUR_MS, new_cluster
+
+
+def with_volumes(count: int = 100) -> Root:
+    root = new_cluster()
+    for number in range(1, count + 1):
+        volume = Volume(number=number, name=f"v{number}", phase=Phase.READY, created_ms=0)
+        volumes.put(root.kv, volume)
+    return root
 
 
 def plan(volume: int, *, directory: int = 0, **keep: int) -> c.SetSchedule:
@@ -42,7 +51,7 @@ def names(root: Root, volume: int) -> list[str]:
 
 
 def test_names_are_unique_only_within_a_volume() -> None:
-    root = new_cluster()
+    root = with_volumes()
     for volume in (0, 1, 2):
         begin = c.BeginSnapshot(name="a", scope=volume + 1, path="/", now_ms=1, volume=volume)
         root.do(c.SettleSnapshot(epoch=root.do(begin), ready=True))
@@ -55,7 +64,7 @@ def test_names_are_unique_only_within_a_volume() -> None:
 
 
 def test_many_volumes_share_their_epochs_and_keep_their_own_numbers() -> None:
-    root = new_cluster()
+    root = with_volumes()
     for volume in range(1, 41):
         root.do(plan(volume, hourly=1 + volume % 3))
     root.do(plan(3, directory=7, hourly=2))
@@ -69,7 +78,7 @@ def test_many_volumes_share_their_epochs_and_keep_their_own_numbers() -> None:
 
 
 def test_an_epoch_goes_with_its_last_volume() -> None:
-    root = new_cluster()
+    root = with_volumes()
     for volume in (1, 2):
         root.do(plan(volume, hourly=1))
     run_schedules(root, 0)
@@ -80,9 +89,20 @@ def test_an_epoch_goes_with_its_last_volume() -> None:
     assert [r.phase for r in snapshots.read_snapshots(root.kv)] == [SnapshotPhase.DELETING]
 
 
+def test_a_volume_that_is_being_removed_gets_no_new_snapshot_or_schedule() -> None:
+    root = with_volumes()
+    for volume in (1, 2):
+        root.do(plan(volume, hourly=1))
+    volumes.put(root.kv, Volume(number=1, name="v1", phase=Phase.REMOVING, created_ms=0))
+    run_schedules(root, 0)
+    assert (names(root, 1), len(names(root, 2))) == ([], 1)
+    root.refuses(c.BeginSnapshot(name="a", scope=1000, path="/", now_ms=1, volume=1), Refused)
+    root.refuses(plan(1, daily=1), Refused)
+
+
 @pytest.mark.parametrize(("count", "keep"), [(1, {"daily": 101}), (55, {"hourly": 900})])
 def test_schedules_that_cannot_fit_are_refused(count: int, keep: dict[str, int]) -> None:
-    root = new_cluster()
+    root = with_volumes()
     for volume in range(1, count + 1):
         root.do(plan(volume, hourly=900))
     root.refuses(plan(99, **keep), Refused)
@@ -90,7 +110,7 @@ def test_schedules_that_cannot_fit_are_refused(count: int, keep: dict[str, int])
 
 
 def test_golden_bytes_of_a_shared_epoch() -> None:
-    root = new_cluster()
+    root = with_volumes()
     root.do(plan(1, hourly=1))
     run_schedules(root, 0)
     assert records.encode(snapshots.read_snapshots(root.kv)[0]) == (
