@@ -562,6 +562,13 @@ groups:
         annotations:
           summary: "Soft quota limits are not being monitored"
           description: "see the error in cfs status; cfs status shows the details"
+      - alert: CfsVolumeNearlyFull
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="volume_nearly_full"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="volume_nearly_full"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A volume has used 90% of its quota, inodes or raw space"
+          description: "free space in it, or raise its limit with cfs volume set; cfs status shows the details"
       - alert: CfsRestoreUnfinished
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_unfinished"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_unfinished"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1h

@@ -128,6 +128,7 @@ def test_every_panel_has_data(tmp_path):
         stack.callback(a.down)
         start_with_history(a, tmp_path / "clock")
         a.admin("admin", "prices", "set", prices)
+        a.admin("volume", "create", "physics", "--quota", "1G")
         stack.callback(b.down)
         b.follow(a)
         b.query("admin", "top-users")

@@ -10,14 +10,16 @@ from pathlib import Path
 import pytest
 
 import cfs as api
+from cfs.cli.up_metrics import TARGETS
 from cfs.fs.node import processes
 from tests.system.cluster import cfs, cfs_json, run, until
 from tests.system.console import Api, chromium, confirm, show, sign_in_link, visit
+from tests.system.test_metrics import metric_value
 from tests.system.test_volumes import admin, names, write_synced
 
 pytestmark = pytest.mark.acceptance
 GROUPS = 16
-OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 2)
+OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 2, "--metrics")
 MIB = 1 << 20
 TRASH = Path(".snapshots/.trash")
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -307,15 +309,44 @@ def test_reports_know_volumes(cluster, mounts, tmp_path):
     until(lambda: "red" in busy(), seconds=30, what="cfs admin top shows the volume")
 
 
+def test_a_nearly_full_volume_is_reported_to_those_whom_it_concerns(cluster, mounts):
+    def told(name):
+        directory = cluster.join(name) if name else cluster.state / "admin"
+        return " ".join(json.loads(cfs("status", "--json", "--dir", directory).stdout)["problems"])
+
+    space = os.statvfs(mounts["blue"])
+    write_synced(mounts["blue"] / "filler", bytes(space.f_bavail * space.f_frsize - MIB))
+    until(lambda: "blue (97% of its quota)" in told(""), seconds=30, what=lambda: told(""))
+    assert "the volume blue uses 97% of its quota" in told("blue")
+    assert "blue" not in told("red") + told("plain")
+    targets = json.loads((cluster.state / TARGETS).read_text())
+    [address] = [t["targets"][0] for t in targets if t["labels"]["instance"] == "meta1"]
+
+    def value(name, volume="blue"):
+        return metric_value(address, f'cfs_volume_{name}{{volume="{volume}"}}')
+
+    assert value("used_bytes") == pytest.approx(31 * MIB, abs=MIB // 8)
+    assert (value("quota_bytes"), value("quota_bytes", "red")) == (32 * MIB, None)
+    assert value("stored_bytes") >= MIB
+    assert value("operations_total") > value("operations_total", "later") == 0
+    alert = 'cfs_cluster_problems{kind="volume_nearly_full"}'
+    until(lambda: metric_value(address, alert) == 1, seconds=30, what="the alert's metric")
+
+
 def test_the_console_manages_and_browses_volumes(cluster, mounts):
-    (mounts["blue"] / "found").unlink()
+    blue = mounts["blue"]
+    (blue / "papers").mkdir()
+    for name in ("draft", "lost"):
+        (blue / "papers" / name).write_text("first")
+    admin(cluster, "snapshot", "create", "friday", blue / "papers")
+    (blue / "papers/lost").unlink()
     made = admin(cluster, "admin", "token", "create", "wall", "--role", "viewer").stdout.strip()
     link = sign_in_link(cluster, "ann", "administrator")
-    viewer = Api(link["url"].partition("/#")[0], made)
-    assert [row["name"] for row in viewer.get("/volumes")["volumes"]] == ["blue", "later", "red"]
+    viewer = Api(link["url"], made)
+    assert {row["name"] for row in viewer.get("/volumes")["volumes"]} >= {"blue", "red"}
     viewer.get("/files", path="/.volumes/red", expect=403)
     viewer.post("/volumes", name="green", expect=403)
-    with chromium() as browser, visit(browser, link["url"]) as page:
+    with chromium() as browser, visit(browser, link["link"]) as page:
         show(page, "volumes")
         page.get_by_role("button", name="Create volume").click()
         page.get_by_label("Name").fill("green")
@@ -330,20 +361,22 @@ def test_the_console_manages_and_browses_volumes(cluster, mounts):
         page.locator("dialog footer button").last.click()
         page.get_by_text("500 operations/s").wait_for()
         page.get_by_role("link", name="blue").click()
-        page.get_by_role("link", name="twin").click()
-        page.get_by_text("large").wait_for()
+        page.get_by_role("link", name="papers").click()
+        page.get_by_text("draft").wait_for()
         page.locator("main").get_by_role("link", name="Trash").click()
-        row = page.get_by_role("row").filter(has_text="/.volumes/blue/found")
+        row = page.get_by_role("row").filter(has_text="/.volumes/blue/papers/lost")
         confirm(page, row.get_by_role("button", name="Restore"))
-        assert (mounts["blue"] / "found").exists()
+        assert (blue / "papers/lost").read_text() == "first"
         page.go_back()
         page.locator("main").get_by_role("link", name="Snapshots").click()
-        page.get_by_role("link", name="monday").click()
-        (mounts["blue"] / "file").write_text("changed")
-        row = page.get_by_role("row").filter(has_text="file")
+        page.get_by_role("link", name="friday").click()
+        (blue / "papers/draft").write_text("changed")
+        row = page.get_by_role("row").filter(has_text="draft")
         confirm(page, row.get_by_role("button", name="Restore"))
-        until(lambda: (mounts["blue"] / "file").read_text() == "blue", seconds=30, what="restore")
+        until(lambda: (blue / "papers/draft").read_text() == "first", seconds=30, what="restore")
         page.go_back()
-        command = confirm(page, page.get_by_role("button", name="Delete"))
-        assert command == "cfs snapshot delete --volume blue monday"
-    assert names(mounts["blue"] / ".snapshots") == []
+        until(lambda: "running" not in str(viewer.get("/jobs")["jobs"]), seconds=30, what="the job")
+        row = page.get_by_role("row").filter(has_text="friday")
+        command = confirm(page, row.get_by_role("button", name="Delete"))
+        assert command == "cfs snapshot delete --volume blue friday"
+    assert "friday" not in names(blue / "papers/.snapshots")

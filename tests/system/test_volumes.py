@@ -152,6 +152,22 @@ def test_the_users_of_a_volume_do_not_count_for_user_quotas(cluster, mounts):
         os.chown(path, 4242, 4242)
 
 
+def test_a_tenant_restores_from_its_own_snapshots(cluster, mounts):
+    red, default = mounts["red"], mounts["default"]
+    (red / "paper").write_text("first")
+    admin(cluster, "snapshot", "create", "monday", red)
+    admin(cluster, "snapshot", "create", "whole")
+    assert [names(mounts[name] / ".snapshots") for name in ("red", "blue", "default")] == [
+        ["monday"],
+        [],
+        ["whole"],
+    ]
+    assert names(default / ".snapshots/whole") == names(default) != []
+    (red / "paper").write_text("second")
+    cfs("snapshot", "restore", "monday", red / "paper")
+    assert (red / "paper").read_text() == "first"
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [

@@ -138,6 +138,8 @@ def _for_tenant(status: Status) -> Iterator[Text]:
     """Yield what a tenant sees in place of the cluster's totals, problems and workers."""
     usage = f": {size(status.logical_bytes)} in {status.inodes} inodes" if status.inodes else ""
     yield Text(f"volume {one_line(status.volume)}{usage}")
+    for problem in status.problems:
+        yield styled(f"! {one_line(problem)}", "yellow")
     if status.health != "ok":
         yield styled("! the cluster has a problem: ask its administrator", "yellow")
 

@@ -175,8 +175,7 @@ class SnapshotView:
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         """Find a name in a snapshot. Raises ENOENT."""
-        is_hidden = name == DIRECTORY and not self._client.reaches_volumes
-        if is_hidden and identity(parent) == identity(ROOT_INO) and self._router.has_volumes():
+        if self._holds_volumes(parent, name) and not self._client.reaches_volumes:
             raise FsError(errno.ENOENT)
         number = self._names.get((parent, name))
         if number is None:
@@ -198,10 +197,14 @@ class SnapshotView:
         slot = slot_of(number)
         page: list[Listed] = []
         for entry in reply.entries:
+            if self._holds_volumes(number, entry.name):
+                continue
             ino = snapshot_ino(slot, entry.ino)
             self._cache_name(number, entry.name, ino)
             attr = self._cache_attr(slot, entry.attr) if entry.attr else await self.attr(ino)
             page.append(Listed(entry.name, ino, entry.kind, entry.cookie, attr))
+        if reply.entries and not page:  # an empty page would end the listing
+            return await self.listing(number, reply.entries[-1].cookie, limit)
         return page
 
     async def xattr(self, number: int, name: bytes) -> bytes:
@@ -258,6 +261,10 @@ class SnapshotView:
         return live_ino(number, self._site())
 
     # --- internals
+
+    def _holds_volumes(self, parent: int, name: bytes) -> bool:
+        is_named = name == DIRECTORY and identity(parent) == identity(ROOT_INO)
+        return is_named and self._router.has_volumes()
 
     async def _call(
         self, method: Method[_Request, ReplyT], number: int, request: _Request

@@ -7,6 +7,7 @@ nodes       metrics and health of metadata and storage nodes
 clients     metrics and health of mounts and gateways
 cluster     cluster-wide metrics, exported by the root leader
 reports     metrics of the file index, costs and the forecast
+volumes     metrics of each volume
 panels      the contents of the Grafana dashboards
 grafana     renders the dashboards as JSON
 alerts      an alert rule for each kind of problem

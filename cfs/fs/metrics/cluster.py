@@ -18,7 +18,7 @@ from cfs.core.errors import CfsError
 from cfs.core.root.jobs import read_jobs
 from cfs.core.root.records import JobState
 from cfs.core.root.sites import SiteRole
-from cfs.fs.metrics import reports, table
+from cfs.fs.metrics import reports, table, volumes
 from cfs.fs.metrics.page import Page
 from cfs.fs.root.cluster.health.kinds import KINDS
 from cfs.fs.root.cluster.health.replication_lag import Replication
@@ -68,6 +68,7 @@ class ClusterMetrics:
             return
         show_status(page, self._status, self._problems)
         reports.show(page, root_server.reports)
+        volumes.show(page, root_server.namespace)
         states = Counter(job.state for job in read_jobs(root_server.replica.state))
         for state in (JobState.RUNNING, JobState.PAUSED, JobState.FAILED):
             page.put(table.JOBS, states[state], state)

@@ -14,12 +14,16 @@ from itertools import accumulate
 
 import msgspec
 
+from cfs.core.api.volumes import VOLUMES_MAX
 from cfs.fs.metrics.table import TABLE, Metric, Type
 from cfs.net.histogram import BOUNDS_S, Histogram
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 VALUES_MAX = 1000
-"""Maximum number of series per metric; further ones are dropped to limit cardinality."""
+"""Maximum number of series per metric; further ones are dropped to limit cardinality.
+
+A metric of volumes has a series for each.
+"""
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 _BOUNDS = (*map(str, BOUNDS_S), "+Inf")
 
@@ -36,7 +40,7 @@ class Page:
         assert len(labels) == len(metric.labels), f"{metric.name} has the labels {metric.labels}"
         assert isinstance(value, Histogram) == (metric.type == Type.HISTOGRAM), metric.name
         samples = self._samples.setdefault(metric.name, {})
-        if len(samples) < VALUES_MAX:
+        if len(samples) < (VOLUMES_MAX if metric.labels == ("volume",) else VALUES_MAX):
             samples[labels] = value
 
     def text(self) -> str:

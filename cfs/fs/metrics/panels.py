@@ -53,6 +53,11 @@ def _ratio(title: str, part: Metric, whole: tuple[Metric, ...], *by: str) -> Pan
     return _chart(title, part, *by, then=f" / ({total} > 0)")._replace(unit="percentunit")
 
 
+def _highest(panel: Panel) -> Panel:
+    """Keep the ten highest series of a chart."""
+    return panel._replace(query=f"topk(10, {panel.query})")
+
+
 def _latency(title: str, metric: Metric, *by: str) -> tuple[Panel, ...]:
     """Chart a histogram's rate, median and 99th percentile, leaving out idle series."""
     panel, buckets = _chart(title, metric, *by), _sum(metric, *by, "le", suffix="_bucket")
@@ -101,6 +106,14 @@ _INFRASTRUCTURE: Rows = {
         _chart("Raft replicas", table.REPLICAS, "instance", "role", then=" > 0"),
         _chart("Unapplied entries", table.BEHIND, "instance"),
         _chart("Metadata size", table.STATE, "instance"),
+    ),
+    "Volumes (the ten highest)": (
+        _highest(_ratio("Quota used", table.VOLUME_USED, (table.VOLUME_QUOTA,), "volume")),
+        _highest(_chart("Size of the files", table.VOLUME_USED, "volume")),
+        _highest(_chart("Raw space", table.VOLUME_STORED, "volume")),
+        _highest(_chart("Requests of tenants", table.VOLUME_OPERATIONS, "volume")),
+        _highest(_chart("Traffic of tenants", table.VOLUME_TRAFFIC, "volume")),
+        _highest(_chart("Delayed requests", table.VOLUME_THROTTLED, "volume")),
     ),
     "Background work": (
         _chart("Jobs", table.JOBS, "state"),

@@ -688,6 +688,89 @@ BUDGET_LIMIT = Metric(
     exported_by=ExportedBy.LEADER,
     meaning="monthly limit of a budget",
 )
+VOLUME_USED = Metric(
+    name="cfs_volume_used_bytes",
+    type=GAUGE,
+    unit="bytes",
+    labels=("volume",),
+    exported_by=ExportedBy.LEADER,
+    meaning="size of a volume's files, trash and attributes",
+)
+VOLUME_QUOTA = Metric(
+    name="cfs_volume_quota_bytes",
+    type=GAUGE,
+    unit="bytes",
+    labels=("volume",),
+    exported_by=ExportedBy.LEADER,
+    meaning="limit on that size, if the volume has one",
+)
+VOLUME_INODES = Metric(
+    name="cfs_volume_inodes",
+    type=GAUGE,
+    labels=("volume",),
+    exported_by=ExportedBy.LEADER,
+    meaning="files, directories and links in a volume",
+)
+VOLUME_INODES_MAX = Metric(
+    name="cfs_volume_inodes_limit",
+    type=GAUGE,
+    labels=("volume",),
+    exported_by=ExportedBy.LEADER,
+    meaning="limit on that number, if the volume has one",
+)
+VOLUME_STORED = Metric(
+    name="cfs_volume_stored_bytes",
+    type=GAUGE,
+    unit="bytes",
+    labels=("volume",),
+    exported_by=ExportedBy.LEADER,
+    meaning="raw space of a volume on the storage nodes",
+)
+VOLUME_STORED_MAX = Metric(
+    name="cfs_volume_stored_limit_bytes",
+    type=GAUGE,
+    unit="bytes",
+    labels=("volume",),
+    exported_by=ExportedBy.LEADER,
+    meaning="limit on that space, if the volume has one",
+)
+VOLUME_OPERATIONS = Metric(
+    name="cfs_volume_operations_total",
+    type=COUNTER,
+    labels=("volume",),
+    exported_by=ExportedBy.LEADER,
+    meaning="requests of a volume's tenants since the leader's election",
+)
+VOLUME_OPERATIONS_MAX = Metric(
+    name="cfs_volume_operations_limit",
+    type=GAUGE,
+    labels=("volume",),
+    exported_by=ExportedBy.LEADER,
+    meaning="limit on those requests per second, if the volume has one",
+)
+VOLUME_TRAFFIC = Metric(
+    name="cfs_volume_traffic_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    labels=("volume",),
+    exported_by=ExportedBy.LEADER,
+    meaning="traffic of a volume's tenants since the leader's election",
+)
+VOLUME_TRAFFIC_MAX = Metric(
+    name="cfs_volume_traffic_limit_bytes",
+    type=GAUGE,
+    unit="bytes",
+    labels=("volume",),
+    exported_by=ExportedBy.LEADER,
+    meaning="limit on that traffic per second, if the volume has one",
+)
+VOLUME_THROTTLED = Metric(
+    name="cfs_volume_throttled_total",
+    type=COUNTER,
+    labels=("volume",),
+    exported_by=ExportedBy.LEADER,
+    meaning="requests of a volume's tenants that its limits have delayed",
+)
 SITE_ROLE = Metric(
     name="cfs_site_role",
     type=GAUGE,

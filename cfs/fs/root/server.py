@@ -183,6 +183,7 @@ class RootServer:
             avoid_leaders=cluster.avoid_leaders,
             record=cluster.audit.record,
             used=self.namespace.quotas.used,
+            problems_of=self.namespace.volume_watch.problems_of,
         )
         return Feature(commands=service.table, handlers=service.handlers)
 

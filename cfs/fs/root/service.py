@@ -10,7 +10,7 @@ barrier or on proposals.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -59,6 +59,7 @@ from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.cluster.keys import admission, web_names
 from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.certificates import LEAF_VALID_S, WEB_NAMES_MAX, WEB_VALID_S, Subject, subject_of
@@ -112,12 +113,13 @@ class RootService:
         avoid_leaders: Callable[[], tuple[int, ...]] = tuple,
         record: Callable[[audit.Action], Awaitable[None]] | None = None,
         used: Used | None = None,
+        problems_of: Callable[[int], Iterable[Problem]] = lambda _volume: (),
     ) -> None:
         """Build the dispatch table of the cluster-control RPCs.
 
         `repairer` returns the storage node that is repairing a segment, or 0. `session_key` derives
         session numbers, and is sent to new metadata nodes. `record` writes to the audit log. `used`
-        is `Quotas.used`.
+        is `Quotas.used`. `problems_of` returns the problems that a volume's tenants are told.
         """
         self._session_key = session_key
         self._replica = replica
@@ -126,6 +128,7 @@ class RootService:
         self._number = number
         self._audit = record
         self._used = used
+        self._problems_of = problems_of
         self._moving = trio.Lock()
         self._view = view
         self._history = MapHistory(view.map)
@@ -455,7 +458,8 @@ class RootService:
             volume = volumes.find(state, scope.volume)
             name = volume.name if volume else "(removed)" if scope.volume else DEFAULT_NAME
             size, inodes = await self._usage_of(scope.volume, status.health)
-            return audiences.for_tenant(status, name, logical_bytes=size, inodes=inodes)
+            problems = tuple(self._problems_of(scope.volume))
+            return audiences.for_tenant(status, name, problems, logical_bytes=size, inodes=inodes)
         if scope.volume == ALL_VOLUMES or not status.map.volume_epoch:
             return status
         return audiences.for_default_volume(status, self._status_builder.problems)

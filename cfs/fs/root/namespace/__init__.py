@@ -10,6 +10,7 @@ quota_commands     the commands for quotas
 volumes            the commands that create, change and list volumes
 volume_loads       adds up the load and the stored bytes of each volume
 volume_removal     the job that removes a volume
+volume_watch       watches how full the volumes are
 tree_jobs          the jobs that clone and restore directory trees
 tree_admission     confines those jobs to their caller's volume
 undo_snapshots     keeps what a snapshot restore replaces

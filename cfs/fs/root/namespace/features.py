@@ -18,6 +18,7 @@ from cfs.fs.root.namespace.tree_admission import TreeAdmission
 from cfs.fs.root.namespace.tree_jobs import Connect, TreeJobs
 from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
 from cfs.fs.root.namespace.volume_loads import VolumeLoads
+from cfs.fs.root.namespace.volume_watch import VolumeWatch
 from cfs.fs.root.namespace.volumes import VolumeCommands
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
 from cfs.fs.root.runtime.paths import Paths
@@ -72,8 +73,13 @@ class Namespace:
         committed = Paths(view=view, shards=shards, committed=True)
         snapshot_commands = SnapshotCommands(replica, snapshots, runtime.paths)
         self.loads = VolumeLoads(replica, view)
+        self.volume_watch = watch = VolumeWatch(replica, quotas, self.loads)
         self.features = [
-            Feature(handlers=self.loads.handlers),
+            Feature(
+                handlers=self.loads.handlers,
+                workers=[Duty(watch.worker, watch.run)],
+                notes=watch.problems,
+            ),
             Feature(
                 commands=snapshot_commands.table,
                 handlers=snapshot_commands.handlers,

@@ -17,7 +17,7 @@ import trio
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands
-from cfs.fs.client import trash
+from cfs.fs.client import numbers, trash
 from cfs.fs.client.files import Files
 from cfs.fs.client.trash import TRASH
 from cfs.fs.meta.shard.trash import set_retention
@@ -231,3 +231,12 @@ def test_the_age_of_entries_counts_from_the_earlier_clock(
         assert horizon_ns(calls, 1) == now_ns + min(0, error_ns) - 10**9
 
     run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("root", [ROOT_INO, 2, 127 << 47 | 12345])
+def test_each_volume_s_trash_has_an_inode_number_of_its_own(root: int) -> None:
+    ino = trash.trash_ino(root)
+    assert (trash.is_trash(ino), trash.root_of(ino, 0)) == (True, root)
+    assert numbers.inode_of(numbers.reported(ino)) == ino
+    others = root, *(numbers.snapshot_ino(slot, root) for slot in (0, 1, numbers.SLOTS + 1))
+    assert not any(map(trash.is_trash, others))

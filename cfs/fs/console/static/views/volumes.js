@@ -65,8 +65,7 @@ function addClient({ name }) {
 const used = (amount, limit, format) =>
   limit === null ? format(amount) : [`${format(amount)} of ${format(limit)}`, fullness(amount / limit)];
 
-const otherLimits = (volume) => [
-  volume.stored_bytes_max && `${size(volume.stored_bytes_max)} stored`,
+const loadLimits = (volume) => [
   volume.operations_per_s && `${number(volume.operations_per_s)} operations/s`,
   volume.bytes_per_s && `${size(volume.bytes_per_s)}/s`,
 ].filter(Boolean).join(", ") || "–";
@@ -99,7 +98,8 @@ export function render({ status, data, parameters }) {
       Volume: name,
       Used: (volume) => used(volume.bytes, volume.bytes_max, size),
       Inodes: (volume) => used(volume.inodes, volume.inodes_max, number),
-      "Other limits": otherLimits,
+      "Raw space": (volume) => used(volume.stored_bytes, volume.stored_bytes_allowed, size),
+      "Load limits": loadLimits,
       ">Clients": (volume) => number(volume.clients),
       Actions: (volume) => volume.state === "ready" && [writable && setLimits(volume), addClient(volume)],
     }, data.volumes.length ? empty("volumes", "Nothing matches")

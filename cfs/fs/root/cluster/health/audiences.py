@@ -7,7 +7,7 @@ the health and the nodes' states, which it would notice anyway, and its own volu
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -70,8 +70,10 @@ def for_default_volume(status: Status, problems: Iterable[Problem]) -> Status:
     )
 
 
-def for_tenant(status: Status, volume: str, *, logical_bytes: int, inodes: int) -> Status:
-    """Return a status that has only the nodes' states, the health, and one volume's usage."""
+def for_tenant(
+    status: Status, volume: str, problems: Sequence[Problem], *, logical_bytes: int, inodes: int
+) -> Status:
+    """Return a status that has only the nodes' states, the health, and the state of one volume."""
     return Status(
         map=status.map,
         leader=status.leader,
@@ -82,6 +84,8 @@ def for_tenant(status: Status, volume: str, *, logical_bytes: int, inodes: int) 
         health=status.health,
         survives=status.survives,
         meta_survives=status.meta_survives,
+        problems=tuple(map(str, problems)),
+        problem_kinds=tuple(problem.kind.name for problem in problems),
         volume=volume,
     )
 

@@ -537,6 +537,13 @@ QUOTAS_UNWATCHED = Kind(
     fact="soft quota limits are not being monitored",
     action="see the error in cfs status",
 )
+VOLUME_NEARLY_FULL = Kind(
+    name="volume_nearly_full",
+    severity=WARNING,
+    after_s=5 * MINUTE_S,
+    fact="a volume has used 90% of its quota, inodes or raw space",
+    action="free space in it, or raise its limit with cfs volume set",
+)
 RESTORE_UNFINISHED = Kind(
     name="restore_unfinished",
     severity=WARNING,
