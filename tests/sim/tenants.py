@@ -26,7 +26,13 @@ from cfs.core.api.store import FindChunks, GetFragment, PublishChunks, PutFragme
 from cfs.core.api.tier import ReadTiered
 from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER, Scope
 from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused
-from cfs.core.ids import VOLUME_SHIFT, make_segment_id, session_of_segment, shard_of
+from cfs.core.ids import (
+    VOLUME_SHIFT,
+    make_segment_id,
+    session_of_segment,
+    shard_of,
+    volume_of_segment,
+)
 from cfs.core.meta import read
 from cfs.core.meta.chunk_search import ref_of
 from cfs.fs.data.uploader import Run
@@ -312,13 +318,31 @@ async def garbage_does_not_stop_the_workers(scene: Scene) -> None:
         await files.setattr((await files.lookup(files.client.root, b"file")).ino, size=first.length)
         return first.segment
 
+    async def until_stored(is_moved: Callable[[meta.Extent], bool]) -> None:
+        with trio.fail_after(150):
+            while True:
+                extents = await scene.client(BLUE, partial(extents_of, path="/file"))
+                assert volume_of_segment(extents[0].segment) == BLUE.volume
+                if is_moved(extents[0]):
+                    return
+                await trio.sleep(5)
+
     await scene.client(RED, litter)
     old = await scene.client(BLUE, leave_little)
-    with trio.fail_after(150):
-        while (await scene.client(BLUE, partial(extents_of, path="/file")))[0].segment == old:  # noqa: ASYNC110
-            await trio.sleep(10)
-    assert noise(2 * MIB).startswith(await scene.client(BLUE, lambda f: f.read_file("/file")))
+    await until_stored(lambda extent: extent.segment != old)
     assert await scene.cluster.operator.job("scrub", deep=True) == "done"
+    await scene.command("class_create", name="safe", disks="any", profile=[1, 2])
+    for name in ("red", "blue"):
+        await scene.command("class_assign", path=f"/.volumes/{name}", name="safe")
+    await until_stored(lambda extent: extent.parity == 2)
+    await scene.command("class_set", name="safe", profile=[2, 1])
+    await until_stored(lambda extent: extent.parity == 1)
+    await scene.command("tier_add", target={"url": "s3://bucket/a"}, policy={"after_s": 5})
+    last = (await scene.client(BLUE, partial(extents_of, path="/file")))[0].segment
+    await until(
+        lambda: any(key.endswith(last.hex()) for key in scene.cluster.network.s3.objects), 200
+    )
+    assert noise(2 * MIB).startswith(await scene.client(BLUE, lambda f: f.read_file("/file")))
 
 
 # --- rates
