@@ -86,6 +86,7 @@ acceptance: release-tools seaweedfs old-glibc actionlint $(VENV)/clients/.instal
 	@sh packaging/packages.sh test
 	@sh packaging/packages.sh guests
 	@sh packaging/packages.sh acceptance
+	@$(if $(filter kubernetes,$(or $(PARTS),kubernetes)),sh tests/kubernetes/install.sh)
 	$(BIN)/python -m tools.acceptance $(PARTS)
 
 # The systemd units, fstab and upgrades under real systemd, in containers: see tests/README.md.

@@ -35,12 +35,13 @@ PARTS = {
     "packages": "system/arm64 system/image system/old_glibc system/release",
     "system-1": "system/[a-l]*",
     "system-2": "system/*",
+    "kubernetes": "kubernetes/*",
     "guest-gateways": "guests/gateway* guests/smb* guests/rdma",
     "guests": "guests/*",
 }
 """The directories or modules of each part. A module belongs to the first part that matches it."""
 
-AT_FULL_SIZE = ("system", "upgrade", "guests")
+AT_FULL_SIZE = ("system", "upgrade", "guests", "kubernetes")
 """The directories whose every test runs. In the others, `make test` has run the unmarked tests."""
 
 

@@ -471,6 +471,10 @@ cfs serve gateway --dir /var/lib/cfs/gateway --nfs
 cfs serve gateway --dir /var/lib/cfs/gateway --nfs --smb
 # Run the controller of the Kubernetes driver
 cfs serve csi --endpoint unix:///csi/csi.sock --token-file /etc/cfs/token
+# Run the mounts of a Kubernetes node
+cfs serve csi-mounts --token-file /etc/cfs-token/token --state /var/lib/cfs-csi --node-name a
+# Run the plugin of a Kubernetes node
+cfs serve csi-node --endpoint /run/csi.sock --state /var/lib/cfs-csi --node-name a
 # Serve plain HTTP on port 9000
 cfs serve gateway --dir /var/lib/cfs/gateway --s3 0.0.0.0:9000
 # Serve HTTPS with virtual-hosted buckets

@@ -45,6 +45,7 @@ s3_bucket         s3 bucket
 scrub             admin scrub, fsck, findings
 serve             serve meta, storage, gateway
 serve_csi         serve csi
+serve_csi_node    serve csi-node, csi-mounts
 shards            admin shards
 site              site, failover, failback
 site_replication  site pause, resume, throttle

@@ -16,6 +16,7 @@ import typer
 
 from cfs.cli.cache_options import CacheDir, CacheSize
 from cfs.cli.commands.serve_csi import csi
+from cfs.cli.commands.serve_csi_node import csi_mounts, csi_node
 from cfs.cli.metrics_option import Metrics
 from cfs.cli.units import BASE_DIRECTORY
 from cfs.core.api.cluster import Role
@@ -248,6 +249,8 @@ def console(
 
 
 app.command()(csi)
+app.command()(csi_node)
+app.command()(csi_mounts)
 
 
 def _nfs(listen: str, *, portmapper: bool) -> Builder:

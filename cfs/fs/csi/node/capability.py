@@ -18,7 +18,7 @@ GROUP_MAX = (1 << 32) - 2
 
 
 class Use(NamedTuple):
-    """What a capability asks of a mount."""
+    """The properties that a capability requires of a mount."""
 
     flags: frozenset[str]
     group: int | None

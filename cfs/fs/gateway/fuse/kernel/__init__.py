@@ -33,6 +33,7 @@ syncing       lets the native engine serve bursts of small writes and fsyncs
 mountpoint    mounts with mount(2) or fusermount3, and unmounts
 handover      passes a live mount to another process
 keeper        the process that holds the connection, and restarts a dead daemon
+standby       a copy of the keeper's descriptors, held in another container
 revival       the daemon's link to its keeper, and its recovery of a dead daemon's mount
 mount         serves `Files` at a mount point
 """

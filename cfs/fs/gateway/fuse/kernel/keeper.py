@@ -20,6 +20,9 @@ which is why each daemon gets a clone of its own.
 A killed daemon *lingers*, with its descriptors open, while one of its threads waits in a cache
 notification for a lock that such a request holds. On an older kernel the keeper then fails the
 requests one by one, trying the numbers around the last one that the daemon read.
+
+The end of a container kills both processes. With `STANDBY_VARIABLE` set, the keeper therefore
+shares what it holds with processes in other containers; see `standby`.
 """
 
 from __future__ import annotations
@@ -35,9 +38,13 @@ import struct
 import sys
 import time
 
+MODULE = "cfs.cli.main"
 VARIABLE = "CFS_KEEPER"
 """Tells a restarted daemon its socket, /dev/fuse, the recovery log and the time of the crash."""
 HOLD, PAUSE, END = b"hold", b"pause", b"end"
+STANDBY_VARIABLE = "CFS_KEEPER_STANDBY"
+STANDBY_SOCKET = "keeper.sock"
+STANDBYS_MAX = 16
 NOTIFY_ACCESS = "CFS_NOTIFY_ACCESS"
 """Set to `all` by a systemd service that accepts notifications from all of its processes."""
 CRASHES_MAX = 10
@@ -71,6 +78,12 @@ def in_service() -> bool:
     return os.environ.get(NOTIFY_ACCESS) == "all" and bool(os.environ.get("NOTIFY_SOCKET"))
 
 
+def command(link: socket.socket, pid: int, directory: str, mountpoint: str) -> list[str]:
+    """Return the command line of a keeper, which must inherit `link`."""
+    names = (str(link.fileno()), str(pid), MODULE, directory, mountpoint)
+    return [sys.executable, "-I", "-S", __file__, *names]
+
+
 def clone(device: int) -> int:
     """Open another descriptor of a FUSE connection, with its own list of unanswered requests."""
     other = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
@@ -86,6 +99,7 @@ class Connection:
     """A FUSE connection that the keeper holds, as described by a `hold` message."""
 
     def __init__(self, words: list[bytes], descriptors: list[int]) -> None:
+        self.words = words
         self.number, self.can_resend = words[0], words[1] == b"1"
         self.arguments = [os.fsdecode(word) for word in words[2:]]
         self.device, self.anchor, self.log = descriptors
@@ -99,8 +113,51 @@ class Connection:
 
     def close(self) -> None:
         """Close all descriptors."""
-        for descriptor in (self.device, self.anchor, self.log):
+        for descriptor in self.descriptors():
             os.close(descriptor)
+
+    def descriptors(self) -> tuple[int, int, int]:
+        """Return the descriptors in the order of a `hold` message."""
+        return self.device, self.anchor, self.log
+
+
+class Standbys:
+    """The processes that hold a copy of the connection. They connect to the client's directory.
+
+    Each gets the daemon's pid and the words of `hold`, with its descriptors, or else `end`.
+    """
+
+    def __init__(self, directory: str) -> None:
+        self._peers: list[socket.socket] = []
+        self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        os.chdir(directory)  # the address of a socket is limited to 107 bytes
+        hidden = f".{STANDBY_SOCKET}"
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(hidden)  # noqa: PTH108 - pathlib is large
+        self.listener.bind(hidden)
+        os.chmod(hidden, 0o600)  # noqa: PTH101
+        self.listener.listen(STANDBYS_MAX)
+        os.rename(hidden, STANDBY_SOCKET)  # noqa: PTH104
+
+    def accept(self) -> None:
+        """Admit a standby that has connected, in place of the oldest if there are too many."""
+        self._peers.append(self.listener.accept()[0])
+        self._peers[-1].setblocking(False)
+        if len(self._peers) > STANDBYS_MAX:
+            self._peers.pop(0).close()
+
+    def share(self, pid: int, connection: Connection | None) -> None:
+        """Send what the keeper holds now. A standby that does not take it is dropped."""
+        for peer in tuple(self._peers):
+            try:
+                if connection is None:
+                    peer.send(END)
+                else:
+                    message = b"\0".join((b"%d" % pid, *connection.words))
+                    socket.send_fds(peer, [message], connection.descriptors())
+            except OSError:
+                self._peers.remove(peer)
+                peer.close()
 
 
 class Sweep:
@@ -128,8 +185,11 @@ class Sweep:
 class Keeper:
     """Watches one mount's daemon, and starts another whenever it crashes."""
 
-    def __init__(self, link: socket.socket, pid: int, module: str, mountpoint: str) -> None:
+    def __init__(
+        self, link: socket.socket, pid: int, module: str, mountpoint: str, standbys: Standbys | None
+    ) -> None:
         self._link, self._pid, self._module, self._mountpoint = link, pid, module, mountpoint
+        self._standbys = standbys
         self._connection: Connection | None = None
         self._last_message = b""
         self._serving_since: float | None = None
@@ -157,8 +217,13 @@ class Keeper:
                 reason = f"no daemon could be started: {error}"
                 break
         _say(f"{self._mountpoint} is disconnected, because {reason}; mount it again")
+        self._share(None)
         self._abort(self._connection)
         return self._leave(1)
+
+    def _share(self, connection: Connection | None) -> None:
+        if self._standbys is not None:
+            self._standbys.share(self._pid, connection)
 
     def _terminate(self, _number: int, _frame: object) -> None:
         self._terminated = True
@@ -169,19 +234,30 @@ class Keeper:
             starting = self._serving_since is None and self._connection is not None
             self._sweeps = [sweep for sweep in self._sweeps if sweep.step()]
             pause_s = POLL_S if starting or self._sweeps else WATCH_S
-            waiting = select.poll()
-            waiting.register(self._link, select.POLLIN)
-            if waiting.poll(pause_s * 1000):
+            if self._await_message(pause_s):
                 if not self._receive():
                     return ""
             elif _state(self._pid) in {b"", b"Z"}:
-                if not waiting.poll(0):
+                if not self._await_message(0):
                     return ""
             elif self._terminated and not starting and not in_service():
                 sys.exit(0)  # a daemon that goes on starts another keeper
             elif starting and self._connection and (why := self._is_hopeless(self._connection)):
                 os.kill(self._pid, signal.SIGKILL)  # it has accepted no request yet
                 return why
+
+    def _await_message(self, timeout_s: float) -> bool:
+        """Return whether the daemon has sent something; admit a standby that connects meanwhile."""
+        waiting = select.poll()
+        waiting.register(self._link, select.POLLIN)
+        if self._standbys is not None:
+            waiting.register(self._standbys.listener, select.POLLIN)
+        ready = dict(waiting.poll(timeout_s * 1000))
+        if self._standbys is not None and self._standbys.listener.fileno() in ready:
+            self._standbys.accept()
+            if self._connection is not None:
+                self._share(self._connection)
+        return self._link.fileno() in ready
 
     def _receive(self) -> bool:
         """Act on one message; return False if the daemon has closed the socket."""
@@ -197,6 +273,7 @@ class Keeper:
                 os.set_inheritable(descriptor, False)
             self._connection = Connection(words, descriptors)
             self._serving_since = time.monotonic()
+        self._share(self._connection)
         return True
 
     def _is_hopeless(self, connection: Connection) -> str:
@@ -244,6 +321,7 @@ class Keeper:
                 setsid=True,
             )
         self._serving_since = None
+        self._share(connection)
         _name_main_process(self._pid)
 
     def _release_requests(self, connection: Connection) -> None:
@@ -332,11 +410,17 @@ def _say(message: str) -> None:
 
 def main() -> int:
     """Run the keeper with the process's arguments."""
-    descriptor, pid, module, _, mountpoint = sys.argv[1:]
+    descriptor, pid, module, directory, mountpoint = sys.argv[1:]
     link = socket.socket(fileno=int(descriptor))
     link.set_inheritable(False)
+    standbys = None
+    if STANDBY_VARIABLE in os.environ:
+        try:
+            standbys = Standbys(directory)
+        except OSError as error:
+            _say(f"{mountpoint} has no standby: {directory}/{STANDBY_SOCKET}: {error.strerror}")
     os.chdir("/")
-    return Keeper(link, int(pid), module, mountpoint).run()
+    return Keeper(link, int(pid), module, mountpoint, standbys).run()
 
 
 if __name__ == "__main__":

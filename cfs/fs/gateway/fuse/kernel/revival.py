@@ -39,7 +39,6 @@ from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
 from cfs.net.log import LOG
 
-MODULE = "cfs.cli.main"
 CHECK_S = 1.0
 """Interval for checking whether the keeper is alive, and whether a checkpoint is due."""
 UNKNOWN_COUNT = 1 << 62
@@ -72,7 +71,7 @@ class KeeperLink:
     """A mount daemon's connection to its keeper; `arguments` start another such daemon."""
 
     def __init__(self, directory: Path, mountpoint: str, arguments: Sequence[str]) -> None:
-        self._names = (MODULE, str(directory), mountpoint)
+        self._directory = str(directory)
         self._mountpoint = mountpoint
         self._arguments = arguments
         self._link: socket.socket | None = None
@@ -192,8 +191,7 @@ class KeeperLink:
         self._close()
 
     def _command(self, link: socket.socket, pid: int) -> list[str]:
-        program = [sys.executable, "-I", "-S", keeper.__file__]
-        return [*program, str(link.fileno()), str(pid), *self._names]
+        return keeper.command(link, pid, self._directory, self._mountpoint)
 
     def _send_hold(self, device: int, words: Sequence[str]) -> None:
         anchor = keeper.clone(device)
