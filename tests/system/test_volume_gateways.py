@@ -29,6 +29,7 @@ from cfs.core.api.root import GetVolumeKeys
 from cfs.core.api.smb import Poll
 from cfs.fs.gateway.nfs import handles
 from cfs.fs.gateway.smb.links import CLIMB_MAX
+from cfs.fs.trash.calls import TRASH
 from tests.guests.gateways import PORTS, SERVICE, Rig
 from tests.guests.network import SUBNET
 from tests.system import nfs_wire as rpc
@@ -316,9 +317,47 @@ def test_no_name_or_link_leads_from_one_share_into_another_volume(tenants):
     def problems():
         return " ".join(tenants.rig.cluster.status()["problems"])
 
-    until(lambda: "share of volume number 1" in problems(), seconds=30, what=problems)
-    assert "inner" not in json.dumps(tenants.rig.cluster.status())
+    until(lambda: "share of /.volumes/red/inner" in problems(), seconds=30, what=problems)
+    plain = tenants.rig.cluster.cfs("status", "--json", "--dir", tenants.limited.directory)
+    assert "inner" not in plain.stdout
     tenants.admin("smb", "share", "remove", "inner")
+
+
+def test_the_trash_of_a_share_holds_no_file_of_another_volume(tenants):
+    tenants.admin("trash", "keep", "1d")
+    for name, mount in tenants.mounts.items():
+        (mount / f"dropped-by-{name}").write_text(f"the secret of {name}")
+        tenants.rig.cluster.cfs("sync", mount)
+        (mount / f"dropped-by-{name}").unlink()
+    trash = tenants.mounts["red"] / TRASH
+    (entry,) = until(lambda: list(trash.glob("*dropped*")), seconds=60, what="red's trash")
+    listing = tenants.smb("default", f"ls {TRASH}/*; get {TRASH}/{entry.name} -")
+    assert "dropped-by-default" in listing
+    assert "by-blue" not in listing
+    assert "secret of red" not in listing
+    for name in ("default", "red"):
+        with nfs(name) as client:
+            assert errno_of(client.stat, f"/{TRASH}") == errno.ENOENT
+
+
+def test_commands_refuse_what_would_cross_or_break_a_volume(tenants):
+    refusal = tenants.failing("volume", "remove", "blue", "--yes")
+    assert all(f"{kind} " in refusal for kind in ("S3 key", "NFS export", "SMB share"))
+    for words, expected in (
+        (("s3", "key", "create", "--volume", "green"), "no volume 'green'"),
+        (("nfs", "export", "add", "/.volumes", "--to", SUBNET), "holds all volumes"),
+        (("nfs", "export", "add", "/../blue", "--volume", "red", "--to", SUBNET), "'..'"),
+        (("smb", "share", "add", "blue", "/", "--volume", "red"), "another volume"),
+        (
+            ("smb", "share", "add", "new", "/", "--volume", "red", "--allow", "ben"),
+            "another volume",
+        ),
+    ):
+        assert expected in tenants.failing(*words)
+    serve = ("serve", "gateway", "--s3", "127.0.0.1:9001", "--dir", tenants.rig.cluster.join("red"))
+    assert "client of one volume" in tenants.rig.cluster.cfs(*serve, check=False).stderr
+    big = {"Bucket": "photos", "Key": "big", "Body": bytes(65 * MIB)}
+    assert code_of(tenants.s3("blue").put_object, **big) == "QuotaExceeded"
 
 
 def test_every_protocol_keeps_to_the_limits_of_a_volume(tenants, tmp_path):

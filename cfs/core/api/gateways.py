@@ -68,8 +68,6 @@ class ServiceReport(msgspec.Struct, frozen=True, kw_only=True):
     missing: tuple[str, ...] = ()
     """The first `MISSING_MAX` paths of exports or shares that do not lead to a directory."""
     domain: DomainReport | None = None
-    missing_in: tuple[int, ...] = ()
-    """The numbers of the other volumes with such paths, which not every member may read."""
 
 
 class GatewayHeartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -35,15 +35,9 @@ class ServedPaths:
 
     @property
     def missing(self) -> tuple[str, ...]:
-        """The first paths of the default volume that do not lead to a directory."""
-        paths = (path for path, inodes in self.inodes.items() if not inodes)
-        return tuple(sorted(path for path in paths if not self.volumes.get(path)))[:MISSING_MAX]
-
-    @property
-    def missing_in(self) -> tuple[int, ...]:
-        """The first other volumes with such paths."""
-        numbers = {self.volumes.get(path, 0) for path, inodes in self.inodes.items() if not inodes}
-        return tuple(sorted(numbers - {0}))[:MISSING_MAX]
+        """The first paths that do not lead to a directory."""
+        paths = sorted(path for path, inodes in self.inodes.items() if not inodes)
+        return tuple(paths[:MISSING_MAX])
 
     def assign(self, served: Iterable[tuple[str, int]]) -> None:
         """Take the paths with their volumes, and forget all others.

@@ -107,7 +107,6 @@ class NfsService:
             clients=tuple(sorted(filter(self._is_client, self.server.clients))),
             error=self._worker.last_error,
             missing=self._exports.paths.missing,
-            missing_in=self._exports.paths.missing_in,
         )
 
     async def address_gained(self, address: str) -> None:

@@ -136,7 +136,6 @@ class SmbService:
             clients=tuple(sorted({address for address, _ in peers})),
             error=self._worker.last_error or self._start_error or self._forwarder.error,
             missing=self._paths.missing,
-            missing_in=self._paths.missing_in,
             domain=self._samba.winbind.report if self._table.domain else None,
         )
 

@@ -7,24 +7,25 @@ from msgspec.structs import replace
 from cfs.core.api.gateways import Exports
 from cfs.core.api.root import GetVolumeKeysReply
 from cfs.core.api.s3 import Access
+from cfs.core.api.secret_holders import VOLUME_S3_KEYS, VOLUME_SMB_SECRETS
 from cfs.core.api.volumes import Scope
 from cfs.core.kv import Reader
 from cfs.fs.root.access.nfs import EXPORTS
 from cfs.fs.root.access.s3 import ACCESS
 from cfs.fs.root.access.smb import SMB, without_volumes
-from cfs.fs.root.access.volumes import serves_volumes
 from cfs.fs.root.runtime.vault import Vault
 
 
 def disclosed(reply: GetVolumeKeysReply, role: str, scope: Scope) -> GetVolumeKeysReply:
     """Return a reply to `root.keys` with only the parts of its tables that a member may see."""
-    if serves_volumes(role, scope):
+    if reply.smb is not None and not VOLUME_SMB_SECRETS.is_held_by(role, scope):
+        reply = replace(reply, smb=without_volumes(reply.smb))
+    if VOLUME_S3_KEYS.is_held_by(role, scope):
         return reply
     return replace(
         reply,
         access=reply.access and _default_access(reply.access),
         nfs=reply.nfs and _default_exports(reply.nfs),
-        smb=reply.smb and without_volumes(reply.smb),
     )
 
 

@@ -27,12 +27,13 @@ from cfs.core.api.gateways import (
     GatewayStatus,
 )
 from cfs.core.api.methods import ROOT_GATEWAY
+from cfs.core.api.secret_holders import VOLUME_S3_KEYS
 from cfs.core.api.volumes import WHOLE_CLUSTER
 from cfs.core.api.workers import WorkerStatus
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
 from cfs.fs.root.access.nfs import EXPORTS
-from cfs.fs.root.access.volumes import ALLOW_ADVICE, serves_volumes
+from cfs.fs.root.access.volumes import ALLOW_ADVICE
 from cfs.fs.root.cluster.keys import admission, web_names
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
@@ -144,7 +145,7 @@ class Gateways:
         addresses, leases = self._registry.get().addresses, self._leases()
         leases.avoided = self._in_maintenance()
         self._of_all_volumes &= leases.gateways.keys() - {name}
-        if serves_volumes(context.peer.role, context.peer.scope):
+        if VOLUME_S3_KEYS.is_held_by(context.peer.role, context.peer.scope):
             self._of_all_volumes.add(name)
         elif request.eligible and self._lacks_exports(request):
             request = replace(request, eligible=())

@@ -34,14 +34,6 @@ def missing_paths(gateways: Sequence[GatewayStatus]) -> tuple[Problem, ...]:
             f"not a directory: restore it, or run cfs {protocol} {noun} remove"
         )
         problems.append(Problem(kinds.SHARE_UNSERVED, message))
-    hidden = {(s.protocol, n) for g in gateways for s in g.services for n in s.missing_in}
-    for protocol, number in sorted(hidden):
-        noun = "export" if protocol == "nfs" else "share"
-        message = (
-            f"an {protocol.upper()} {noun} of volume number {number} is not served, because its "
-            f"path is not a directory: the gateway's log names it"
-        )
-        problems.append(Problem(kinds.SHARE_UNSERVED, message))
     return tuple(problems)
 
 

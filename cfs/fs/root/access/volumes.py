@@ -1,24 +1,15 @@
-"""The volumes of S3 keys, exports, shares and SMB users, and the members that may learn of them."""
+"""Finds the volume of an S3 key, an export, a share or an SMB user."""
 
 from __future__ import annotations
 
 from cfs.core import levels
-from cfs.core.api.secret_holders import VOLUME_S3_KEYS
-from cfs.core.api.volumes import DEFAULT_NAME, DIRECTORY, Scope
+from cfs.core.api.volumes import DEFAULT_NAME, DIRECTORY
 from cfs.core.errors import Refused
 from cfs.core.ids import DEFAULT_VOLUME
 from cfs.core.kv import Reader
 from cfs.core.root import records, volumes
 
 ALLOW_ADVICE = "run cfs gateway allow-volumes {name}, then restart the gateway"
-
-
-def serves_volumes(role: str, scope: Scope) -> bool:
-    """Return whether a member receives the gateway settings of every volume.
-
-    A client of all volumes does not: it needs none of them to mount.
-    """
-    return VOLUME_S3_KEYS.is_held_by(role, scope)
 
 
 def number_of(state: Reader, name: str) -> int:
