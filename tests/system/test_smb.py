@@ -316,7 +316,7 @@ def test_removing_a_user_ends_only_that_users_sessions(office):
     assert (office.top / "later").is_dir()
     assert "LOGON_FAILURE" in office.client("ls", user="bob")
     users = json.loads(cfs("smb", "user", "list", "--json", *office.admin).stdout)
-    assert users[0] == {"name": "ann", "uid": 4001, "gid": 4001, "groups": []}
+    assert users[0] == {"name": "ann", "uid": 4001, "gid": 4001, "groups": [], "volume": "default"}
 
 
 def test_samba_is_restarted_and_never_outlives_the_gateway(office):

@@ -354,9 +354,11 @@ def test_commands_refuse_what_would_cross_or_break_a_volume(tenants):
         ),
     ):
         assert expected in tenants.failing(*words)
-    serve = ("serve", "gateway", "--s3", "127.0.0.1:9001", "--dir", tenants.rig.cluster.join("red"))
+    tenant = tenants.rig.cluster.join("laptop", options=["--volume", "red"])
+    serve = ("serve", "gateway", "--s3", "127.0.0.1:9001", "--dir", tenant)
     assert "client of one volume" in tenants.rig.cluster.cfs(*serve, check=False).stderr
-    big = {"Bucket": "photos", "Key": "big", "Body": bytes(65 * MIB)}
+    tenants.s3("blue").create_bucket(Bucket="full")
+    big = {"Bucket": "full", "Key": "big", "Body": bytes(65 * MIB)}
     assert code_of(tenants.s3("blue").put_object, **big) == "QuotaExceeded"
 
 
