@@ -7,6 +7,7 @@ risks are printed last.
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 from collections.abc import Iterator
@@ -39,6 +40,9 @@ _FIRST = {
     ),
     Role.ADMIN: (_MEMBERS, "if one of them is a metadata node, run cfs node lost for it too"),
     Role.META: ("cfs node remove {name}", _MEMBERS),
+    Role.PROVISIONER: (
+        "put a new token into the Secret: cfs node token --role provisioner --name {name}",
+    ),
 }
 _ALL, _REMOVED = "*", "(removed)"
 """How the list of certificates shows a member of all volumes, and one whose volume is gone."""
@@ -88,11 +92,14 @@ def lost(
             "recover-admin"
         )
     done, reach = [], _reach_of(directory, name, member_role)
-    for step in _steps(directory, name, member_role, reach):
+    remains = advice(name, member_role, reach)
+    steps = _steps(directory, name, member_role, reach)
+    if member_role == Role.PROVISIONER:
+        steps = itertools.chain(steps, _revoke_nodes(directory, name, remains))
+    for step in steps:
         done.append(step)
         if not as_json:
             typer.echo(f"done: {step}")
-    remains = advice(name, member_role, reach)
     remains += [
         f"the same machine has {role} {other}, which still has access: cfs node lost {other}"
         for role, other in _others(directory, name)
@@ -106,14 +113,18 @@ def lost(
 
 
 def _others(directory: Path, name: str) -> list[tuple[str, str]]:
-    """Return the role and name of other cluster members that joined from the same machine."""
-    machine = _SUFFIX.sub("", name)
+    """Return the role and name of other cluster members that joined from the same machine.
+
+    A Kubernetes node, `PROVISIONER/NODE/VOLUME`, also has its provisioner's token.
+    """
+    machine, provisioner = _SUFFIX.sub("", name), (Role.PROVISIONER, name.partition("/")[0])
     certificates = call_admin(directory, admin.CertificateList()).certificates
     return sorted(
         {
             (row.role, row.name)
             for row in certificates
-            if _SUFFIX.sub("", row.name) == machine and row.name != name and not row.revoked
+            if _SUFFIX.sub("", row.name) == machine or (row.role, row.name) == provisioner
+            if row.name != name and not row.revoked
         }
     )
 
@@ -130,15 +141,32 @@ def _reach_of(directory: Path, name: str, role: Role) -> Reach:
     return Reach(DEFAULT_SCOPE, DEFAULT_NAME if fetch(directory).map.volume_epoch else "")
 
 
-def _steps(directory: Path, name: str, role: Role, reach: Reach) -> Iterator[str]:
+def _revoke(directory: Path, name: str, role: Role) -> int:
     revoked = 0
     for _ in range(ROUNDS_MAX):
         now = call_admin(directory, admin.Revoke(name=name, role=role)).revoked
         revoked += now
         if not now:
-            break
-    else:
-        raise Refused(f"{role} {name} keeps renewing its certificate; run this command again")
+            return revoked
+    raise Refused(f"{role} {name} keeps renewing its certificate; run this command again")
+
+
+def _revoke_nodes(directory: Path, provisioner: str, remains: list[str]) -> Iterator[str]:
+    """Revoke the members that a revoked provisioner has enrolled, and add to what remains."""
+    certificates = call_admin(directory, admin.CertificateList()).certificates
+    nodes = [row for row in certificates if row.name.startswith(f"{provisioner}/")]
+    names = {row.name for row in nodes if row.role == Role.CLIENT and not row.revoked}
+    for name in sorted(names):
+        _revoke(directory, name, Role.CLIENT)
+    yield f"{len(names)} members that it has enrolled are revoked, so their mounts have stopped"
+    for volume in sorted({row.volume for row in nodes} - {"", _ALL, _REMOVED}):
+        rotated = call_admin(directory, admin.KeyRotate(volume=volume))
+        remains.append(VOLUME_KEYS.remedy.format(volume=f" --volume {volume}"))
+        yield f"{describe_rotation(rotated, volume)} encrypts all new data"
+
+
+def _steps(directory: Path, name: str, role: Role, reach: Reach) -> Iterator[str]:
+    revoked = _revoke(directory, name, role)
     yield f"{revoked} certificates of {role} {name} are revoked permanently"
     if role in _MAKES_MEMBERS:
         open_tokens = _unused(directory)  # expired ones too: the local clock may be wrong
