@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import errno
 import functools
+import itertools
 import random
 import time
 from collections.abc import Awaitable, Callable
@@ -203,6 +204,23 @@ async def leader_dies(scene: Kubernetes, every: int = 7, start: int = 0) -> None
     await cluster.wait_healthy(120)
 
 
+async def controller_dies(scene: Kubernetes, step_ms: int = 3) -> None:
+    """Each call of that life cycle is abandoned again and again, each time a little later."""
+    call, abandoned = scene.call, [0]
+
+    async def impatient(method: Any, request: Any) -> Any:
+        for attempt in itertools.count(1):
+            with trio.move_on_after(attempt * step_ms / 1000):
+                return await call(method, request)
+            abandoned[0] += 1
+        raise AssertionError
+
+    with patch.object(scene, "call", impatient):
+        await life_cycle(scene)
+    assert abandoned[0] > 10, abandoned
+    print(f"{abandoned[0]} calls were abandoned")
+
+
 async def races(scene: Kubernetes) -> None:
     """Creations, copies and deletions of a few names race; a copy is complete or absent."""
     rng, volume = random.Random(1), await scene.create("source")
@@ -358,6 +376,7 @@ SCENARIOS = {
     for scenario in (
         life_cycle,
         leader_dies,
+        controller_dies,
         races,
         slow_copies,
         source_deleted,

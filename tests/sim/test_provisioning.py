@@ -20,7 +20,14 @@ def test_copies_are_complete_or_absent() -> None:
 @pytest.mark.acceptance
 @pytest.mark.parametrize(
     "name",
-    ["races", "protected_files", "many:300", *(f"leader_dies:7:{start}" for start in range(7))],
+    [
+        "races",
+        "protected_files",
+        "many:300",
+        "controller_dies:1",
+        "controller_dies:3",
+        *(f"leader_dies:7:{start}" for start in range(7)),
+    ],
 )
 def test_claims_survive_races_and_failures(name: str) -> None:
     simulate(name)

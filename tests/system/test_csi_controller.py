@@ -21,6 +21,7 @@ from cfs.fs.csi.link import Link
 from cfs.net.grpc.status import Code, RpcError
 from tests.grpc_client import Client
 from tests.system.cluster import cfs, until
+from tests.system.conftest import running
 
 GROUPS = 16
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 2)
@@ -243,6 +244,41 @@ def test_a_node_mounts_one_volume_and_a_new_enrolment_revokes_the_last(cluster, 
         assert described(files_of(mount, clone)) == described(files_of(mount, volume))
         assert [path.name for path in mount.iterdir()] == ["kubernetes"]
         assert fill(files_of(mount, volume) / "big") <= 4 * MIB
+
+
+@pytest.fixture
+def classed(tmp_path):
+    """A cluster with the storage class `fast`, and a client of its controller."""
+    options = ("--meta", 1, "--storage", 2, "--profile", "1+1", "--shards", 2, "--groups", GROUPS)
+    with running(tmp_path / "classed", *options) as cluster:
+        admin(cluster, "class", "create", "fast", "--disks", "any", "--profile", "1+1")
+        with controller(new_token(cluster, "k8s")) as socket, Client(socket) as csi:
+            yield cluster, csi
+
+
+@pytest.mark.acceptance
+def test_a_storage_class_chooses_the_class_and_limits_the_inodes(classed):
+    cluster, csi = classed
+    volume = create(csi, "pvc-fast", storageClass="fast", maxInodes="2")
+    file = files_of(cluster.mount, volume) / "file"
+    with file.open("wb") as output:
+        output.write(os.urandom(MIB))
+        os.fsync(output.fileno())
+    segments = json.loads(admin(cluster, "explain", file, "--json").stdout)["segments"]
+    assert {segment["storage_class"] for segment in segments} == {"fast"}
+    with pytest.raises(OSError, match="quota"):
+        file.with_name("another").touch()
+    assert "limit of 2 inodes" in condition(csi, volume).message
+    assert csi.call(methods.GET_CAPACITY, parameters={"storageClass": "fast"}).available_capacity
+
+    admin(cluster, "quota", "remove", file.parent)
+    assert "not enforced" in condition(csi, volume).message
+    csi.call(
+        methods.CONTROLLER_EXPAND_VOLUME,
+        volume_id=volume.volume_id,
+        capacity_range=m.CapacityRange(5 * MIB),
+    )
+    assert 4 * MIB < fill(file) <= 5 * MIB
 
 
 @pytest.mark.acceptance

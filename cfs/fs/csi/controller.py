@@ -227,8 +227,8 @@ class Controller:
         parsed = ids.parse_volume(text)
         if not parsed.key:
             raise Malformed(
-                f"{text} is a static volume, which the controller cannot reach: use cfs quota, "
-                "cfs snapshot or cfs clone, and the reclaim policy Retain"
+                f"{text} is a static volume, which the controller cannot reach: use the reclaim "
+                "policy Retain, and manage its directory on a mount"
             )
         self._check_own(text, parsed.provisioner)
         return Name(parsed.volume, Kind.CLAIM, parsed.key)

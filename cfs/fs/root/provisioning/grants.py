@@ -162,7 +162,9 @@ class Grants:
         async with self._stored.locked() as grants:  # the lock also keeps the CA unchanged
             others = [grant for grant in grants if grant.name != name]
             if len(others) >= PROVISIONERS_MAX:
-                raise Refused(f"the limit of {len(others)} provisioners is reached: reuse a name")
+                others = self._with_valid_tokens(others)
+            if len(others) >= PROVISIONERS_MAX:
+                raise Refused(f"the limit of {len(others)} provisioners is reached: revoke some")
             kept = [grant.volumes for grant in grants if grant.name == name and not request.volumes]
             allowed = kept[0] if kept else self._numbers(name, request.volumes or (DEFAULT_NAME,))
             key = new_key()
@@ -178,6 +180,15 @@ class Grants:
         return admin.Token(
             token=token.encode(), token_id=f"{serial:x}", expires_ms=token.expires_s * 1000
         )
+
+    def _with_valid_tokens(self, grants: list[Grant]) -> list[Grant]:
+        now_ms = self._replica.earliest_ms()
+        names = {
+            c.name
+            for c in admission.certificates(self._replica.state)
+            if c.role == Role.PROVISIONER and not c.revoked and c.expires_ms > now_ms
+        }
+        return [grant for grant in grants if grant.name in names]
 
     def _numbers(self, provisioner: str, names: tuple[str, ...]) -> dict[str, int]:
         if len(names) > VOLUMES_MAX:

@@ -62,21 +62,22 @@ class Entry(NamedTuple):
         )
 
 
-def decode(value: bytes) -> Record:
-    """Decode a record. Raises Newer, or one of `UNREADABLE`."""
-    return read_json(value, Record, _FORMAT)
+def decode(value: bytes, owner: str = "a claim") -> Record:
+    """Decode a record. Raises Newer, or Refused if it is damaged."""
+    try:
+        return read_json(value, Record, _FORMAT)
+    except UNREADABLE as error:
+        raise Refused(
+            f"{owner} has a damaged record ({error}): restore the attribute {XATTR.decode()} of "
+            "its directory"
+        ) from None
 
 
 async def read(files: Files, name: Name, ino: int) -> Entry | None:
     """Return the entry that a directory holds, or None. Raises Refused for a damaged record."""
     try:
         value = await files.find_xattr(ino, XATTR)
-        return None if value is None else Entry(name, ino, decode(value))
-    except UNREADABLE as error:
-        raise Refused(
-            f"{name} has a damaged record ({error}): restore the attribute {XATTR.decode()} of "
-            "its directory"
-        ) from None
+        return None if value is None else Entry(name, ino, decode(value, str(name)))
     except FsError as error:
         if error.errno != errno.ENOENT:
             raise

@@ -239,3 +239,26 @@ def test_a_soft_limit_holds_though_a_shard_was_silent_when_its_grace_ended(answe
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+def test_quotas_that_are_set_together_are_announced_under_different_versions():
+    """A client fetches the limited domains again only when the version has risen."""
+
+    async def main() -> None:
+        site, versions = Site(), []
+        command = site.shards.command
+
+        async def watched(group: int, caps: Any, *, timeout_s: float) -> Any:
+            if group == 1 and caps.version:
+                versions.append(caps.version)
+            return await command(group, caps, timeout_s=timeout_s)
+
+        site.shards.command = watched
+        new = QuotaRecord(domain=ALICE, name="", phase=QuotaPhase.LIMITING, bytes_hard=LIMIT)
+        records = [await site.worker.put(new, domain=Domain(USER, uid)) for uid in range(3)]
+        async with trio.open_nursery() as nursery:
+            for record in records:
+                nursery.start_soon(site.worker.enforce, record)
+        assert versions[0] < versions[1] < versions[2]
+
+    trio.run(main)
