@@ -76,6 +76,8 @@ class Quotas:
         self._sharing = trio.Lock()
         self._announcing = trio.Lock()
         self._enforced: dict[Domain, tuple[int, int]] = {}
+        self._idle_at = -1
+        """The log index at which no quota had a soft limit. Each volume may have a quota."""
 
     def excluded(self) -> trio.Lock:
         """Return the lock under which shares are moved between shards."""
@@ -208,15 +210,20 @@ class Quotas:
     async def run(self) -> None:
         """Monitor soft limits until cancelled."""
         self._enforced.clear()
+        self._idle_at = -1
         await run_periodically(
             self._check_soft_limits, POLL_S, worker=self._worker, failure_event="quotas_failed"
         )
 
     async def _check_soft_limits(self) -> None:
+        applied = self._replica.require().applied
+        if applied == self._idle_at:
+            return
         active = [r for r in quotas.read_all(self._replica.state) if r.phase == QuotaPhase.ACTIVE]
         self._worker.state = "watching" if active else "idle"
         soft = [r for r in active if (r.bytes_soft, r.inodes_soft) != (UNLIMITED, UNLIMITED)]
         if not soft:
+            self._idle_at = applied
             return
         used = await self.used([r.domain for r in soft])
         now_ms = self._now_ms()

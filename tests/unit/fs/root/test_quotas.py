@@ -35,12 +35,14 @@ class Replica:
     def __init__(self) -> None:
         self.state = MemoryStore()
         self.term = 3
+        self.applied = 0
 
     def require(self) -> Replica:
         return self
 
     async def propose(self, command: Any) -> int:
         await trio.lowlevel.checkpoint()
+        self.applied += 1
         if isinstance(command, quotas.PutQuota):
             return quotas.put(self.state, command)
         if isinstance(command, quotas.RaiseTerm):
