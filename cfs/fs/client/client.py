@@ -84,6 +84,7 @@ class Client:
     io_errors = 0
     """The requests of programs that the mount has failed with EIO or ETIMEDOUT."""
     recalls_received = 0
+    nursery: trio.Nursery | None = None
     root: int = ROOT_INO
     """The directory at which paths start: the root of this client's volume."""
     volume_name = DEFAULT_NAME
@@ -120,10 +121,6 @@ class Client:
         self.leases = Leases(self.inodes, self.session, self.fences, self.limits)
         self.leases.let_go = self._prepare_release
         self.buffer = Buffer(self.limits.dirty)
-        self.receive_buffer = ReceiveBuffer(
-            request_bytes=self.limits.write,
-            bytes_max=self.limits.dirty + self.limits.receive_spare,
-        )
         self.space = Space(self.router, self.buffer, self.limits, uploader.spare)
         self.volume_space = VolumeSpace(self.router, lambda: self.ownership.unclean)
         self.cache = Cache(
@@ -167,7 +164,6 @@ class Client:
         self.locks = LockTable(
             session=self.session, fences=self.fences, ownership=self.ownership, limits=self.limits
         )
-        self.nursery: trio.Nursery | None = None
         self.on_expired: list[Callable[[int], None]] = []
         """Callbacks for each shard in which the session, with its leases and locks, expires."""
         self._ended = trio.Event()
@@ -176,6 +172,12 @@ class Client:
     def turns(self) -> Turns:
         """The client's turns on the inodes that it shares with others."""
         return self.session.turns
+
+    @functools.cached_property
+    def receive_buffer(self) -> ReceiveBuffer:
+        """The memory into which gateways receive writes."""
+        bytes_max = self.limits.dirty + self.limits.receive_spare
+        return ReceiveBuffer(request_bytes=self.limits.write, bytes_max=bytes_max)
 
     @functools.cached_property
     def recovery_log(self) -> RecoveryLog:

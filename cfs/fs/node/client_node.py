@@ -232,11 +232,7 @@ async def connect(
             dirty=section.dirty_bytes, flush_age_s=section.flush_s / 2, delegate=delegate
         ),
     )
-    # Calling a method that the role may not use closes the connection.
-    files.client.access_times.enabled = process.member.role in META_ACCESSED.callers
-    files.client.volume_space.enabled = process.member.role != Role.META
-    files.client.root, files.client.volume_name = keys.root, keys.name
-    files.client.reaches_volumes = keys.all_volumes and not exclusive
+    _apply_identity(files, process.member.role, keys, exclusive=exclusive)
     nursery.start_soon(keys.follow, uploader, fetcher)
     register(files)
     handed = await adopt() if adopt is not None else None
@@ -244,6 +240,16 @@ async def connect(
     await files.start(nursery, session=own)
     await _enter(files, nursery, handed, exclusive=exclusive, beside=beside)
     return files
+
+
+def _apply_identity(files: Files, role: str, keys: VolumeKeys, *, exclusive: bool) -> None:
+    """Tell a client what its role and scope allow."""
+    client = files.client
+    # Calling a method that the role may not use closes the connection.
+    client.access_times.enabled = role in META_ACCESSED.callers
+    client.volume_space.enabled = role != Role.META
+    client.root, client.volume_name = keys.root, keys.name
+    client.reaches_volumes = keys.all_volumes and not exclusive
 
 
 async def _follow_limits(process: Process, nursery: trio.Nursery, volume: int) -> None:

@@ -103,8 +103,11 @@ class StorageNode:
             hold_epoch=process.view.hold,
             tier=self.tier,
         )
+        self._heartbeat = self._heartbeat_sender()
 
-        self._heartbeat = HeartbeatSender(
+    def _heartbeat_sender(self) -> HeartbeatSender:
+        process = self.process
+        return HeartbeatSender(
             node_id=process.member.node_id,
             view=process.view,
             leader=process.leader,
