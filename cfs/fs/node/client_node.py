@@ -243,7 +243,7 @@ async def connect(
 
 
 def _apply_identity(files: Files, role: str, keys: VolumeKeys, *, exclusive: bool) -> None:
-    """Tell a client what its role and scope allow."""
+    """Configure a client for its role and scope."""
     client = files.client
     # Calling a method that the role may not use closes the connection.
     client.access_times.enabled = role in META_ACCESSED.callers

@@ -41,7 +41,7 @@ class _Room:
 
     free: float = math.inf
     left: float = 0.0
-    """What this client may still accept."""
+    """The bytes that this client may still accept."""
     seen_at: float = -math.inf
     valid_until: float = -math.inf
     flushed: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=STORED_MAX))
