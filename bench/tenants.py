@@ -3,6 +3,7 @@
 It starts a cluster of its own, and needs root and an otherwise idle machine. One tenant measures
 its latency alone, beside a busy tenant with limits, and beside the same one without. The CPU time
 of the idle nodes is measured without volumes, and with many that each have limits and a file.
+The rotation of their keys is timed too.
 The exit status is 1 if a median latency beside the limited tenant is over twice the idle one.
 """
 
@@ -227,6 +228,13 @@ def measure_idle(cluster, args):
     print(f"idle nodes with {args.volumes} volumes: {cores:.3f} cores", flush=True)
 
 
+def measure_keys(cluster):
+    for words in (("rotate",), ("rotate", "--reseal"), ("replace-master",)):
+        began = time.monotonic()
+        run(*CFS, "key", *words, "--dir", cluster.state / "admin", timeout_s=1800)
+        print(f"cfs key {' '.join(words)} took {time.monotonic() - began:.1f} s", flush=True)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=12, help="the length of a measurement")
@@ -240,6 +248,7 @@ def main():
     base = Path(tempfile.mkdtemp(prefix="cfs-tenants-", dir=args.directory))
     with Cluster(base).running(args.up.split()) as cluster:
         measure_idle(cluster, args)
+        measure_keys(cluster)
         ratio = measure_latency(cluster, args)
     shutil.rmtree(base)
     return int(ratio > 2)

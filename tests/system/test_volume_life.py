@@ -7,6 +7,7 @@ import signal
 import pytest
 
 from tests.system.cluster import Cluster, cfs, run, until
+from tests.system.nodes import stop
 
 SMALL = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 2, "--groups", 16)
 DATA = {"small": b"some words", "dir/large": bytes(range(251)) * 4000}
@@ -104,12 +105,20 @@ def test_a_whole_restore_brings_back_volumes_and_a_path_changes_its_volume(clust
     everything = a.second_mount(tmp_path / "all", options=["--all-volumes"]) / ".volumes"
     for name in ("red", "gone"):
         fill(everything / name)
+    gone, secrets = tenant(a, "gone", "gone"), [f"secret{number}" for number in range(90)]
+    for name in secrets:
+        (gone / name).write_text(name)
+    cfs("sync", gone)
     admin(a, "quota", "set", everything / "gone/dir", "--bytes", "10M")
     admin(a, "trash", "keep", "1d")
     admin(a, "snapshot", "create", "before")
     admin(a, "snapshot", "create", "own", "--volume", "gone")
-    admin(a, "volume", "remove", "gone", "--yes")
     saved = everything.parent / ".snapshots/before/.volumes"
+    unread = [saved / "gone" / name for name in secrets]  # no cache can hold these
+    assert unread.pop().read_text()
+    admin(a, "volume", "remove", "gone", "--yes")
+    until(lambda: _fails(unread.pop().read_text), seconds=8, what="the mount drops the key")
+    until(lambda: _fails((gone / "new").mkdir), seconds=60, what="the tenant is revoked")
     assert contents(saved / "red") == DATA
     for listing in ("quota", "snapshot"):
         assert "gone" not in admin(a, listing, "list").stdout
@@ -138,6 +147,36 @@ def test_a_whole_restore_brings_back_volumes_and_a_path_changes_its_volume(clust
     admin(b, "volume", "create", "new")
     assert listed(b)["new"]["number"] == 4
     assert is_clean(b)
+
+
+@pytest.mark.acceptance
+def test_restored_metadata_gives_no_number_or_key_version_again(clusters, tmp_path):
+    a, backups = clusters("rolled-back"), tmp_path / "backups"
+    admin(a, "volume", "create", "red", "--quota", "20M")
+    red = tenant(a, "red", "laptop")
+    fill(red)
+    admin(a, "admin", "backup", backups, "--with-key", a.state / "meta1")
+    drill = admin(a, "admin", "drill", "restore", backups, "--json").stdout
+    assert json.loads(drill.splitlines()[-1])["verified"]
+    assert json.loads(admin(a, "admin", "preflight", "--json", check=False).stdout)["checks"]
+    assert "key 2 " in admin(a, "key", "rotate", "--volume", "red").stdout
+    admin(a, "volume", "create", "blue")
+    forgotten = listed(a)["blue"]["number"]
+    a.join("late", options=["--volume", "blue"])
+
+    for mount in (red, a.mount):
+        cfs("umount", mount)
+    stop(a, "meta1")
+    shutil.rmtree(a.state / "meta1")
+    cfs("admin", "restore", backups, "--dir", a.state / "meta1", "--log-file", "log/node.log")
+    a.up()
+    assert {name: row["bytes_max"] for name, row in listed(a).items()} == {"red": 20 << 20}
+    admin(a, "volume", "create", "blue")
+    assert listed(a)["blue"]["number"] > forgotten
+    assert "key 2 " not in admin(a, "key", "rotate", "--volume", "red").stdout
+    assert "was removed" in cfs("mount", "--dir", a.join("late"), red, check=False).stderr
+    assert contents(tenant(a, "red", "laptop")) == DATA
+    assert is_clean(a)
 
 
 @pytest.mark.acceptance
@@ -194,6 +233,14 @@ def test_tenants_follow_a_failover_and_a_failback(clusters, tmp_path):
     admin(a, "site", "apply", "/.volumes/red/small")
     assert (red_a / "small").read_text() == "at a"
     assert is_clean(a)
+
+
+def _fails(action):
+    try:
+        action()
+    except OSError:
+        return True
+    return False
 
 
 def _writes(path, text):

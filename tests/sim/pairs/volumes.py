@@ -230,7 +230,7 @@ async def diverge_and_fail_back(rig: Rig) -> bool:
     for tenant in (both, added, kept, namesake):
         await tenant.check(old)
     rig.require(not doomed.keys(old) + doomed.keys(new), "a failback brings destroyed keys back")
-    conflicts = dict((await old.command("site_conflicts"))["conflicts"])
+    conflicts = await _conflicts(old)
     rig.require(f"{both.path}/small" in conflicts, f"the conflicts are {conflicts}")
     both.files[conflicts[f"{both.path}/small"].removeprefix(both.path)] = theirs
     await both.check(old)
@@ -260,6 +260,13 @@ async def check_namespace(rig: Rig) -> None:
         rig.require(await rig.primary.follow(number), "fsck failed")
         findings = rig.primary.cluster.root_server().jobs.find(number).result["findings"]
         rig.require(not findings, f"fsck has {findings} findings: {await rig.primary.problems()}")
+
+
+async def _conflicts(site: Site) -> dict[str, str]:
+    pages = [await site.command("site_conflicts")]
+    while cursor := pages[-1]["cursor"]:
+        pages.append(await site.command("site_conflicts", cursor=cursor))
+    return dict(pair for page in pages for pair in page["conflicts"])
 
 
 async def _forge_conflicts(tenant: Tenant, victim: Tenant) -> None:
