@@ -373,9 +373,9 @@ def test_the_console_manages_and_browses_volumes(cluster, mounts):
         (blue / "papers/draft").write_text("changed")
         row = page.get_by_role("row").filter(has_text="draft")
         confirm(page, row.get_by_role("button", name="Restore"))
-        until(lambda: (blue / "papers/draft").read_text() == "first", seconds=30, what="restore")
-        page.go_back()
         until(lambda: "running" not in str(viewer.get("/jobs")["jobs"]), seconds=30, what="the job")
+        assert (blue / "papers/draft").read_text() == "first"
+        page.go_back()
         row = page.get_by_role("row").filter(has_text="friday")
         command = confirm(page, row.get_by_role("button", name="Delete"))
         assert command == "cfs snapshot delete --volume blue friday"

@@ -18,7 +18,6 @@ epochs from `LOCAL` on. Functions with an argument `local` work on one kind or t
 
 from __future__ import annotations
 
-import time
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
@@ -320,11 +319,6 @@ def expired(kv: Reader, *, local: bool = False, deleted: Collection[int] = ()) -
             mine = [*inherited[plan.volume, plan.path, period], *taken[tag(period, plan.scope)]]
             selected += mine[: max(0, len(mine) - count)]
     return selected
-
-
-def stamp(now_ms: int) -> str:
-    """Return the time as it appears in the names of scheduled snapshots."""
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(now_ms // 1000))
 
 
 def scheduled_name(period: str, subdirectory: int, when: str, *, local: bool) -> str:

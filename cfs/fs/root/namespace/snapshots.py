@@ -12,6 +12,7 @@ between two switches of the recovery point, and the worker does nothing else.
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
@@ -255,7 +256,7 @@ class Snapshots:
             await self._take_due(plans, period, local=local)
 
     async def _take_due(self, plans: Sequence[ScheduleRecord], period: str, *, local: bool) -> None:
-        stamp, plan = snapshots.stamp(self._replica.now_ms()), plans[0]
+        stamp, plan = time_stamp(self._replica.now_ms()), plans[0]
         if plan.volume:
             self._worker.progress = f"{period} snapshots of volumes"
             await self.take(
@@ -340,6 +341,11 @@ class Snapshots:
                 await self._all.stage(epoch, Stage.THAW, timeout_s=THAW_S)
             except CfsError as error:  # the shards also thaw on a timeout
                 _LOG.info("thaw_failed", epoch=epoch, error=str(error))
+
+
+def time_stamp(now_ms: int) -> str:
+    """Return the time as it appears in the names of scheduled snapshots."""
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(now_ms // 1000))
 
 
 def undo_snapshots(state: Reader) -> list[Snapshot]:

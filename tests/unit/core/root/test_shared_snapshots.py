@@ -10,6 +10,7 @@ from cfs.core.ids import ALL_VOLUMES
 from cfs.core.root import commands as c
 from cfs.core.root import records, snapshots, volumes
 from cfs.core.root.records import Share, SnapshotPhase
+from cfs.fs.root.namespace.snapshots import time_stamp
 from tests.unit.core.root.test_root_machine import Root
 from tests.unit.core.root.test_snapshots import HOUR_MS, new_cluster
 
@@ -32,7 +33,7 @@ def run_schedules(root: Root, now_ms: int) -> int:
     grouped = snapshots.rounds(snapshots.due(root.kv, now_ms))
     for plans, period in grouped:
         begin = c.BeginSnapshot(
-            name=snapshots.stamp(now_ms),
+            name=time_stamp(now_ms),
             scope=1,
             path="/",
             now_ms=now_ms,

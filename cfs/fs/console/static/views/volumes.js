@@ -28,7 +28,8 @@ const limitFields = (volume) =>
   Object.entries(LIMITS).map(([name, [label, shown, unit]]) =>
     field(label, name, {
       type: "number", min: 1 / unit, step: unit > 1 ? "any" : 1, required: false,
-      placeholder: "No limit", value: volume[shown] && volume[shown] / unit,
+      placeholder: name === "stored_bytes" ? "Follows the quota" : "No limit",
+      value: volume[shown] && volume[shown] / unit,
     }));
 
 /** The limits that the form changes. An empty field is 0, which removes a limit. */
@@ -63,7 +64,8 @@ function addClient({ name }) {
 }
 
 const used = (amount, limit, format) =>
-  limit === null ? format(amount) : [`${format(amount)} of ${format(limit)}`, fullness(amount / limit)];
+  limit === null ? format(amount)
+    : h("div", `${format(amount)} of ${format(limit)}`, fullness(amount / limit));
 
 const loadLimits = (volume) => [
   volume.operations_per_s && `${number(volume.operations_per_s)} operations/s`,
