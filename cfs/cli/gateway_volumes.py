@@ -1,4 +1,4 @@
-"""What the commands for S3, NFS and SMB share to serve volumes."""
+"""The options and checks for volumes that the S3, NFS and SMB commands share."""
 
 from __future__ import annotations
 

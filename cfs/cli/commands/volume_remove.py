@@ -27,7 +27,7 @@ def remove(
     directory: Directory = ADMIN,
     as_json: Events = False,
 ) -> None:
-    """Remove a volume for good: revoke its tenants, destroy its keys and delete its files.
+    """Remove a volume permanently: revoke its tenants, destroy its keys and delete its files.
 
     Its data becomes unreadable in all snapshots and at the second site. Only earlier backups can
     bring it back. If the command is interrupted, run it again.

@@ -92,7 +92,7 @@ ReplyT = TypeVar("ReplyT")
 
 
 class Tenants(enum.Enum):
-    """What a method offers to a tenant whose role may call it."""
+    """The rule of a method for a tenant whose role may call it."""
 
     DENIED = enum.auto()
     OWN = enum.auto()

@@ -119,7 +119,7 @@ class PluginCapability(Message, frozen=True):
 
 
 class GetPluginCapabilitiesResponse(Message, frozen=True):
-    """What the driver offers as a whole."""
+    """A capability of the driver as a whole."""
 
     capabilities: Annotated[tuple[PluginCapability, ...], Tag(1)] = ()
 

@@ -46,7 +46,7 @@ class VolumeKeys:
         return ChunkCipher(reply.keys, version, cuts=reply.cuts, engine=native.volume_key)
 
     async def follow(self, uploader: Uploader, fetcher: Fetcher | None = None) -> None:
-        """Give the uploader and fetcher new keys, and take destroyed ones away, until cancelled."""
+        """Pass new keys to the uploader and fetcher, and drop destroyed ones, until cancelled."""
 
         async def step() -> None:
             if uploader.cipher is not None and self._current_epochs() != self._epochs:

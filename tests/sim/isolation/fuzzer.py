@@ -197,7 +197,7 @@ class Fuzzer:
         return replace(record, journal=journal, commit=commit, number=self._rng.choice((0, 0, 1)))
 
     def _varied(self, value: Any, kind: Any, name: str, rate: float) -> Any:
-        """Return a value in which each part is drawn anew with the probability `rate`."""
+        """Return a value in which each part is drawn again with the probability `rate`."""
         if name and self._rng.random() < rate:
             return self._draw(kind, name, value)
         if isinstance(value, msgspec.Struct):

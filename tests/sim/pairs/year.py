@@ -33,6 +33,8 @@ MONTH = 30
 WAIT_S = 30.0
 STEADY_FROM_DAY = 90
 """The day by which every retention but those of monthly backups and the audit log is full."""
+DELETED = b"D"
+"""A shard remembers the deleted segments of every session forever; a day has up to two."""
 BOUNDED = {b"a": audit.KEPT_MAX, b"e": events.KEPT_MAX, b"j": jobs.OVER_KEPT + 4}
 """The kinds of root record that grow up to a limit of their own."""
 
@@ -131,12 +133,15 @@ class YearRun:
     def _sizes(self) -> Counter[str]:
         """Count the records of each kind, the fragments, and the objects of the backups."""
         sizes: Counter[str] = Counter(backups=len(self.rig.objects(REPOSITORY)))
+        writers = 2 * self.rig.days_passed
         for site in self.rig.sites:
             sizes[f"{site.name} fragments"] = len(site.fragments())
             for number, group in site.meta.node.host.groups.items():
                 kinds = Counter(key[:1] for key, _ in group.state.scan(b"", b"\xff"))
                 for kind, count in kinds.items():
-                    if number == 0 and kind in BOUNDED:
+                    if number and kind == DELETED:
+                        self.rig.require(count <= writers, f"{count} ranges of deleted segments")
+                    elif number == 0 and kind in BOUNDED:
                         self.rig.require(count <= BOUNDED[kind], f"{count} root records {kind}")
                     else:
                         sizes[f"{site.name} group {number} {kind}"] = count

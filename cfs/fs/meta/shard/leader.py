@@ -134,11 +134,8 @@ class ShardLeader:
 
         `level` returns the cluster's feature level, as far as this node knows.
         """
-        self._belongs = belongs
-        self.shard, self.group = shard, group
-        self.term = group.term
-        self.table = LeaseTable()
-        self.latches = Latches()
+        self.shard, self.group, self.term = shard, group, group.term
+        self.table, self.latches = LeaseTable(), Latches()
         self.revocations = Revocations(
             shard=shard,
             table=self.table,
@@ -189,9 +186,8 @@ class ShardLeader:
         self.reserve_shares = ReserveShares()
         self._session_sweep = SessionSweep()
         self._clock, self._expiry_clock = clock, expiry_clock
-        self._level = level
+        self._level, self._resolve, self._belongs = level, resolve, belongs
         self._staggered = False
-        self._resolve = resolve
         self._nursery: trio.Nursery | None = None
         group.stopped = self.recalls.extend_deadlines
         group.replayed = self.replayer.replayed

@@ -70,7 +70,6 @@ class Namespace:
         shard_commands = ShardCommands(
             replica=replica, view=view, shards=shards, jobs=jobs, nodes=status.nodes
         )
-        committed = Paths(view=view, shards=shards, committed=True)
         snapshot_commands = SnapshotCommands(replica, snapshots, runtime.paths)
         self.loads = VolumeLoads(replica, view)
         self.volume_watch = watch = VolumeWatch(replica, quotas, self.loads)
@@ -95,22 +94,29 @@ class Namespace:
             Feature(commands=shard_commands.table, jobs=[self.growth.kind]),
         ]
         self.trees: TreeJobs | None = None
-        self.undo = undo = UndoSnapshots(replica, snapshots)
+        self.undo = UndoSnapshots(replica, snapshots)
         if connect is not None:
-            self.trees = trees = TreeJobs(
-                replica=replica,
-                jobs=jobs,
-                connect=connect,
-                undo=undo,
-                admission=TreeAdmission(replica, view, committed),
-                quotas=self.quota_commands,
-            )
-            clients = Duty(Worker("job-clients"), trees.host_clients, Scope.NODE)
-            self.features.append(
-                Feature(handlers=trees.handlers, jobs=trees.kinds, workers=[clients])
-            )
-            volumes = VolumeCommands(runtime, trees.client, quotas, self.quota_commands, self.loads)
-            self.features.append(Feature(commands=volumes.table, handlers=volumes.handlers))
+            self.features += self._with_clients(runtime, connect)
+
+    def _with_clients(self, runtime: Runtime, connect: Connect) -> list[Feature]:
+        """Construct the features that work through a client of the file system."""
+        committed = Paths(view=runtime.view, shards=runtime.shards, committed=True)
+        self.trees = trees = TreeJobs(
+            replica=runtime.replica,
+            jobs=runtime.jobs,
+            connect=connect,
+            undo=self.undo,
+            admission=TreeAdmission(runtime.replica, runtime.view, committed),
+            quotas=self.quota_commands,
+        )
+        clients = Duty(Worker("job-clients"), trees.host_clients, Scope.NODE)
+        volumes = VolumeCommands(
+            runtime, trees.client, self.quotas, self.quota_commands, self.loads
+        )
+        return [
+            Feature(handlers=trees.handlers, jobs=trees.kinds, workers=[clients]),
+            Feature(commands=volumes.table, handlers=volumes.handlers),
+        ]
 
     def _read_by(self, snapshot: Snapshot) -> int:
         return 0 if self.trees is None else self.trees.reads(snapshot) or self.undo.owner(snapshot)

@@ -26,7 +26,8 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import slot_of_epoch, snapshot_ino
 from cfs.fs.client.tree_copy import TreeCopy
 from cfs.fs.root.namespace.quota_commands import QuotaCommands
-from cfs.fs.root.namespace.tree_jobs import RATE, copy_to_the_end
+from cfs.fs.root.namespace.tree_admission import RATE
+from cfs.fs.root.namespace.tree_jobs import copy_to_the_end
 from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
 from cfs.fs.root.namespace.volumes import OpenClient
 from cfs.fs.root.provisioning import records

@@ -26,7 +26,7 @@ from cfs.fs.client.listing import Listed
 from cfs.fs.client.tree_copy import RECORD_BYTES
 from cfs.fs.client.tree_removal import empty_tree
 from cfs.fs.root.namespace.quota_commands import QuotaCommands
-from cfs.fs.root.namespace.tree_jobs import RATE
+from cfs.fs.root.namespace.tree_admission import RATE
 from cfs.fs.root.namespace.volumes import OpenClient
 from cfs.fs.root.provisioning import records
 from cfs.fs.root.provisioning.grants import Area, Grants

@@ -29,7 +29,7 @@ _FORMAT = Format("the record of a claim", "the request is refused", (levels.PROV
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
-    """What a claim or snapshot was created from, and how far that has come."""
+    """The origin of a claim or snapshot, and the progress of its creation."""
 
     size: int
     settings: Settings

@@ -11,7 +11,7 @@ here. If this site lacks it too, its extents are marked as missing (`missing`), 
 replace readable data: then the recovery point is not published.
 
 A tenant can commit extents that name nothing, or another volume's chunk ids. So each volume is
-copied by itself, and only the default one can hold back a recovery point for long. The others rely
+copied separately, and only the default one can hold back a recovery point for long. The others rely
 on the local snapshot that `missing` takes.
 """
 
@@ -87,7 +87,7 @@ class Losses:
 
 @dataclass(slots=True)
 class _Known:
-    """What one pass has learned about the chunks of one volume."""
+    """The knowledge of one pass about the chunks of one volume."""
 
     volume: int
     refs: dict[bytes, ChunkRef] = field(default_factory=dict)

@@ -83,7 +83,7 @@ class VolumeMerge:
                 await self._administer(admin.VolumeCreate(name=own.name))
 
     async def carry_quotas(self, common: Reader) -> None:
-        """Give the volumes that are newer than `common` their quotas, once they are filled."""
+        """Set the quotas of the volumes that are newer than `common`, once they are filled."""
         for volume, _ in self.pairs():
             domain = Domain(VOLUME, volume.number)
             quota, is_new = quotas.find(self._theirs, domain), _is_new(volume, common)

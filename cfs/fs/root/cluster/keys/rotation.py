@@ -82,7 +82,7 @@ def volume_number(state: Reader, name: str) -> int:
 
 
 async def rotate_keys(replica: RootReplica, vault: Vault, number: int) -> list[int]:
-    """Give one volume or all a new key, and return the new versions in order. Raises Refused."""
+    """Add a key to one volume or to all, and return the new versions in order. Raises Refused."""
     async with vault.changing:
         await replica.settle()
         check_no_keys_elsewhere(replica.state)
