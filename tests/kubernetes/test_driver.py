@@ -270,7 +270,9 @@ def test_postgresql_through_an_upgrade_and_killed_daemons(kubernetes):
         node.run(
             "ctr", "--namespace=k8s.io", "images", "tag", "--force", images.CFS, images.NEXT_CFS
         )
-    workloads.helm(kubernetes, "upgrade", "--reuse-values", f"--set=image={images.NEXT_CFS}")
+    workloads.helm(
+        kubernetes, "upgrade", "--reset-then-reuse-values", f"--set=image={images.NEXT_CFS}"
+    )
     await_daemon(kubernetes, "one", other_than=pid)
     check_commits(kubernetes, "postgres")
     assert lines(kubernetes, "postgres", "/shared/errors", "client") == []

@@ -369,3 +369,16 @@ def test_a_revoked_node_enrols_again(cluster, node, data):
         seconds=240,
         what="the node has mounted again",
     )
+    node.unpublish("before")
+
+
+@pytest.mark.acceptance
+def test_the_last_host_unmounts_when_it_is_terminated(node, data):
+    directory, path = data
+    (node.publish(path, "last") / "file").write_text("unsynced")
+    node.unpublish("last")
+    for host in (node.standby, node.host):
+        host.terminate()
+    assert node.host.wait(timeout=120) == 0
+    assert not mount_table.stack(node.volume.mountpoint)
+    assert (directory / "file").read_text() == "unsynced"
