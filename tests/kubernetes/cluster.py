@@ -15,7 +15,7 @@ from tests.kubernetes.sandbox import Machine
 from tests.system.cluster import run, until
 
 PROGRAMS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "cfs/kubernetes")
-SERVICES, API, SERVERS = "192.0.2.128/25", "192.0.2.129", "192.0.2.1"
+SERVICES, API, SERVERS = "203.0.113.128/25", "203.0.113.129", "203.0.113.1"
 ADMIN = "/var/lib/cfs/admin"
 PAUSE_IMAGE = "docker.io/library/busybox:1"
 WAIT_S = 300
@@ -70,7 +70,7 @@ class Kubernetes:
             self.control.power_off()
 
     def address(self, name):
-        return f"192.0.2.{2 + list(self.nodes).index(name)}"
+        return f"203.0.113.{2 + list(self.nodes).index(name)}"
 
     def kubectl(self, *words, **options):
         return self.control.run("kubectl", *words, **options)
@@ -124,7 +124,7 @@ class Kubernetes:
         addresses = {
             "type": "host-local",
             "subnet": f"198.51.100.{64 * list(self.nodes).index(name)}/26",
-            "routes": [{"dst": "192.0.2.0/24"}],
+            "routes": [{"dst": "203.0.113.0/24"}],
         }
         plugins = [{"type": "ptp", "ipam": addresses}]
         network = {"cniVersion": "1.0.0", "name": "pods", "plugins": plugins}

@@ -18,7 +18,7 @@ def host_state():
         "sysctls": [p.read_text() for name in settings if (p := Path("/proc/sys", name)).exists()],
         "mounts": [line for line in mounts if "kubelet" in line or "containerd" in line],
         "cgroups": sorted(CGROUPS.glob("**/kubepods")),
-        "addresses": run("ip", "-brief", "address", "show", "to", "192.0.2.0/24").stdout,
+        "addresses": run("ip", "-brief", "address", "show", "to", "203.0.113.0/24").stdout,
         "firewall": run("nft", "--stateless", "list", "ruleset").stdout,
         "directories": [Path("/var/lib", name).exists() for name in ("kubelet", "cfs-csi", "cni")],
     }
