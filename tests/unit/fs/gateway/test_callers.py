@@ -14,7 +14,7 @@ from cfs.fs.gateway.fuse.kernel.controls import ORDER, SYNC
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import LAYOUTS, Opcode
 from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult
-from cfs.fs.gateway.fuse.kernel.restrictions import confined, read_only
+from cfs.fs.gateway.fuse.kernel.restrictions import read_only, rooted
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.fs.gateway.squashing import NOBODY
 
@@ -68,7 +68,7 @@ TABLE = dict.fromkeys(LAYOUTS, echo) | {Opcode.GETATTR: echo, Opcode.OPEN: echo}
 def test_a_subdirectory_mount_serves_only_looked_up_inodes() -> None:
     inodes = Inodes(root=77)
     inodes.looked_up(80)
-    table = confined(TABLE, 77, inodes)
+    table = rooted(TABLE, 77, inodes)
     assert table[Opcode.GETATTR](request_of(Opcode.GETATTR, 1)) == struct.pack("=Q", 77)
     assert table[Opcode.GETATTR](request_of(Opcode.GETATTR, 80)) == struct.pack("=Q", 80)
     moved = request_of(Opcode.RENAME, 80, 1, names=(b"a", b"b"))
