@@ -24,6 +24,7 @@ from cfs.fs.root.namespace.features import Namespace
 from cfs.fs.root.namespace.shard_growth import Lock
 from cfs.fs.root.namespace.tree_jobs import Connect
 from cfs.fs.root.namespace.volume_removal import VolumeRemoval
+from cfs.fs.root.provisioning.grants import Grants
 from cfs.fs.root.provisioning.service import Provisioning
 from cfs.fs.root.reports.service import Reports
 from cfs.fs.root.runtime.feature import Feature
@@ -146,11 +147,12 @@ class RootServer:
         return [VolumeRemoval(runtime, trees.client, self.namespace.quotas, users).feature]
 
     def _provisioning(self, runtime: Runtime, cluster: Cluster) -> list[Feature]:
-        if (trees := self.namespace.trees) is None:
-            return []
-        return [
-            Provisioning(runtime, self.namespace, trees.client, self.status, cluster.audit).feature
-        ]
+        grants, namespace = Grants(runtime), self.namespace
+        if namespace.trees is None:
+            return [grants.feature]
+        client = namespace.trees.client
+        claims = Provisioning(runtime, grants, namespace, client, self.status, cluster.audit)
+        return [grants.feature, claims.feature]
 
     def _sites(
         self, runtime: Runtime, links: Links | None, data: DataPath | None

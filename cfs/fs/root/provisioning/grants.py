@@ -25,7 +25,7 @@ from cfs.core.root import commands, records, volumes
 from cfs.core.root.records import CertificateRecord
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.keys import admission
-from cfs.fs.root.runtime.dispatcher import Table
+from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.runtime.tables import Stored, StoredTable
@@ -79,7 +79,11 @@ class Grants:
         self._runtime = runtime
         self._replica = runtime.replica
         self._stored = Stored(GRANTS, runtime.replica, runtime.vault)
-        self.table: Table = {admin.ProvisionerToken: self._create_token}
+        self.feature = Feature(
+            tables=[GRANTS],
+            commands={admin.ProvisionerToken: self._create_token},
+            notes=self._problems,
+        )
 
     def areas(self, provisioner: str = "") -> list[Area]:
         """Return the areas of one provisioner or of all, in the volumes that still exist."""
@@ -134,7 +138,7 @@ class Grants:
         )
         return certificate
 
-    def problems(self) -> list[Problem]:
+    def _problems(self) -> list[Problem]:
         """Report the provisioners whose newest token will soon stop working, or has."""
         replica = self._replica
         authority, now_ms = replica.cluster().authority, replica.now_ms()

@@ -31,7 +31,7 @@ from cfs.fs.root.provisioning import nodes
 from cfs.fs.root.provisioning.changes import Changes, check_class
 from cfs.fs.root.provisioning.copies import Copies
 from cfs.fs.root.provisioning.deletion import Deletion
-from cfs.fs.root.provisioning.grants import GRANTS, Area, Grants
+from cfs.fs.root.provisioning.grants import Area, Grants
 from cfs.fs.root.provisioning.listing import Listing
 from cfs.fs.root.provisioning.shared_client import SharedClient
 from cfs.fs.root.provisioning.trail import Trail
@@ -46,6 +46,7 @@ class Provisioning:
     def __init__(
         self,
         runtime: Runtime,
+        grants: Grants,
         namespace: Namespace,
         client: OpenClient,
         status: StatusBuilder,
@@ -53,7 +54,7 @@ class Provisioning:
     ) -> None:
         self._runtime = runtime
         self._status = status
-        self._grants = grants = Grants(runtime)
+        self._grants = grants
         self._trail = Trail(audit)
         self._client = SharedClient(client)
         self._listing = Listing(runtime, namespace.quotas)
@@ -69,8 +70,6 @@ class Provisioning:
             trail=self._trail,
         )
         self.feature = Feature(
-            tables=[GRANTS],
-            commands=grants.table,
             handlers={
                 **handles(ROOT_PROVISION, self._provision),
                 **handles(ROOT_CLAIMS, self._list),
@@ -82,7 +81,6 @@ class Provisioning:
                 Duty(self._client.worker, self._client.run, Scope.EITHER_SITE),
                 Duty(deletion.worker, deletion.run, Scope.PRIMARY),
             ],
-            notes=grants.problems,
         )
 
     async def _provision(self, context: Context, request: Provision, _payload: Any) -> Items:
