@@ -12,6 +12,8 @@ from tests.unit import signing
 pytestmark = pytest.mark.acceptance
 
 NEW = "99.0.0"
+AUTHORITIES = "/etc/pki/tls/certs/ca-bundle.crt"
+"""Where RHEL keeps the certificate authorities."""
 SYSTEM = """
 Name: system
 Version: 1
@@ -77,11 +79,14 @@ def test_install_upgrade_downgrade_and_removal_keep_services_and_data(dist, tmp_
         )
         guest.run("rpm -i /root/old.rpm; rpm --verify cfs; id cfs; test -x /sbin/umount.fuse.cfs")
         assert not guest.succeeds("pgrep -x cfs")
+        guest.run("rm -rf /usr/lib/ssl")
+        guest.write(AUTHORITIES, "")
         guest.run(INIT)
         guest.run(JOIN)
         until(lambda: guest.succeeds("mountpoint /cfs"), seconds=120, what="a mount")
         guest.run("head -c 2M /dev/urandom | tee /root/data >/cfs/data; sync /cfs/data")
         before = [guest.show(unit, "MainPID") for unit in UNITS.split()]
+        assert f"SSL_CERT_FILE={AUTHORITIES}" in guest.output(f"cat /proc/{before[0]}/environ")
 
         guest.write("/etc/cfs/release.pub", signing.public_pem(key))
         for file in release.iterdir():

@@ -65,6 +65,7 @@ def debian(tmp_path):
     run("cp", "-a", sysroot.unpack(ARM64, *DEBIAN).root, root)
     (root / "etc/passwd").write_text("root:x:0:0::/root:/bin/sh\n")
     (root / "etc/group").write_text("root:x:0:\n")
+    (root / "var/lib/dpkg/status").touch()
     return root
 
 

@@ -18,6 +18,7 @@ SETUP = """
 mount -t proc proc /proc
 mkdir old; cp -L {runtimes}/*/sysroot/lib64/*.so.? {runtimes}/lib/libstdc++.so.6 old
 cp -L {runtimes}/lib/libgcc_s.so.1 old
+mount --bind {runtimes}/*/sysroot/usr/bin/getconf /usr/bin/getconf
 mount -t overlay overlay -o lowerdir=old:{libraries} {libraries}
 """
 WORK = """

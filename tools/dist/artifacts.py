@@ -70,7 +70,7 @@ def build(
     system_files = system_tree.list_files(bundles[native]) if packages else []
     chosen = [bundles[target] for target in dict.fromkeys(architectures)]
     files = [wheel, bundle.build_python_package(source, "sdist", work)] if "wheels" in kinds else []
-    if "chart" in kinds and (tree / chart.DIRECTORY).exists():
+    if "chart" in kinds:
         files.append(chart.build(source, tree / chart.DIRECTORY, work))
     for built in chosen:
         files += [module.build(source, built, system_files, work, fast=fast) for module in packages]

@@ -114,7 +114,8 @@ def test_init() -> None:
     major, minor, readahead, flags, _, _, write_max, gran, pages, _, flags2 = Struct(
         "=IIIIHHIIHHI"
     ).unpack_from(answer)
-    assert (major, minor, readahead, write_max, gran, pages) == (7, 45, 1 << 17, 1 << 20, 1, 256)
+    assert (major, minor, readahead, write_max, gran) == (7, 45, 1 << 17, 1 << 20, 1)
+    assert pages * os.sysconf("SC_PAGE_SIZE") == write_max
     assert flags | flags2 << 32 == agreed == WANTED
     assert not flags & Init.WRITEBACK_CACHE
     old, _ = negotiate(
