@@ -14,7 +14,7 @@ from cfs.core.api.admin import JobControl
 def test_an_unfinished_job_is_followed_instead_of_starting_another(monkeypatch, words, state):
     requests, followed, started = [], [], []
     kind = "rebalance" if words == ["rebalance"] else "reencode"
-    job = SimpleNamespace(id=7, kind=kind, state=state, started_by="cluster")
+    job = SimpleNamespace(id=7, kind=kind, state=state, started_by="cluster", spec={})
     there = [job] if state else []
 
     def ask(_directory, request):
