@@ -103,10 +103,11 @@ crash: $(VENV)/.installed
 sim: setup
 	$(BIN)/python -m tests.sim --minutes $(MINUTES) --jobs 2
 
-# The decoder tests with new random input, and FUZZ times as many examples.
+# The decoder tests and a tenant's requests with new random input, and FUZZ times as many examples.
 fuzz: setup
 	CFS_FUZZ=$(FUZZ) sh engine/build.sh test $(VENV)
 	CFS_FUZZ=$(FUZZ) $(BIN)/pytest $$(find tests/unit -name 'test_*decoders.py')
+	CFS_FUZZ=$(FUZZ) $(BIN)/pytest tests/sim/test_isolation.py -k random_requests
 
 # Faults on real processes in network namespaces, a minute each: make chaos SCENARIOS="partition kill"
 chaos: setup

@@ -143,7 +143,8 @@ def layout(
     """
     extents: list[Extent] = []
     weight = 0
-    stop = min(offset + length, attr(kv, ino).size)
+    file = attr(kv, ino)
+    stop = min(offset + length, file.size if stat.S_ISREG(file.mode) else 0)  # else no extents
     reached = -1
     for extent in pages.read(kv, ino, offset, stop):
         if extent.offset > offset if reached < 0 else extent.offset != reached:

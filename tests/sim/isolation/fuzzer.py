@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from cfs.core.api import meta
 from cfs.core.api.journal import JournalId, JournalRecord
 from cfs.core.api.methods import METHODS
-from cfs.core.api.root import GetStatus
 from cfs.core.errors import CfsError, SessionExpired, SessionUnknown
 from cfs.core.ids import shard_of, volume_of_key
 from cfs.core.meta import acl, read
@@ -253,6 +252,7 @@ async def fuzz(scene: Scene, seed: int, count: int) -> str:
     fuzzer = Fuzzer(scene, rogue, seed)
     await fuzzer.run(count)
     await rogue.leave()
+    await scene.owners[RED.volume].close_files()  # they may have lost their names
     await trio.sleep(10.0)
     await scene.command("snapshot_create", name="afterwards")
     for machine in scene.cluster.metas():
@@ -267,11 +267,11 @@ async def fuzz(scene: Scene, seed: int, count: int) -> str:
         assert all(volume_of_key(chunk.key_version) == RED.volume for chunk in inline)
     await scene.command("trash_keep", keep_s=0)
     await trio.sleep(2 * trash.POLL_S)
-    with trio.fail_after(300):
+    with trio.move_on_after(300):
         while checks.unsettled(scene.cluster):  # noqa: ASYNC110 - polls other tasks
             await trio.sleep(1.0)
+    assert not checks.unsettled(scene.cluster), checks.unsettled(scene.cluster)
     violations = checks.tree(scene.cluster) + checks.replicas(scene.cluster)
     assert not violations, violations
     scene.check_nodes()
-    print(*(await scene.cluster.operator.call("root.status", GetStatus())).problems, sep="\n")
     return f"seed {seed}: {dict(fuzzer.outcomes)}, applied {dict(sorted(APPLIED.items()))}"

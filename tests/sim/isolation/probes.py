@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from cfs.core.api import meta
 from cfs.core.api.journal import JournalRecord
 from cfs.core.api.methods import METHODS
+from cfs.core.api.snapshots import FindNames
 from cfs.core.api.volumes import DEFAULT_SCOPE, DIRECTORY, Scope
 from cfs.core.errors import CfsError, Refused
 from cfs.core.ids import ROOT_INO, first_key_version
@@ -41,7 +42,7 @@ shard shards mode modes uid gid rdev umask lease flags time_ns mtime_ns ctime_ns
 want to start end limit count cookie following layout kind pid ticket waited_ms boot only_pid raw
 skip data parity segment_length at stored inline_id index raw_bytes sealed_bytes epoch have_epoch
 since revocations stamp after before first last opened data_version errno name new_name target value
-inline frames xattr snapshot base later
+port inline frames xattr snapshot base later
 """
 HARMLESS = frozenset(_HARMLESS.split())
 """The fields that are numbers, positions or a caller's own text, not identifiers of an object."""
@@ -156,16 +157,19 @@ class Prober:
             if getattr(valid, "snapshot", None) == 0:
                 variants.append(replace(valid, snapshot=self._scene.snapshot))
             for request in variants:
-                await self._send(method, shard, request)
+                reply = await self._send(method, shard, request)
+                if self._rogue.scope.tenant and kind in OPERATIONS:
+                    assert OPERATIONS[kind].tenants(request) or isinstance(reply, CfsError), reply
                 for path, own in requests.leaves(request):
                     if not isinstance(own, bool) and requests.field_of(path) not in HARMLESS:
-                        for foreign, absent in self._identifiers(
-                            shard, own, requests.field_of(path)
-                        ):
+                        field = requests.field_of(path)
+                        for foreign, absent in self._identifiers(kind, shard, own, field):
                             await self._compare(method, shard, request, path, foreign, absent)
         self._watch.check_state(kind)
 
-    def _identifiers(self, shard: int, own: Any, field: str) -> Iterator[tuple[Any, Any]]:
+    def _identifiers(
+        self, kind: type, shard: int, own: Any, field: str
+    ) -> Iterator[tuple[Any, Any]]:
         """Yield each foreign identifier of a type, with a similar one that does not exist."""
         for owner in self._watch.others:
             if isinstance(own, bytes):
@@ -173,7 +177,8 @@ class Prober:
                 for value in (extent.segment, extent.chunk_id):
                     yield value, value[:-2] + b"\xff\xff"
             elif field == "volume":
-                yield owner.scope.volume, 999
+                if owner.scope.volume or kind not in OPERATIONS:  # there, 0 means none
+                    yield owner.scope.volume, 999
             elif field == "number":
                 yield owner.job, 99
             elif field in ("session", "on_behalf", "host"):
@@ -181,13 +186,15 @@ class Prober:
                     yield owner.files.client.session.id, owner.files.client.session.id + ABSENT
             elif isinstance(own, int):
                 yield from ((ino, ino + ABSENT) for ino in self._inos(owner, shard))
-        if isinstance(own, int) and field not in ("volume", "number", "session"):
+        sees_name = kind is FindNames and not self._rogue.scope.volume
+        if isinstance(own, int) and field not in ("volume", "number", "session") and not sees_name:
             yield self._scene.directory_of_volumes, self._scene.directory_of_volumes + ABSENT
 
-    @staticmethod
-    def _inos(owner: Owner, shard: int) -> list[int]:
+    def _inos(self, owner: Owner, shard: int) -> list[int]:
         here, there = owner.places[shard], owner.places[1 - shard]
         inos = [owner.files.client.root, here.directory, here.file, there.directory, there.file]
+        # A reader may not lock the root for writing, which it is told first.
+        inos = [ino for ino in inos if ino != ROOT_INO or self._rogue.role != "reader"]
         return [*inos, here.trashed, here.reserved]
 
     async def _compare(

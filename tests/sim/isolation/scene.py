@@ -122,6 +122,10 @@ class Owner:
             await self.files.getattr(place.directory)
             self._handles.append(fh)
 
+    async def close_files(self) -> None:
+        while self._handles:
+            await self.files.release(self._handles.pop())
+
     async def check_working(self) -> None:
         for fh in self._handles:
             assert bytes(await self.files.read(fh, 0, 5)) == b"later"

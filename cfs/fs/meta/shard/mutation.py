@@ -319,13 +319,13 @@ class Mutations:
             _note_for_turns(leader, session.session, op, answer)
             if answer.error is not None:
                 continue
-            match op:
-                case meta.Create(lease=lease) if lease:
+            match op:  # the answer is another operation's if the client has reused a number
+                case meta.Create(lease=lease) if lease and answer.attrs:
                     leader.table.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
                 case meta.Lock():
                     leader.locks.applied(session.session, op)
                     leader.contention.locked(op.host or session.session, op)
-                case meta.MakeOrphan(lease=lease):
+                case meta.MakeOrphan(lease=lease) if answer.attrs and not answer.attrs[0].nlink:
                     leader.table.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
                     leader.orphaned(answer.attrs[0].ino)
                 case meta.Link():

@@ -132,6 +132,30 @@ def test_a_huge_sequence_number_neither_stalls_nor_stops_the_shard():
     run(test)
 
 
+def test_a_reused_number_does_not_make_the_leader_act_on_the_stored_reply():
+    async def test(world, *_peers):
+        red, _ = await tenants(world)
+        ino = await red.create(b"file")
+        orphan = meta.MakeOrphan(parent=red.root, mode=FILE, uid=0, gid=0)
+        create = meta.Create(parent=red.root, name=b"new", mode=FILE, uid=0, gid=0, lease=1)
+        await red.send(meta.Release(inos=()), meta.SetAttr(ino=ino), first_seq=10)
+        for op in (orphan, create):
+            await red.send(op, op, first_seq=10)
+            assert not world.service.shard_leader(0).orphans
+
+    run(test)
+
+
+def test_the_layout_of_a_link_or_directory_is_not_taken_for_damage():
+    async def test(world, *_peers):
+        red, _ = await tenants(world)
+        for ino in (await red.create(b"link", stat.S_IFLNK | 0o777, target=b"far"), red.root):
+            request = meta.Layout(shard=0, session=0, ino=ino, offset=0, length=9)
+            assert (await red.call("meta.layout", request)).extents == ()
+
+    run(test)
+
+
 def test_sparse_files_cannot_overflow_the_stored_usage(monkeypatch):
     monkeypatch.setattr(ledger, "USAGE_BYTES_MAX", 40 << 40)
 
