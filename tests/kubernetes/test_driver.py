@@ -339,7 +339,7 @@ def test_200_claims_cost_a_node_under_100_mb(kubernetes):
     table = kubernetes.nodes["one"].run("cat", "/proc/self/mountinfo").stdout
     assert len(re.findall(r"/pods/.* fuse.cfs ", table)) == 201
     with_all = driver_memory(kubernetes, "one")
-    print(f"the driver's pods hold {with_one / 1e6:.0f} MB, and {with_all / 1e6:.0f} MB with 200")
+    print(f"the driver's pods hold {with_one / 1e6:.1f} MB, and {with_all / 1e6:.1f} MB with 200")
     assert with_all < 100e6
 
 

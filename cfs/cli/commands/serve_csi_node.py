@@ -1,7 +1,7 @@
 """`cfs serve csi-node` and `cfs serve csi-mounts`: the Kubernetes driver's processes on a node.
 
 Each checks its options, and then replaces itself with an interpreter that has not imported the
-command line. That saves a node about 50 MB.
+command line. Importing it takes about 20 MB in each process.
 """
 
 # ruff: noqa: PLC0415
@@ -61,6 +61,7 @@ def csi_node(
         registration=str(registration.absolute()) if registration else "",
         ready_file=_cleared(ready_file),
     )
+    os.environ["MALLOC_ARENA_MAX"] = "1"  # each thread's arena would keep a copy of the mount table
     _become(plugin.__name__, settings)
 
 
