@@ -78,6 +78,7 @@ async def of_site(site: Site, ledger: Ledger) -> tuple[Listing, set[int]]:
             s3 = S3(files)
             with contextlib.suppress(IndexError):  # a secondary may lack the access key so far
                 found.update([await read_version(s3, ledger, version) for version in versions])
+            files.client.reaches_volumes = True  # the gateway has hidden them
         if wanted - found:
             found |= _blocks(await read_tree(files, ledger, ledger.trash))
             for entry in await files.list_directory("/.snapshots"):
