@@ -203,6 +203,8 @@ def _start_cluster(
             raise problem
         typer.echo(f"! {problem}", err=True)
     new = [(role, name) for role, name in wanted if not (state / name / FILE_NAME).exists()]
+    if new:
+        _until_answering(state)
     for role, node_name in new:
         _join(state, role, node_name)
     for problem in _start_all(state, new, addresses).values():
@@ -544,6 +546,16 @@ def _missing(state: Path, nodes: list[tuple[str, str]]) -> dict[str, processes.P
         )
         for name, output in outputs.items()
     }
+
+
+def _until_answering(state: Path) -> None:
+    """Wait up to `READY_S` for a leader, which on a slow machine outlasts a request's timeout."""
+    deadline = time.monotonic() + READY_S
+    while time.monotonic() < deadline and any(map(processes.running, state.glob("meta*"))):
+        with suppress(CfsError):
+            fetch(state / "admin", timeout_s=5)
+            return
+        time.sleep(0.2)
 
 
 def _until_ready(state: Path, new: list[tuple[str, str]]) -> None:
