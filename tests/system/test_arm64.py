@@ -53,7 +53,9 @@ def emulated(root, **shared):
     setup.append(f"printf %s '{handler}' >handlers/register")
     for name, source in {"dev": "/dev", "sys": "/sys", **shared}.items():
         setup.append(f"mkdir -p {name}; mount --rbind {source} {name}")
-    environment = ("env", "-i", "HOME=/root", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
+    # qemu-user 7 keeps a record of every mapped page, so LMDB's map of 1 TiB would take minutes.
+    limit = ("prlimit", f"--as={32 << 30}")
+    environment = (*limit, "env", "-i", "HOME=/root", "PATH=/usr/sbin:/usr/bin:/sbin:/bin")
     with namespaces(["--user", "--pid"], "\n".join(setup)) as enter:
         yield lambda line: enter(*environment, "chroot", root, "sh", "-ec", line).stdout
 
