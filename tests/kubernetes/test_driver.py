@@ -237,6 +237,7 @@ def test_restarted_containers_recover_from_the_loss_of_all_holders(kubernetes):
     inside(kubernetes, "probed", "echo kept >/data/file; sync /data/file")
     uid, (pid, container) = restarts(kubernetes, "probed")[0], daemon(kubernetes, "one")
     standby = container_id(driver_pod(kubernetes, "node", "one"), "standby")
+    first = container_id(kubernetes.get("pod", "probed"), "main")
     workloads.kill_containers(kubernetes, "one", container, standby)
     await_daemon(kubernetes, "one", other_than=pid)
     until(
@@ -244,7 +245,12 @@ def test_restarted_containers_recover_from_the_loss_of_all_holders(kubernetes):
         seconds=WAIT_S,
         what=kubernetes.warnings,
     )
-    assert restarts(kubernetes, "probed") >= (uid, 1)
+    until(
+        lambda: container_id(kubernetes.get("pod", "probed"), "main") != first,
+        seconds=WAIT_S,
+        what="the pod's status shows the new container",
+    )
+    assert restarts(kubernetes, "probed")[0] == uid
     workloads.settle(kubernetes)
 
 
