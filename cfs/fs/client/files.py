@@ -41,6 +41,7 @@ from cfs.fs.client.receive_buffer import ReceiveBuffer, SlabSlice
 from cfs.fs.client.retention import Protections
 from cfs.fs.client.snapshot_view import Naming
 from cfs.fs.client.snapshots import Snapshots
+from cfs.fs.client.trash import Trash
 from cfs.fs.client.trees import Trees
 from cfs.fs.data.native_reader import NativeReader
 from cfs.net.pacer import Pacer
@@ -93,7 +94,6 @@ class Files:
         """
         handles = self._handles = Handles(client.recovery_log)
         snapshots = self._snapshots = Snapshots(client)
-        self.trash_of = snapshots.trash_of
         self.annexes = Annexes(client)
         names = self._names = Names(client, snapshots, self.annexes)
         names.publisher.give_up_lease = self._recalls.finish
@@ -149,6 +149,10 @@ class Files:
     def bursts(self, native: NativeReader) -> Bursts:
         """Return the means to serve small fsyncs in the native engine."""
         return Bursts(self._contents, native.trust, native.cipher)
+
+    def trash_of(self, root: int) -> Trash:
+        """Return the trash of the volume with this root."""
+        return self._snapshots.trash_of(root)
 
     def name_snapshots(self, naming: Naming) -> None:
         """Show the snapshots in `.snapshots` under other names than their own."""
