@@ -14,7 +14,7 @@ jobs:
   # Restores no cache, so that nothing from another run can get into a signed file.
   build:
     runs-on: ubuntu-24.04
-    timeout-minutes: 40
+    timeout-minutes: 90
     permissions:
       contents: read
     container: buildpack-deps:bookworm # Debian 12 determines the oldest supported glibc

@@ -39,11 +39,11 @@ HOSTILE = {
 LEAST_ROLE = {
     "viewer": {
         "GET": "status performance jobs nodes/maintenance site settings forecast backups session "
-        "classes",
+        "classes volumes",
         "POST": "session session/revoke",
     },
     "operator": {
-        "GET": "events shares snapshots snapshots/files trash usage contention cost",
+        "GET": "events shares files snapshots snapshots/files trash usage contention cost",
         "POST": "jobs jobs/control nodes/drain nodes/undrain site/pause site/resume "
         "nodes/maintenance nodes/maintenance/end disks/drain disks/undrain "
         "gateways/forget snapshots snapshots/restore trash/restore",
@@ -51,10 +51,10 @@ LEAST_ROLE = {
     "administrator": {
         "GET": "tokens audit audit.csv audit/verification",
         "POST": "nodes/remove site/failover settings snapshots/delete trash/retention tokens "
-        "tokens/revoke upgrade/abort classes/assign",
+        "tokens/revoke upgrade/abort classes/assign volumes volumes/limits",
     },
 }
-OPEN_VIEWS = ("overview", "nodes", "jobs", "sites", "gateways", "reduction", "classes")
+OPEN_VIEWS = ("overview", "nodes", "jobs", "sites", "gateways", "reduction", "classes", "volumes")
 VIEWS = (*OPEN_VIEWS, "usage", "contention", "snapshots", "trash", "audit", "tokens")
 
 

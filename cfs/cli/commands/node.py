@@ -62,6 +62,7 @@ Directory = Annotated[Path, typer.Option("--dir", help="Directory of the identit
 
 @app.command()
 def token(
+    context: typer.Context,
     directory: OneAdministrator,
     role: Annotated[
         str,
@@ -87,9 +88,9 @@ def token(
         bool, typer.Option("--all-volumes", help="Let the client reach every volume.")
     ] = False,
     valid_hours: Annotated[
-        float | None,
-        typer.Option(help="Hours until the token expires. Default: 1; for a provisioner, a year."),
-    ] = None,
+        float,
+        typer.Option(help="Hours until the token expires. A provisioner's default is a year."),
+    ] = 1.0,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Create a single-use join token for a new machine.
@@ -101,7 +102,7 @@ def token(
     change every file in its volumes. Another token of the same name keeps the claims and, without
     --volume, the volumes.
     """
-    if valid_hours is not None and not math.isfinite(valid_hours):
+    if not math.isfinite(valid_hours):
         raise ConfigurationError(f"{valid_hours} is not a number of hours; correct --valid-hours")
     if name or Role.PROVISIONER in role:
         if role != Role.PROVISIONER or not name or read_only or all_volumes:
@@ -109,9 +110,10 @@ def token(
                 "a provisioner has a name and no other role; write --role provisioner --name NAME, "
                 "optionally with --volume"
             )
-        _provisioner_token(directory, name, volume, valid_hours, as_json=as_json)
+        source = context.get_parameter_source("valid_hours")
+        hours = None if source is None or source.name == "DEFAULT" else valid_hours
+        _provisioner_token(directory, name, volume, hours, as_json=as_json)
         return
-    valid_hours = 1.0 if valid_hours is None else valid_hours
     if not (role or volume or read_only or all_volumes):
         raise typer.BadParameter("name the new member's role, or a --volume", param_hint="--role")
     roles = [item.strip() for item in (role or Role.CLIENT).split(",")]
