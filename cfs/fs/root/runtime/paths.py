@@ -7,9 +7,12 @@ slightly stale. A directory records its parent; a file has to be searched for.
 from __future__ import annotations
 
 import stat
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
+
+import trio
 
 from cfs.core.api import meta
 from cfs.core.api.methods import META_GETATTR, META_INTERNAL, META_LOOKUP, Internal
@@ -94,11 +97,13 @@ class Paths:
         """
         paths: dict[int, str] = {}
         above = {"": int(ROOT_INO)}
+        entering: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 
         async def enter(path: str) -> int:
-            if path not in above:
-                parent, _, name = path.rpartition("/")
-                above[path] = await self.resolve(name, top=await enter(parent))
+            async with entering[path]:
+                if path not in above:
+                    parent, _, name = path.rpartition("/")
+                    above[path] = await self.resolve(name, top=await enter(parent))
             return above[path]
 
         async def find(ino: int) -> None:
