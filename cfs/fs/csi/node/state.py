@@ -30,6 +30,8 @@ import msgspec
 
 IDLE_S = 300.0
 """How long a shared mount outlasts its last publication, so that a pod's successor finds it."""
+_OFD_GETLK, _OFD_SETLK = 36, 37
+"""From `asm-generic/fcntl.h`; some builds of Python lack these names."""
 _FLOCK = struct.Struct("hhqqi")
 _Record = TypeVar("_Record")
 
@@ -133,7 +135,7 @@ def try_lock(path: Path, byte: int = 0) -> Iterator[bool]:
     """Yield whether one byte of a file could be locked against other threads and processes."""
     with path.open("ab") as file:
         try:
-            fcntl.fcntl(file, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, byte, 1, 0))
+            fcntl.fcntl(file, _OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, byte, 1, 0))
         except BlockingIOError:
             locked = False
         else:
@@ -144,7 +146,7 @@ def try_lock(path: Path, byte: int = 0) -> Iterator[bool]:
 def is_locked(path: Path) -> bool:
     """Return whether `try_lock` holds the first byte of a file, without disturbing it."""
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-        holder = fcntl.fcntl(file, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 1, 0))
+        holder = fcntl.fcntl(file, _OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 1, 0))
         return bool(_FLOCK.unpack(holder)[0] != fcntl.F_UNLCK)
     return False
 

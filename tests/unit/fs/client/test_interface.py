@@ -25,6 +25,7 @@ IMPLEMENTED_IN_FILES = {
     "recover",
     "setattr",
     "take_over",
+    "trash_of",
 }
 OPERATIONS = sorted({name for name in vars(Files) if name[0] != "_"} - IMPLEMENTED_IN_FILES)
 COMPONENTS = (
