@@ -165,8 +165,9 @@ async def a_replica_that_lost_its_records_does_not_count(scene: Scene) -> None:
     assert replica(second).doubtful
     del service._group
     assert await scene.read() == CONTENTS
-    await trio.sleep(1.0)
-    assert not replica(second).doubtful
+    with trio.fail_after(10.0):
+        while replica(second).doubtful:  # noqa: ASYNC110 - polls the replica
+            await trio.sleep(0.1)
 
 
 def _unavailable(_group: int) -> None:
