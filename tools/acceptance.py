@@ -36,6 +36,7 @@ PARTS = {
     "system-1": "system/[a-l]*",
     "system-2": "system/*",
     "kubernetes": "kubernetes/*",
+    "readme": "guests/readme",
     "guest-gateways": "guests/gateway* guests/smb* guests/rdma",
     "guests": "guests/*",
 }

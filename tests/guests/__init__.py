@@ -4,6 +4,7 @@ make guests          (as root)
 
 image     the Debian base image, built once and cached
 guest     one guest: boot, commands, shutdown, power cut, journal; `guests` makes several
+fresh     a guest with nothing but Debian, which reaches the package registries
 software  CFS as a Debian package or a wheel, and its installation in a guest
 playbook  runs deploy/ansible against guests; `repository` gives them Debian packages
 

@@ -3,7 +3,7 @@
     with guests(directory, "a", "b") as (a, b):
         a.run("systemctl is-system-running")
 
-The guests reach each other as `a.example` and so on, and nothing else: their network has no route
+These guests reach each other as `a.example` and so on, and nothing else: their network has no route
 and no name server. A guest's root is the base image under an overlay whose upper layer is an ext4
 file system of its own, so it survives a reboot. `tests.chaos.guard` removes processes, mounts and
 files, even when the test run is killed.
@@ -47,24 +47,19 @@ ENVIRONMENT = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bi
 class Guest:
     """A test container that boots systemd.
 
-    `root` is its root directory as the host sees it, without the guest's mounts.
+    `root` is its root directory as the host sees it, without the guest's mounts. `machine` is its
+    name on the host. It uses the host's network, and cannot reconfigure it.
     """
 
-    def __init__(self, name: str, directory: Path, image: Path, wires: Wires) -> None:
+    def __init__(self, name: str, directory: Path, image: Path, machine: str) -> None:
         self.name = name
         self.root = directory / "root"
-        self.address = wires.address[name]
-        self.in_network = wires.inside(name)
-        """The prefix of a command that runs on the host, but in this guest's network."""
         self._console = directory / "console.log"
-        self._network = wires.space(name)
+        self._machine = machine
         self._nspawn: subprocess.Popen | None = None
         self._init = 0
         _mount_root(directory, image)
-        hosts = "".join(
-            f"{address} {host}.example {host}\n" for host, address in wires.address.items()
-        )
-        self.write("/etc/hosts", f"127.0.0.1 localhost\n{hosts}")
+        self.write("/etc/hosts", f"127.0.0.1 localhost {name}\n")
         self.write("/etc/hostname", f"{name}\n")
         for emptied in ("/etc/resolv.conf", "/etc/fstab"):
             self.write(emptied, "")
@@ -97,21 +92,19 @@ class Guest:
             "-m",
             __name__,
             os.pathsep.join(map(str, groups)),
-            "systemd-nspawn",
+            *self._container_command(),
             "--boot",
             "--quiet",
             "--keep-unit",
             "--register=no",
             f"--directory={self.root}",
-            f"--machine={self._network}",
+            f"--machine={self._machine}",
             f"--hostname={self.name}",
-            f"--network-namespace-path=/run/netns/{self._network}",
             "--resolv-conf=off",
             "--timezone=off",
             "--link-journal=no",
             "--console=read-only",
             "--bind=/dev/fuse",
-            f"--bind-ro={sysconfig.get_path('purelib')}:{HOST_PACKAGES}",
         ]
         with self._console.open("ab") as console:
             self._nspawn = subprocess.Popen(
@@ -126,6 +119,10 @@ class Guest:
         self._init = until(self._find_init, seconds=TIMEOUT_S, what=self._console_tail)
         if wait:
             self.wait_for_boot()
+
+    def _container_command(self) -> list[str]:
+        # The guard finds processes by their network, so it would miss these.
+        return ["setpriv", "--pdeathsig=KILL", "systemd-nspawn"]
 
     def wait_for_boot(self) -> None:
         """Return when every unit of the boot has started or failed."""
@@ -169,7 +166,7 @@ class Guest:
     def _control_groups(self) -> list[Path]:
         """Return a cgroup for this container in each hierarchy where systemd tracks processes."""
         tops = [Path("/sys/fs/cgroup", name) for name in ("", "unified", "systemd")]
-        return [top / self._network for top in tops if (top / "cgroup.procs").exists()]
+        return [top / self._machine for top in tops if (top / "cgroup.procs").exists()]
 
     def _console_tail(self) -> str:
         return self._console.read_text(errors="replace")[-3000:]
@@ -228,10 +225,31 @@ class Guest:
         self.run(f"systemctl enable --quiet {name}")
 
 
+class WiredGuest(Guest):
+    """A guest on a private network, which sees the Python packages of the tests."""
+
+    def __init__(self, name: str, directory: Path, image: Path, wires: Wires) -> None:
+        super().__init__(name, directory, image, wires.space(name))
+        self.address = wires.address[name]
+        self.in_network = wires.inside(name)
+        """The prefix of a command that runs on the host, but in this guest's network."""
+        hosts = "".join(
+            f"{address} {host}.example {host}\n" for host, address in wires.address.items()
+        )
+        self.write("/etc/hosts", f"127.0.0.1 localhost\n{hosts}")
+
+    def _container_command(self) -> list[str]:
+        return [
+            "systemd-nspawn",
+            f"--network-namespace-path=/run/netns/{self._machine}",
+            f"--bind-ro={sysconfig.get_path('purelib')}:{HOST_PACKAGES}",
+        ]
+
+
 @contextlib.contextmanager
 def guests(
     directory: Path, *names: str, packages: tuple[str, ...] = ()
-) -> Iterator[tuple[Guest, ...]]:
+) -> Iterator[tuple[WiredGuest, ...]]:
     """Boot containers on one network.
 
     `directory` must not exist; `packages` are added to the image.
@@ -241,7 +259,7 @@ def guests(
     directory.mkdir()
     with Guard(wires.space(""), directory), contextlib.ExitStack() as running:
         wires.make()
-        machines = tuple(Guest(name, directory / name, image, wires) for name in names)
+        machines = tuple(WiredGuest(name, directory / name, image, wires) for name in names)
         for guest in machines:
             running.callback(guest.cut_power)
             guest.boot()

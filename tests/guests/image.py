@@ -18,24 +18,20 @@ from pathlib import Path
 
 from tests.system.cluster import RELEASE_MOUNTS
 
-PACKAGES = (
-    "dbus",
-    "fuse3",
-    "iproute2",
-    "mount",
-    "procps",
-    "psmisc",
-    "python3",
-    "systemd",
-    "systemd-sysv",
-)
+BOOTABLE = ("dbus", "mount", "systemd", "systemd-sysv")
+PACKAGES = (*BOOTABLE, "fuse3", "iproute2", "procps", "psmisc", "python3")
 BUILD_S = 1800
 
 
 def base_image(extra_packages: tuple[str, ...] = ()) -> Path:
     """Return the root directory of the image, building it if needed. Callers must not change it."""
+    return image_with((*PACKAGES, *extra_packages))
+
+
+def image_with(included: tuple[str, ...]) -> Path:
+    """Like `base_image`, but with only these packages beside apt and Debian's essential ones."""
     release = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    packages = ",".join(sorted({*PACKAGES, *extra_packages}))
+    packages = ",".join(sorted(set(included)))
     name = f"{release}-{hashlib.sha256(packages.encode()).hexdigest()[:12]}"
     return cached(name, lambda directory: _build(directory, release, packages))
 
@@ -72,12 +68,12 @@ def _build(image: Path, release: str, packages: str) -> None:
         '--aptopt=Acquire::Check-Valid-Until "false"',
         release,
         image,
-        *_sources(release),
+        *sources(release),
     ]
     subprocess.run(command, stdin=subprocess.DEVNULL, check=True, timeout=BUILD_S)
 
 
-def _sources(release: str) -> list[str]:
+def sources(release: str, *, required: bool = True) -> list[str]:
     """Return this machine's apt sources for the release, as lines of sources.list(5)."""
     command = [
         "apt-get",
@@ -91,7 +87,7 @@ def _sources(release: str) -> list[str]:
     ]
     listed = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
     addresses = dict.fromkeys(line.split()[1] for line in listed.splitlines())
-    assert addresses, f"apt has no source for {release} main; see 'apt-get indextargets'"
+    assert addresses or not required, f"apt has no source for {release} main; run 'apt-get update'"
     return [f"deb {address} {release} main" for address in addresses]
 
 

@@ -8,7 +8,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from tests.guests.guest import Guest
+from tests.guests.guest import WiredGuest
 from tests.guests.software import TOP
 from tests.system.cluster import run
 
@@ -22,7 +22,7 @@ class Playbook:
     Tests fill in `variables`, and each guest's own in `hosts`.
     """
 
-    def __init__(self, directory: Path, machines: tuple[Guest, ...]) -> None:
+    def __init__(self, directory: Path, machines: tuple[WiredGuest, ...]) -> None:
         self._directory = directory
         self._machines = machines
         self._runs = 0
