@@ -1,7 +1,8 @@
-"""Reads versions from tags, and writes release notes and the changelog from commit subjects.
+"""Reads versions from tags, and writes the notes of each release.
 
-A commit is listed if it changes installed code. If it also changes the manual, users can see the
-difference, and it is listed first, under the area in which it changes the most files.
+The notes are the release's section of the manual's changelog, or without one the subjects of its
+commits. A commit is listed if it changes installed code. If it also changes the manual, users can
+see the difference, and it is listed first, under the area in which it changes the most files.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from pathlib import Path
 
 from tools.shell import BuildError, git
 
+CHANGELOG = "docs/changelog.md"
 _TAG = re.compile(r"v\d+\.\d+\.\d+")
 _AREAS = {
     "cfs/fs/gateway/fuse/": "Mounts",
@@ -51,7 +53,9 @@ def by_version(repository: Path) -> dict[str, str]:
     notes = {}
     for tag, previous in zip(tags, [*tags[1:], None], strict=False):
         date = git("log", "-1", "--format=%cs", tag, repository=repository)
-        body = _changes(repository, f"{previous}..{tag}") if previous else "The first release.\n"
+        body = _written_notes(repository, tag[1:]) or (
+            _changes(repository, f"{previous}..{tag}") if previous else "The first release.\n"
+        )
         notes[tag[1:]] = f"## {tag[1:]} ({date})\n\n{body}"
     return notes
 
@@ -59,6 +63,16 @@ def by_version(repository: Path) -> dict[str, str]:
 def _tags(repository: Path, relation: str) -> list[str]:
     listed = git("tag", "--sort=-version:refname", relation, "HEAD", repository=repository)
     return [tag for tag in listed.split() if _TAG.fullmatch(tag)]
+
+
+def _written_notes(repository: Path, version: str) -> str:
+    """Return a version's section of the changelog, without the links, which need the manual."""
+    page = repository / CHANGELOG
+    for section in page.read_text().split("\n## ")[1:] if page.exists() else ():
+        heading, _, body = section.partition("\n")
+        if heading.split()[0] == version:
+            return re.sub(r"\[([^\]]+)\]\([^):]+\)", r"\1", body.strip()) + "\n"
+    return ""
 
 
 def _changes(repository: Path, commits: str) -> str:

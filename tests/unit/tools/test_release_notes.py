@@ -33,6 +33,18 @@ def test_notes_list_the_changes_to_installed_code_by_version(tmp_path):
     )
 
 
+def test_a_section_of_the_changelog_replaces_the_commits(tmp_path):
+    commit(tmp_path, "Start", "cfs/a.py", notes.CHANGELOG, tag="v1.0.0")
+    (tmp_path / notes.CHANGELOG).write_text(
+        "# Changelog\n\n## 1.0.10\n\nLater.\n\n## 1.0.0 (feature level 7)\n\n"
+        "### New\n\n* [Volumes](volumes.md#keys) have keys.\n\n## 0.2.0\n\nEarlier.\n"
+    )
+    commit(tmp_path, "Fix a leak", "cfs/a.py", tag="v1.0.1")
+    history = notes.by_version(tmp_path)
+    assert history["1.0.0"].partition("\n\n")[2] == "### New\n\n* Volumes have keys.\n"
+    assert "* Fix a leak" in history["1.0.1"]
+
+
 def test_only_a_clean_tagged_checkout_has_a_version(tmp_path):
     commit(tmp_path, "Start", "a", tag="v1.0.0")
     assert notes.tagged_version(tmp_path) == "1.0.0"
