@@ -4,7 +4,7 @@
 cfs:
   vars:
     ansible_user: admin
-    cfs_package: ~/release/cfs_0.2.0_amd64.deb
+    cfs_package: ~/release/cfs_1.4.0_amd64.deb
     cfs_release_key: ~/release/cosign.pub
     cfs_key_directory: ~/cfs-keys
     cfs_primary_site: site-a

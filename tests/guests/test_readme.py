@@ -87,6 +87,6 @@ def test_a_checkout_starts_stops_and_restarts_a_cluster(guest):
     compare_files(typed)
     status = typed(f"{command} status").stdout
     assert re.search(r"health +ok", status), status
-    assert "engine" not in status, "a node lacks the native engine"
+    assert "data path: native in all processes" in status
     typed(stop)
     assert typed("git status --porcelain").stdout == ""

@@ -8,6 +8,7 @@ import pytest
 
 from cfs.cli.commands.up import free_port
 from cfs.core import levels
+from cfs.core.releases import is_older
 from tests.system.cluster import FULL, Cluster, until
 from tests.system.console import Api, sign_in_link
 from tests.system.redundancy import Load
@@ -84,6 +85,14 @@ def assert_an_older_gateway_blocks_the_finish(cluster, previous):
     finally:
         gateway.terminate()
         gateway.wait(60)
+
+
+def test_a_new_feature_level_has_a_new_version(previous, new):
+    """Canary upgrades and package managers see an upgrade only in a higher version."""
+    if (levels.newest(), new.version) == (7, "0.2.0"):  # the last level that shares that number
+        assert previous.version == new.version
+    else:
+        assert is_older(previous.version, new.version), "raise the version in pyproject.toml"
 
 
 def test_a_rolling_upgrade_and_growth_keep_everything(clusters, previous, new, tmp_path):

@@ -62,7 +62,7 @@ A scrape takes milliseconds. Node metrics are up to 0.5 s old, and cluster-wide 
 
 `/health` returns 200 if the process is healthy, and otherwise 503 with the reason:
 
-    {"status": "failing", "role": "client", "node": "web1", "version": "0.2.0",
+    {"status": "failing", "role": "client", "node": "web1", "version": "1.4.0",
      "reason": "the cluster has not responded for 10 s: file operations are stalled"}
 
 A mount or gateway returns 503 when its reads or writes have waited too long: 5 s for the metadata
