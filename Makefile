@@ -5,7 +5,8 @@ BIN := $(VENV)/bin
 STATE ?= .state
 MOUNT ?= mnt
 UP_OPTIONS ?=
-HOURS ?= 1
+HOURS ?= 2
+PACE ?= 1
 MINUTES ?= 60
 FUZZ ?= 100
 BESIDE := tests/contract tests/crash tests/model tests/scenario tests/sim tests/unit
@@ -114,10 +115,16 @@ chaos: setup
 	@sh packaging/packages.sh test
 	$(BIN)/python -m tests.chaos --seconds $(SECONDS_EACH) $(SCENARIOS)
 
-# Hours of work with a fault now and then, and a report of what grew: make soak HOURS=0.5
-soak: setup
+# Hours of work and faults on a package with every feature on; fails if anything grows. It builds
+# the Debian package, unless PACKAGE names one or a single file: make soak HOURS=0.5 PACE=0.1
+soak: setup $(if $(PACKAGE),,dist-tools)
 	@sh packaging/packages.sh test
-	$(BIN)/python -m tests.soak --hours $(HOURS) --report build/soak.html
+ifndef PACKAGE
+	rm -rf build/soak-package
+	$(BIN)/python -m tools.dist --fast --only deb --out build/soak-package
+endif
+	$(BIN)/python -m tests.soak --hours $(HOURS) --pace $(PACE) --report build/soak.html \
+	  --package $(or $(PACKAGE),build/soak-package/*.deb)
 
 # Build the sites of an inventory from a signed release: see docs/ansible.md.
 .PHONY: deploy deploy-check

@@ -16,26 +16,38 @@ from pathlib import Path
 from typing import Any, Self
 
 from tests.chaos.guard import Guard
-from tests.chaos.machines import CFS, Client, Relays, Server
-from tests.chaos.wires import Wires, sh
+from tests.chaos.machines import CFS, Client, Process, Relays, Server
+from tests.chaos.wires import TIMEOUT_S, Wires, sh
 
 SERVERS, CLIENTS = ("a", "b", "c"), ("d", "e")
 META_PORT, STORAGE_PORT = 7001, 7101
 RESTART_S = 1.0
+NO_ANSWER = (AssertionError, OSError, subprocess.TimeoutExpired, ValueError)
 
 
 class Cluster:
     """All machines of a chaos test run."""
 
-    def __init__(self, *, kind: str = "ext4", log_directory: Path | None = None) -> None:
+    machines: tuple[str, ...] = SERVERS + CLIENTS
+
+    def __init__(
+        self,
+        *,
+        kind: str = "ext4",
+        log_directory: Path | None = None,
+        program: tuple[str, ...] = CFS,
+    ) -> None:
+        self.program = program
         self.base = Path(tempfile.mkdtemp(prefix="cfs-chaos-"))
         self.kind = kind
         self.log_directory = log_directory
         """The directory to which the cluster's logs are copied when a chaos test ends, if any."""
-        self.wires = Wires(SERVERS + CLIENTS)
+        self.wires = Wires(self.machines)
         self._guard = Guard(self.wires.space(""), self.base)
         self.servers: list[Server] = []
         self.clients: list[Client] = []
+        self.services: dict[str, Process] = {}
+        """Further processes to restart, by a name that starts with their machine's."""
         self.relays: dict[str, Relays] = {}
         self.held: set[str] = set()
         """The test servers that fault injection keeps down, which must not be restarted."""
@@ -56,12 +68,14 @@ class Cluster:
 
     def cfs(self, machine: str, *args: object) -> str:
         """Run the cfs command on a machine."""
-        return sh(*self.wires.inside(machine), *CFS, *args)
+        return sh(*self.wires.inside(machine), *self.program, *args)
 
     def _make(self) -> None:
         self.wires.make()
         for name in SERVERS:
-            self.servers.append(Server(self.wires, name, self.base, kind=self.kind))
+            self.servers.append(
+                Server(self.wires, name, self.base, kind=self.kind, program=self.program)
+            )
         first = self.servers[0]
         admin = self.base / "admin"
         self.cfs(
@@ -85,7 +99,9 @@ class Cluster:
             "--groups",
             16,
         )
+        self._configure("a", "meta", first.disk / "meta")
         first.processes[0].start()
+        self._await_listener("a", META_PORT)
         for server in self.servers[1:]:
             self._join(server, "meta", server.name, META_PORT)
             server.processes[0].start()
@@ -103,7 +119,7 @@ class Cluster:
             server.processes[1].start()
         self._supervisor.start()
         for name in CLIENTS:
-            client = Client(self.wires, name, self.base)
+            client = Client(self.wires, name, self.base, self.program)
             self.clients.append(client)
             token = self._token("client")
             self.cfs(
@@ -117,9 +133,16 @@ class Cluster:
                 "--name",
                 f"{name}-client",
             )
+            self._configure(name, "client", client.directory)
         self.settle(90)
         for client in self.clients:
             client.start()
+
+    def _await_listener(self, machine: str, port: int) -> None:
+        deadline = time.monotonic() + TIMEOUT_S
+        while not sh(*self.wires.inside(machine), "ss", "-Hltn", f"sport = :{port}"):
+            assert time.monotonic() < deadline, f"{machine} does not listen on port {port}"
+            time.sleep(0.2)
 
     def _token(self, role: str) -> str:
         return self.cfs("a", "node", "token", "--dir", self.base / "admin", "--role", role).strip()
@@ -142,6 +165,10 @@ class Cluster:
             port,
             *more,
         )
+        self._configure(server.name, role, server.disk / role)
+
+    def _configure(self, machine: str, role: str, directory: Path) -> None:
+        """Let a subclass edit a member's `cfs.toml` before its first start."""
 
     def _supervise(self) -> None:
         down: dict[str, float] = {}
@@ -151,6 +178,12 @@ class Cluster:
                     down.pop(server.name, None)
                 elif time.monotonic() - down.setdefault(server.name, time.monotonic()) > RESTART_S:
                     server.start()
+                    self.restarts += 1
+            for name, process in list(self.services.items()):
+                if name.split()[0] in self.held or process.alive:
+                    down.pop(name, None)
+                elif time.monotonic() - down.setdefault(name, time.monotonic()) > RESTART_S:
+                    process.start()
                     self.restarts += 1
 
     # --- inspection
@@ -164,7 +197,7 @@ class Cluster:
 
     def leader(self) -> Server:
         """Return the server that leads the most Raft groups, or the first one if unknown."""
-        with contextlib.suppress(AssertionError, subprocess.TimeoutExpired, ValueError):
+        with contextlib.suppress(*NO_ANSWER):
             leads = {
                 node["name"]: sum(g["role"] == "leader" for g in node["heartbeat"]["groups"])
                 for node in self.status()["nodes"]
@@ -182,7 +215,7 @@ class Cluster:
         while time.monotonic() < deadline:
             try:
                 status = self.status()
-            except (AssertionError, subprocess.TimeoutExpired, ValueError) as error:
+            except NO_ANSWER as error:
                 why = str(error)
             else:
                 out = [
@@ -193,7 +226,7 @@ class Cluster:
                 if not out and status["health"] == "ok":
                     return
                 why = "; ".join([*out, f"{status['health']}: {status['problems']}"])
-            time.sleep(0.3)
+            time.sleep(1.0)
         raise AssertionError(f"not healthy within {seconds} s: {why}")
 
     # --- relays

@@ -7,6 +7,7 @@ daemon is a new incarnation (`life`).
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import json
 import os
@@ -19,10 +20,12 @@ import time
 from pathlib import Path
 
 from cfs.fs.gateway.fuse.attachment import device_of
+from tests.chaos.guard import mounted
 from tests.chaos.wires import Wires, sh
 
 FS_IOC_SHUTDOWN = 0x8004587D
 NO_LOG_FLUSH = 2
+UNMOUNT_TRIES = 150
 IMAGE_BYTES = 2 << 30  # sparse
 CFS = (sys.executable, "-m", "cfs.cli.main")
 
@@ -34,8 +37,14 @@ class Process:
         self._command = [*wires.inside(machine), *map(str, command)]
         self._log = log
         self.running: subprocess.Popen | None = None
+        self.crashes: list[int] = []
+        """The exit codes of the runs that ended without `kill`, noted at the next start."""
+        self._killed = False
 
     def start(self) -> None:
+        if self.running is not None and not self._killed:
+            self.crashes.append(self.running.returncode)
+        self._killed = False
         with self._log.open("ab") as log:
             self.running = subprocess.Popen(  # one session each: Linux divides CPU time by session
                 self._command,
@@ -57,6 +66,7 @@ class Process:
     def kill(self) -> None:
         """Send SIGKILL and wait for the process to exit."""
         if self.running is not None:
+            self._killed = True
             self.signal(signal.SIGKILL)
             self.running.wait(timeout=30)
 
@@ -104,13 +114,18 @@ class Relays:
 class Server:
     """A server machine of a chaos test, which runs a metadata node and a storage node."""
 
-    def __init__(self, wires: Wires, name: str, base: Path, *, kind: str) -> None:
+    def __init__(
+        self, wires: Wires, name: str, base: Path, *, kind: str, program: tuple[str, ...]
+    ) -> None:
         self.name = name
+        self._wires = wires
         self.address = wires.address[name]
         self.kind = kind
         self.image = base / f"{name}.img"
         self.disk = base / name
         self.disk.mkdir()
+        self.attached = threading.Lock()
+        """Held while reading the disk, which cannot be unmounted meanwhile."""
         with self.image.open("wb") as file:
             file.truncate(IMAGE_BYTES)
         options = ("-E", "lazy_itable_init=1") if kind == "ext4" else ()
@@ -123,7 +138,7 @@ class Server:
                 wires,
                 name,
                 base / f"{name}-{role}.log",
-                *CFS,
+                *program,
                 "serve",
                 role,
                 "--dir",
@@ -159,8 +174,18 @@ class Server:
         finally:
             os.close(fd)
         self.kill()
-        sh("umount", self.disk)
-        self._attach()
+        for pid in self._wires.pids(self.name):  # the nodes' children
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        with self.attached:
+            for _ in range(UNMOUNT_TRIES):  # busy until the children have exited
+                sh("umount", self.disk, check=False)
+                if str(self.disk) not in mounted(self.disk.parent):
+                    break
+                time.sleep(0.2)
+            else:
+                raise AssertionError(f"{self.disk} stays busy")
+            self._attach()
 
     def fill(self, *, leave: int) -> None:
         """Fill the disk until only `leave` bytes are free."""
@@ -179,15 +204,16 @@ class Client:
     `life` identifies the current daemon incarnation.
     """
 
-    def __init__(self, wires: Wires, name: str, base: Path) -> None:
+    def __init__(self, wires: Wires, name: str, base: Path, program: tuple[str, ...]) -> None:
         self.name = name
+        self.program = program
         self.directory = base / f"{name}-client"
         self.mount = base / f"{name}-mnt"
         self.log = base / f"{name}-mount.log"
         self.mount.mkdir()
         self.number = 0
         self.ready = threading.Event()
-        command = (*CFS, "mount", "--foreground", "--dir", self.directory, self.mount)
+        command = (*program, "mount", "--foreground", "--dir", self.directory, self.mount)
         self.process = Process(wires, name, self.log, *command)
         self._log_read = 0
 

@@ -101,11 +101,15 @@ def run_scenario(
     seconds: float,
     seed: int,
     directory: str,
+    pace: float = 1.0,
 ) -> Report:
-    """Run workloads in a directory while injecting faults, then heal and check consistency."""
+    """Run workloads in a directory while injecting faults, then heal and check consistency.
+
+    The workloads' pauses are divided by `pace`.
+    """
     report = Report(directory)
     restarts = cluster.restarts
-    work = Work(cluster.clients, journal, kinds, seed, directory)
+    work = Work(cluster.clients, journal, kinds, seed, directory, pace)
     work.start()
     nemesis = Nemesis(cluster, random.Random(seed), seconds)
     try:

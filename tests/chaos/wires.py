@@ -7,8 +7,12 @@ its mounts are visible to all processes.
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import os
 import subprocess
+from collections.abc import Iterator
+from pathlib import Path
 
 TIMEOUT_S = 180.0
 """Timeout for a command; generous, for loaded machines."""
@@ -85,6 +89,21 @@ class Wires:
     def inside(self, name: str) -> list[str]:
         """Return the command prefix that runs a program in a machine's network."""
         return ["nsenter", f"--net=/run/netns/{self.space(name)}"]
+
+    @contextlib.contextmanager
+    def entered(self, name: str) -> Iterator[None]:
+        """Move the calling thread into a machine's network for the duration of the block."""
+        own, other = Path("/proc/thread-self/ns/net"), Path("/run/netns", self.space(name))
+        with own.open() as outside, other.open() as inside:
+            assert ctypes.CDLL(None).setns(inside.fileno(), 0) == 0
+            try:
+                yield
+            finally:
+                assert ctypes.CDLL(None).setns(outside.fileno(), 0) == 0
+
+    def pids(self, name: str) -> list[int]:
+        """Return the processes in a machine's network."""
+        return [int(pid) for pid in sh("ip", "netns", "pids", self.space(name)).split()]
 
     def nft(self, name: str, *rules: str) -> None:
         """Change a machine's packet filter."""

@@ -31,7 +31,7 @@ from typing import Any
 
 from tests.chaos import bulk
 from tests.chaos.journal import Journal
-from tests.chaos.machines import CFS, Client
+from tests.chaos.machines import Client
 from tests.chaos.wires import sh
 from tests.sim.history import Op
 
@@ -75,7 +75,9 @@ class Work:
         kinds: tuple[str, ...],
         seed: int,
         directory: str,
+        pace: float = 1.0,
     ):
+        self._pace = pace
         self._journal = journal
         self._directory = directory
         self._kinds = kinds
@@ -97,11 +99,11 @@ class Work:
             )
             for client in clients
         ]
-        self._prepare(clients[0].mount)
+        self._prepare(clients[0])
 
-    def _prepare(self, mount: Path) -> None:
+    def _prepare(self, client: Client) -> None:
         """Create the files of every workload; they are durable on return."""
-        top = mount / self._directory
+        top = client.mount / self._directory
         top.mkdir()
         for kind in self._kinds:
             (top / kind).mkdir()
@@ -111,7 +113,7 @@ class Work:
         if "bank" in self._kinds:
             for number in range(ACCOUNTS):
                 (top / f"bank/{number}").write_bytes(b"%08d" % START)
-        sh(*CFS, "sync", top)
+        sh(*client.program, "sync", top)
 
     def start(self) -> None:
         for thread in self._threads:
@@ -133,7 +135,7 @@ class Work:
                 while not client.ready.wait(0.2):
                     self._check()
                 self._check()
-                worker = Worker(self._journal, client, rng, self._check, self._directory)
+                worker = Worker(self._journal, client, rng, self._rest, self._directory)
                 try:
                     with worker.opened(kind):
                         getattr(worker, kind)()
@@ -159,6 +161,10 @@ class Work:
                 self._journal.errors["session lost"] += 1
                 self._journal.lost(life)
 
+    def _rest(self, seconds: float) -> None:
+        self._stopping.wait(seconds / self._pace)
+        self._check()
+
     def _check(self) -> None:
         if self._stopping.is_set():
             raise RunEnded
@@ -175,7 +181,7 @@ class Worker:
         journal: Journal,
         client: Client,
         rng: random.Random,
-        check: Callable[[], None],
+        rest: Callable[[float], None],
         directory: str,
     ):
         self.journal = journal
@@ -183,7 +189,7 @@ class Worker:
         self.life = client.life
         self.base = client.mount / directory
         self.rng = rng
-        self._check = check
+        self._rest = rest
         self.fd = -1
         self.count = 0
         self.doing = "open"
@@ -209,8 +215,7 @@ class Worker:
                 os.close(self.fd)
 
     def pause(self, mean_s: float = PAUSE_S) -> None:
-        time.sleep(self.rng.expovariate(1 / mean_s))
-        self._check()
+        self._rest(self.rng.expovariate(1 / mean_s))
 
     def perform(
         self, object_: str, kind: str, args: tuple[Any, ...], call: Callable[[], Any]

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import html
 import itertools
-from collections import Counter
 from collections.abc import Iterable
 
-import msgspec
-
-from tests.soak.chart import Span, chart, legend
-from tests.soak.latency import Latencies
-from tests.soak.sampler import Sample
-from tests.soak.verdict import growths, latency_trends
+from tests.soak.chart import chart, legend
+from tests.soak.results import Soak
+from tests.soak.verdict import disk_growths, growths, latency_trends
 
 STYLE = """
 body { font: 15px/1.45 system-ui, sans-serif; margin: 2em auto; max-width: 940px; color: #222 }
@@ -32,32 +28,22 @@ pre { white-space: pre-wrap; font-size: .85em }
 METRICS = {"memory": "Memory (RssAnon)", "descriptors": "Open descriptors", "threads": "Threads"}
 
 
-class Soak(msgspec.Struct):
-    """The measurements of a soak test; times are seconds since its start."""
-
-    latencies: Latencies
-    samples: dict[str, list[Sample]] = {}
-    seconds: float = 0.0
-    rounds: int = 0
-    operations: int = 0
-    healed_s: float = 0.0
-    """The longest that the cluster took to be healthy after faults."""
-    faults: Counter[str] = msgspec.field(default_factory=Counter)
-    fault_spans: list[Span] = []
-    errors: Counter[str] = msgspec.field(default_factory=Counter)
-    violations: list[str] = []
-
-
 def page(soak: Soak) -> str:
     """Return the soak test's report as an HTML page."""
     parts = [
         '<!doctype html><html lang="en"><meta charset="utf-8"><title>CFS soak</title>',
         f"<style>{STYLE}</style><h1>CFS soak, {soak.seconds / 60:.0f} minutes</h1>",
         _summary(soak),
+        "<h2>Programs and features</h2>",
+        _table(
+            ("what", "count"), (((k, f"{n:.0f}"), not n) for k, n in sorted(soak.acted.items()))
+        ),
     ]
     for metric, title in METRICS.items():
         parts += [f"<h2>{title}</h2>", _processes(soak, metric)]
     parts += [
+        "<h2>Disk use</h2>",
+        _disks(soak),
         "<p>Shaded areas are faults. A break in a line is a process restart.</p>",
         "<h2>Resource usage, early and late in each process's longest run</h2>",
         _growth_table(soak),
@@ -79,8 +65,9 @@ def format_seconds(value: float) -> str:
 
 def _summary(soak: Soak) -> str:
     faults = ", ".join(f"{n} {what}" for what, n in sorted(soak.faults.items())) or "none"
-    errors = ", ".join(f"{what} {n}" for what, n in soak.errors.most_common(12)) or "none"
+    errors = ", ".join(f"{what} {n}" for what, n in soak.errors.most_common(40)) or "none"
     summary = (
+        f"{html.escape(soak.program)}: "
         f"{soak.rounds} rounds of work, {soak.operations} operations in histories; "
         f"faults: {faults}; healthy again within {soak.healed_s:.1f} s; errors that applications "
         f"saw: {html.escape(errors)}."
@@ -102,6 +89,16 @@ def _processes(soak: Soak, metric: str) -> str:
     )
 
 
+def _disks(soak: Soak) -> str:
+    boxes = []
+    for name, sizes in sorted(soak.disks.items()):
+        if max(size for _, size in sizes) >= 1 << 20:
+            lines = {name: [[(at, size / (1 << 20)) for at, size in sizes]]}
+            drawn = chart(lines, end=soak.seconds, format_value="{:g} MiB".format, size=(300, 120))
+            boxes.append(f"<div><h3>{html.escape(name)}</h3>{drawn}</div>")
+    return f'<div class="small">{"".join(boxes)}</div>'
+
+
 def _latencies(soak: Soak) -> str:
     boxes = []
     for kind in soak.latencies.kinds():
@@ -120,8 +117,8 @@ def _latencies(soak: Soak) -> str:
 
 def _growth_table(soak: Soak) -> str:
     rows = []
-    for growth in growths(soak.samples):
-        format_value = format_bytes if growth.metric == "memory" else str
+    for growth in growths(soak.samples) + disk_growths(soak.disks):
+        format_value = format_bytes if growth.metric in ("memory", "disk") else str
         cells = (
             growth.process,
             growth.metric,

@@ -2,7 +2,8 @@
 
 For a process, only its longest lifetime counts, from the time when its caches are full: the minimum
 usage in the first fifth is compared with that in the last fifth. For an operation, the median
-latency in the first third of the run is compared with that in the last third.
+latency in the first third of the run is compared with that in the last third. The live data is
+bounded, so a directory is judged like a process, once every retention period has passed.
 """
 
 from __future__ import annotations
@@ -10,13 +11,18 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 
+from cfs.fs.meta.log import wal
 from tests.soak.latency import Latencies
-from tests.soak.sampler import Sample
+from tests.soak.results import Sample, Soak
 
-GROWTH_MAX = {"memory": 32 << 20, "descriptors": 32, "threads": 16}
+GROWTH_MAX = {"memory": 32 << 20, "descriptors": 32, "threads": 16, "disk": 32 << 20}
 """How much a process's memory, descriptors and threads may grow before it counts as a leak."""
 FULL_S = 180.0
 """Warm-up time after which a mount's bounded caches are full."""
+RETAINED_S = 1200.0
+"""Warm-up time after which snapshots, the trash and backups release as much as they gain."""
+WAL_BYTES_MAX = (wal.SEGMENTS_MAX + 1) * wal.SEGMENT_BYTES
+"""The most that a write-ahead log may take. It fills up to its limit, however little is stored."""
 SAMPLES_MIN = 15
 SLOWER = 2.0
 SLOWER_S_MIN = 0.005
@@ -37,6 +43,8 @@ class Growth:
 
     @property
     def too_much(self) -> bool:
+        if self.process.endswith("/wal"):
+            return self.late > WAL_BYTES_MAX
         return self.late - self.early > GROWTH_MAX[self.metric]
 
 
@@ -50,10 +58,22 @@ def growths(samples: dict[str, list[Sample]]) -> list[Growth]:
         if len(life) < SAMPLES_MIN:
             continue
         fifth = len(life) // 5
-        for metric in GROWTH_MAX:
+        for metric in ("memory", "descriptors", "threads"):
             early = min(getattr(s, metric) for s in life[:fifth])
             late = min(getattr(s, metric) for s in life[-fifth:])
             results.append(Growth(process, metric, early, late, longest[-1].at - longest[0].at))
+    return results
+
+
+def disk_growths(disks: dict[str, list[tuple[float, int]]]) -> list[Growth]:
+    """Return the growth of every directory and log, if the run was long enough."""
+    results = []
+    for name, seen in sorted(disks.items()):
+        sizes = [size for at, size in seen if at >= RETAINED_S]
+        if len(sizes) >= SAMPLES_MIN:
+            fifth = len(sizes) // 5
+            early, late = min(sizes[:fifth]), min(sizes[-fifth:])
+            results.append(Growth(name, "disk", early, late, seen[-1][0]))
     return results
 
 
@@ -79,3 +99,13 @@ def latency_trends(latencies: Latencies, seconds: float) -> list[LatencyTrend]:
         if early is not None and late is not None:
             results.append(LatencyTrend(kind, early, late))
     return results
+
+
+def failures(soak: Soak) -> list[str]:
+    """Describe all that grew, and the programs and features that never acted."""
+    grown = [
+        f"{g.process}: {g.metric} grew from {g.early} to {g.late} in {g.life_s / 60:.0f} minutes"
+        for g in growths(soak.samples) + disk_growths(soak.disks)
+        if g.too_much
+    ]
+    return grown + [f"{what}: never acted" for what, n in sorted(soak.acted.items()) if not n]

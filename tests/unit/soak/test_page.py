@@ -3,8 +3,8 @@
 import re
 
 from tests.soak.latency import Latencies
-from tests.soak.page import Soak, page
-from tests.soak.sampler import Sample
+from tests.soak.page import page
+from tests.soak.results import Sample, Soak
 from tests.soak.verdict import growths, latency_trends
 
 MIB = 1 << 20
