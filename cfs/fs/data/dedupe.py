@@ -38,8 +38,12 @@ This covers the time until it is published. A longer time would hide that the in
 offering a segment, as it does `collector.GRACE_S` before a collection round.
 """
 FORGOTTEN_MAX = 65536
-FIND_TIMEOUT_S = 0.25
-PUBLISH_TIMEOUT_S = 2.0
+TIMEOUT_S = 2.0
+"""Timeout of a call to the index, long enough for a busy machine or a distant node.
+
+A timeout ends deduplication for `MUTE_S`, and the copies that are stored meanwhile remain. A hung
+node delays a write for longer in any case.
+"""
 MUTE_S = 5.0
 _UNKNOWN: tuple[None, float] = None, 0.0
 
@@ -143,7 +147,7 @@ class Dedupe:
         try:
             for start in range(0, len(ids), CHUNKS_MAX):
                 part = ids[start : start + CHUNKS_MAX]
-                refs = await self._client.find(node, part, volume, timeout_s=FIND_TIMEOUT_S)
+                refs = await self._client.find(node, part, volume, timeout_s=TIMEOUT_S)
                 offered = [
                     ref
                     for chunk_id, ref in zip(part, refs, strict=False)
@@ -165,7 +169,7 @@ class Dedupe:
         try:
             for start in range(0, len(batch), CHUNKS_MAX):
                 await self._client.publish(
-                    node, batch[start : start + CHUNKS_MAX], timeout_s=PUBLISH_TIMEOUT_S
+                    node, batch[start : start + CHUNKS_MAX], timeout_s=TIMEOUT_S
                 )
         except CfsError:
             self._mute(node)

@@ -27,8 +27,8 @@ CACHED_MAX = 1024
 """Maximum cached chunk tables of data segments, at one hash per chunk: a few MiB."""
 HEAD_BYTES = 4096
 """Bytes first read from a data segment to get its table of chunks; enough for 78 chunks."""
-READ_TIMEOUT_S = 0.5
-"""Timeout for reading chunk tables of data segments: twice that of a dedupe index query."""
+READ_TIMEOUT_S = 2.0
+"""Timeout for reading chunk tables of data segments, as long as that of a dedupe index query."""
 CONCURRENCY = 16
 
 

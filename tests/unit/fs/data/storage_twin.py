@@ -57,6 +57,7 @@ class StorageNode:
         self.fragments: dict[tuple[bytes, int], tuple[PutFragment, bytes]] = {}
         self.index: dict[bytes, ChunkRef] = {}
         self.down = self.full = self.hung = self.stale = False
+        self.delay_s = 0.0
         self.damaged: set[tuple[bytes, int]] = set()
         self.fail_after: int | None = None
 
@@ -144,9 +145,11 @@ class Cluster:
         at = self.nodes[node]
         if at.down:
             raise Unavailable("down")
-        if at.hung:
+        if at.hung or at.delay_s > timeout_s:
             await trio.sleep(timeout_s)
             raise DeadlineExceeded("hung")
+        if at.delay_s:
+            await trio.sleep(at.delay_s)
         match request:
             case PutFragment():
                 return at.put(request, bytes(payload)), b""

@@ -17,7 +17,7 @@ from cfs.core.data import chunking
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import NoSpace
 from cfs.core.segment import container
-from cfs.fs.data.dedupe import RECENT_S
+from cfs.fs.data.dedupe import RECENT_S, TIMEOUT_S
 from cfs.fs.data.source import Part
 from cfs.fs.data.uploader import Limits, Run
 from tests.unit.seeds import seeds
@@ -496,8 +496,23 @@ def test_dead_dedupe_node_is_a_miss_and_is_not_queried_again() -> None:
         uploader = cluster.uploader()
         assert await uploader.dedupe.find([bytes(32)]) == {}
         assert await uploader.dedupe.find([bytes(32)]) == {}
-        assert trio.current_time() - started < 0.3
+        assert trio.current_time() - started == TIMEOUT_S
         assert cluster.calls["store.find"] == 1
+
+    run(main)
+
+
+def test_busy_nodes_still_deduplicate() -> None:
+    cluster = Cluster(3, Profile(2, 1))
+    runs = [Run(0, noise(1_000_000))]
+
+    async def main() -> None:
+        await cluster.uploader().write(runs)
+        stored = cluster.segments()
+        for node in cluster.nodes.values():
+            node.delay_s = 0.6
+        await cluster.uploader().write(runs)
+        assert cluster.segments() == stored
 
     run(main)
 
