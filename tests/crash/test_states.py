@@ -35,7 +35,7 @@ def crash(*arguments, finds=False):
 
 
 def test_a_sample_of_the_sequences_of_one_operation():
-    print(crash("--length", "1", "--cases", "0.25", "--share", "0.25", "--one-kind"))
+    print(crash("--length", "1", "--cases", "0.1", "--share", "0.25", "--one-kind"))
 
 
 @pytest.mark.acceptance

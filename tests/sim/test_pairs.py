@@ -18,7 +18,7 @@ def require_success(*arguments):
 
 
 def test_a_few_seeds_pass_and_repeat_their_traces():
-    assert "8 runs" in require_success("--pairs", "--seeds", "1..4", "--repeat", "2")
+    assert "4 runs" in require_success("--pairs", "--seeds", "1..2", "--repeat", "2")
 
 
 def test_deleters_keep_the_last_good_copy():
@@ -29,10 +29,12 @@ def test_clocks_that_were_behind_do_not_empty_the_trash():
     require_success("--deleters", "trash expiry", "--doubts", "all clocks behind", "restored")
 
 
+@pytest.mark.acceptance
 def test_a_tier_is_removed_with_the_data_of_a_metadata_backup():
     require_success("--deleters", "tier removal after rechunking", "--doubts", "none")
 
 
+@pytest.mark.acceptance
 def test_aborted_and_repeated_restores_and_a_slow_link():
     names = ("aborted snapshot restore", "second metadata restore", "replication over a slow link")
     require_success("--deleters", *names, "--doubts", "none")

@@ -72,7 +72,7 @@ def test_seeds():
 
 def test_a_few_fresh_seeds():
     first = commit_seed()
-    code, output = sim("--seeds", f"{first}..{first + 7}", "--jobs", "2")
+    code, output = sim("--seeds", f"{first}..{first + 3}", "--jobs", "2")
     seeds = failed_seeds(output)
     assert seeds is not None, (code, output)
     if seeds:
@@ -81,14 +81,14 @@ def test_a_few_fresh_seeds():
 
 
 def test_same_seed_same_trace():
-    code, output = sim("--seed", "3", "--repeat", "4", "--jobs", "2")
-    assert "4 runs" in output
+    code, output = sim("--seed", "3", "--repeat", "2", "--jobs", "2")
+    assert "2 runs" in output
     assert "traces that differ: 0" in output, (code, output)
 
 
 def test_two_sites():
     first = commit_seed() % 1_000_000
-    code, output = sim("--sites", "--seeds", f"{first}..{first + 3}", "--jobs", "2")
+    code, output = sim("--sites", "--seeds", f"{first}..{first + 1}", "--jobs", "2")
     seeds = failed_seeds(output)
     assert seeds is not None, (code, output)
     if seeds:

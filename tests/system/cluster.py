@@ -33,6 +33,9 @@ def full(size, cut):
 FEW_GROUPS = full(1024, 128)
 """Placement group count for tests that move groups, since each move takes time."""
 
+LIGHT = full((), ("--meta", 1, "--shards", 3))
+"""Options of `cfs up` for tests whose subject is not the replication of metadata."""
+
 RELEASE_MOUNTS = "umount --all --types fuse.cfs --lazy --internal-only --no-canonicalize --no-mtab"
 """A command that releases inherited mounts in a new private mount namespace.
 

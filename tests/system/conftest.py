@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cluster import Cluster, full, run
+from tests.system.cluster import FEW_GROUPS, Cluster, full, run
 
 REASON = None
 if os.geteuid() != 0:
@@ -91,7 +91,7 @@ def cluster(request, tmp_path_factory):
         yield shared
         run("find", shared.mount, "-mindepth", "1", "-delete", timeout=full(1800, 120))
         return
-    groups = getattr(request.module, "GROUPS", 1024)
+    groups = getattr(request.module, "GROUPS", FEW_GROUPS)
     options = getattr(request.module, "OPTIONS", ())
     with running(tmp_path_factory.mktemp("cluster"), "--groups", groups, *options) as instance:
         yield instance

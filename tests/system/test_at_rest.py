@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from tests.system.cluster import LENIENT, Cluster, full, until
+from tests.system.cluster import LENIENT, LIGHT, Cluster, full, until
 from tests.system.nodes import (
     allocated,
     assert_same,
@@ -22,6 +22,7 @@ from tests.system.nodes import (
     write_tree,
 )
 
+OPTIONS = LIGHT
 MARK = b"a passage that no other test will ever write: wexlibrund"
 NAME = "unmistakable-quendelforst"
 VICTIM = "storage1"

@@ -22,7 +22,7 @@ from cfs.fs.gateway.fuse.kernel.mountpoint import attach
 from tests.system.cluster import cfs, full, make_accessible, run, until
 
 BINDINGS = ("kernel", "pyfuse3")
-ENTRIES = full(3000, 1500)
+ENTRIES = full(3000, 500)
 
 
 @pytest.fixture(scope="module", params=BINDINGS)
@@ -282,7 +282,7 @@ def test_two_mounts_see_each_other(workdir, cluster):
     The other mount is the cluster's own.
     """
     other = cluster.mount / workdir.relative_to(workdir.parent)
-    for number in range(30):
+    for number in range(full(30, 8)):
         (workdir / "f").write_bytes(b"%d" % number)
         assert (other / "f").read_bytes() == b"%d" % number
         (other / "f").write_bytes(b"back %d" % number)
@@ -359,6 +359,7 @@ def test_probing_an_unresponsive_mount_times_out(tmp_path):
     assert probe_mount(tmp_path, 5) == 0
 
 
+@pytest.mark.acceptance
 def test_the_daemon_exits_with_a_loop_file_system_on_one_of_its_files(cluster, tmp_path):
     """A mount daemon exits even if one of its files backs a loop-mounted file system.
 

@@ -274,6 +274,7 @@ def test_the_console_links_to_a_manual_with_search_and_the_commands(cluster):
         assert manual.evaluate("() => sessionStorage.getItem('session')") is None
 
 
+@pytest.mark.acceptance
 def test_every_view_shows_hostile_names_as_text_and_fits_a_phone(cluster, api):
     link = sign_in_link(cluster, "cat", "administrator")["link"]
     phone = {"viewport": {"width": 375, "height": 700}, "color_scheme": "dark"}

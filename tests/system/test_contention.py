@@ -23,6 +23,7 @@ def pair(cluster):
         yield cluster.mount, second
 
 
+@pytest.mark.acceptance
 def test_bench_counts_the_cost_of_sharing(pair):
     sizes = ("--size=8M", "--files=100", "--seconds=1")
     done = cfs("bench", pair[0], "--shared-with", pair[1], *sizes, "--json", timeout=300)

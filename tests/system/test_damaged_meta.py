@@ -74,6 +74,7 @@ def test_bytes_flipped_in_the_state_of_a_replica(cluster, tree):
     check_repaired(cluster, tree)
 
 
+@pytest.mark.acceptance
 def test_a_replica_that_lacks_records_is_found_by_a_deep_scrub_and_rebuilt(cluster, tree):
     stop(cluster, VICTIM)
     run_python(DROP, cluster.state / VICTIM / "state")
@@ -91,6 +92,7 @@ def test_a_replica_that_lacks_records_is_found_by_a_deep_scrub_and_rebuilt(clust
     check_repaired(cluster, tree)
 
 
+@pytest.mark.acceptance
 def test_scrub_detects_and_rewrites_a_damaged_log(cluster, tree):
     damage_log(cluster, 9)
     scrub(cluster, "--deep", "--report")

@@ -6,8 +6,9 @@ import sys
 
 import pytest
 
-from tests.system.cluster import cfs, full, run, until
+from tests.system.cluster import LIGHT, cfs, full, run, until
 
+OPTIONS = LIGHT
 OPERATIONS = full(100_000, 1_500)
 
 

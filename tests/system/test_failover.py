@@ -6,6 +6,8 @@ import subprocess
 import sys
 import time
 
+import pytest
+
 from tests.system.cluster import LENIENT, full, run, until
 from tests.system.test_workloads import same_trees, tree  # noqa: F401 - a fixture
 
@@ -63,6 +65,7 @@ def wait_for_progress(copier, log):
     until(more, seconds=full(900, 120), what="files are copied")
 
 
+@pytest.mark.acceptance
 def test_files_are_intact_after_each_node_crashed_in_turn(cluster):
     """Files written with all nodes up stay readable with any one node down."""
     base = cluster.mount / "turns"

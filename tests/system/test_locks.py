@@ -217,7 +217,7 @@ def test_ranges_are_the_same_bytes_on_both_mounts(files):
     rng = random.Random(8)
     model = bytearray()
     opened = [os.open(path, os.O_RDWR) for path in files]
-    for _ in range(full(2000, 250)):
+    for _ in range(full(2000, 80)):
         fd = rng.choice(opened)
         at, length = rng.randrange(200_000), rng.choice((10, 5000, 40_000))
         kind = rng.choice(("write", "write", "punch", "zero", "extend", "cut", "copy", "copy"))

@@ -12,9 +12,10 @@ from cfs.core.api.root import GetStatus, NewSession
 from cfs.core.errors import Unavailable
 from cfs.net.accounts import BOUNDS
 from cfs.net.pool import LIMIT_WAIT_S
-from tests.system.cluster import cfs, run
+from tests.system.cluster import LIGHT, cfs, run
 from tests.system.member import run_as
 
+OPTIONS = LIGHT
 QUICK_S = 15
 """Generous for a loaded machine, but below the deadlines of all callers."""
 PROGRAM = "import sys, cfs; cfs.connect(sys.argv[1]).close()"

@@ -10,8 +10,9 @@ import pytest
 
 from cfs.fs.gateway.fuse import user_table
 from cfs.fs.node import processes
-from tests.system.cluster import cfs, run, until
+from tests.system.cluster import LIGHT, cfs, run, until
 
+OPTIONS = LIGHT
 HELPER = Path(__file__).parents[2] / "packaging" / "mount.cfs"
 
 

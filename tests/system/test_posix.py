@@ -5,15 +5,14 @@ import sys
 
 import pytest
 
-from tests.system.cluster import run
+from tests.system.cluster import LIGHT, run
 
+OPTIONS = LIGHT
 ORACLES = {"ext2/ext3"}
 """Local file system types trusted as oracles.
 
 Others may fail test cases through their own quirks.
 """
-
-"""Options for a separate test cluster, which is quicker than deleting the test files later."""
 
 
 def differing(directory):

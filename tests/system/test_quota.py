@@ -8,9 +8,10 @@ import threading
 
 import pytest
 
-from tests.system.cluster import LENIENT, cfs, full, until
+from tests.system.cluster import LENIENT, LIGHT, cfs, full, until
 from tests.system.test_snapshots import admin
 
+OPTIONS = LIGHT
 MIB = 1 << 20
 
 

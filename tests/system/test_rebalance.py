@@ -9,6 +9,7 @@ from tests.system.nodes import assert_same, stop, write_tree
 from tests.system.redundancy import Load, add, admin, jobs, nodes, remount, start, state_of
 
 GROUPS = FEW_GROUPS
+OPTIONS = ("--shards", full(8, 2))
 
 
 def test_three_nodes_replace_three_under_load(cluster):

@@ -55,6 +55,7 @@ def write_during_a_reboot(cluster, size):
     return data
 
 
+@pytest.mark.acceptance
 def test_storage_nodes_re_encode_what_was_written_during_a_reboot(cluster):
     up(cluster)
     data = write_during_a_reboot(cluster, 32 * MIB)

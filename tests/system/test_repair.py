@@ -30,6 +30,7 @@ def group_count(cluster, name):
     return nodes(cluster)[name]["groups"]
 
 
+@pytest.mark.acceptance
 def test_losses_with_seven_nodes_and_two_parities(cluster):
     """Test that a 4+2 erasure-coded cluster of seven nodes survives overlapping node failures.
 

@@ -131,6 +131,7 @@ def test_set_a_quota(office):
         step("quota list")
 
 
+@pytest.mark.acceptance
 def test_rotate_keys(office, tmp_path):
     master = office.state / "meta1/master.key"
     old_key = master.read_bytes()

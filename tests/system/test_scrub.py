@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from tests.system.cluster import LENIENT, Cluster, cfs, full, until
+from tests.system.cluster import LENIENT, LIGHT, Cluster, cfs, full, until
 from tests.system.nodes import (
     assert_same,
     flip,
@@ -19,6 +19,7 @@ from tests.system.nodes import (
     write_tree,
 )
 
+OPTIONS = LIGHT
 VICTIM = "storage1"
 
 
@@ -157,6 +158,7 @@ def test_a_disk_restored_from_an_old_copy_is_repaired_automatically(cluster, tre
     all_in(cluster)
 
 
+@pytest.mark.acceptance
 def test_a_single_file_can_be_scrubbed(cluster, tree):
     for number, path in enumerate(volumes(cluster, VICTIM)):
         flip(path, every=100_000, seed=40 + number)

@@ -148,6 +148,7 @@ def test_the_secondary_keeps_its_snapshots_and_controls_replication(sites):
     assert "mine" not in [s["name"] for s in a.query("snapshot", "list")["snapshots"]]
 
 
+@pytest.mark.acceptance
 def test_object_locks_hold_after_failover_and_failback(sites):
     a, b = sites
     key = json.loads((a.state / "admin/s3-key.json").read_text())

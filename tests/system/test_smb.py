@@ -319,6 +319,7 @@ def test_removing_a_user_ends_only_that_users_sessions(office):
     assert users[0] == {"name": "ann", "uid": 4001, "gid": 4001, "groups": [], "volume": "default"}
 
 
+@pytest.mark.acceptance
 def test_samba_is_restarted_and_never_outlives_the_gateway(office):
     os.kill(int((office.runtime / "samba/state/smbd.pid").read_text()), signal.SIGKILL)
     office.wait_for("blocks available")

@@ -16,8 +16,9 @@ import time
 
 import pytest
 
-from tests.system.cluster import LENIENT, cfs, full, run, until
+from tests.system.cluster import LENIENT, LIGHT, cfs, full, run, until
 
+OPTIONS = LIGHT
 DIRECTORIES = 4
 LAPS_S = full(20, 5)
 
@@ -251,6 +252,7 @@ def test_a_snapshot_does_not_change(cluster, pair):
     assert (pair[1] / ".snapshots" / "fixed" / "fixed" / "file").read_bytes() == b"content"
 
 
+@pytest.mark.acceptance
 def test_data_is_shared_with_clones_and_freed_with_the_last_reference(cluster, pair):
     top = pair[0] / "space"
     top.mkdir()

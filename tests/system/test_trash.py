@@ -6,8 +6,10 @@ import shutil
 
 import pytest
 
-from tests.system.cluster import LENIENT, cfs, until
+from tests.system.cluster import LENIENT, LIGHT, cfs, until
 from tests.system.test_snapshots import admin, describe_tree
+
+OPTIONS = LIGHT
 
 
 @pytest.fixture

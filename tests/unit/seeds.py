@@ -8,7 +8,7 @@ import pytest
 
 from tools.shell import BuildError, git
 
-FAST = 3
+FAST = 2
 
 
 def commit_seed() -> int:

@@ -1,6 +1,7 @@
 """Rules that no linter checks: layers, import cycles, function sizes and module names."""
 
 import ast
+import functools
 import graphlib
 import re
 from pathlib import Path
@@ -40,6 +41,12 @@ LASTING = {
 All others use `cfs.net.tasks`.
 """
 MODULES = sorted((ROOT / "cfs").rglob("*.py"))
+
+
+@functools.cache
+def imports_in(path, *, types):
+    """Return the possible module names that a file imports."""
+    return frozenset(imported(ast.parse(path.read_text()), types=types))
 
 
 def imports_of(tree):
@@ -86,7 +93,8 @@ def imported(node: ast.AST, *, types: bool) -> set[str]:
         return set()
     if isinstance(node, ast.ImportFrom):
         return {str(node.module), *(f"{node.module}.{one.name}" for one in node.names)}
-    return {name for child in ast.iter_child_nodes(node) for name in imported(child, types=types)}
+    children = (child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr))
+    return {name for child in children for name in imported(child, types=types)}
 
 
 PARTS = {
@@ -103,7 +111,7 @@ The permitted type-only import cycles: each module, and those that name its clas
 
 @pytest.mark.parametrize("types", [False, True])
 def test_imports_have_no_cycle(*, types: bool) -> None:
-    graph = {name_of(path): imported(ast.parse(path.read_text()), types=types) for path in MODULES}
+    graph = {name_of(path): set(imports_in(path, types=types)) for path in MODULES}
     assert "cfs.cli.output.overview" in graph["cfs.cli.commands.status"]
     for name, imports in graph.items() if types else ():
         imports -= {whole for whole, parts in PARTS.items() if name.rpartition(".")[2] in parts}
@@ -124,7 +132,7 @@ def test_subpackages_import_only_earlier_ones(package):
     upward = [
         (ids(path), name)
         for path, part in part_of.items()
-        for name in imported(ast.parse(path.read_text()), types=True)
+        for name in imports_in(path, types=True)
         if name.startswith(prefix)
         and name.removeprefix(prefix).split(".")[0] in order[order.index(part) + 1 :]
     ]

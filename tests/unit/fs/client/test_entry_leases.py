@@ -146,7 +146,7 @@ def test_sequential_file_changes_batch_their_leases(pattern: str) -> None:
     run(scenario, seeds=1)
 
 
-@pytest.mark.slow
+@pytest.mark.acceptance
 @pytest.mark.parametrize("pattern", ["page by page", "when all are listed", "by inode"])
 def test_leases_are_batched_in_a_directory_too_large_for_the_cache(pattern: str) -> None:
     """Emulates the removal orders of `os.scandir`, `shutil.rmtree` and `rm -r`.
