@@ -110,11 +110,15 @@ def tree(word: str = "") -> typer.Typer:
     return app
 
 
-def _print_version(wanted: bool) -> None:  # noqa: FBT001 - typer's
-    if wanted:
-        from cfs.fs.node.version import VERSION  # noqa: PLC0415 - slow import
+def _print_version() -> None:
+    from cfs.fs.node.version import VERSION  # noqa: PLC0415 - slow import
 
-        typer.echo(f"cfs {VERSION}")
+    typer.echo(f"cfs {VERSION}")
+
+
+def _exit_with_version(wanted: bool) -> None:  # noqa: FBT001 - typer's
+    if wanted:
+        _print_version()
         raise typer.Exit
 
 
@@ -122,7 +126,7 @@ def _top(
     _version: Annotated[  # noqa: FBT002
         bool,
         typer.Option(
-            "--version", callback=_print_version, is_eager=True, help="Print the version."
+            "--version", callback=_exit_with_version, is_eager=True, help="Print the version."
         ),
     ] = False,
     verbose: Annotated[  # noqa: FBT002 - read by `cfs.cli.location`
@@ -143,6 +147,9 @@ def main() -> None:
     try:
         if completion.VARIABLE in os.environ:
             completion.complete()
+        if sys.argv[1:] == ["--version"]:  # without the imports of all commands
+            _print_version()
+            return
         word = next((word for word in sys.argv[1:] if not word.startswith("-")), "")
         app = completion.listing(sys.argv[1:]) or tree(word)
         sys.exit(app(standalone_mode=not as_json))  # standalone mode prints usage errors as text
