@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from cfs.core import levels
 from tests.system.cluster import FULL, Cluster, full
 from tests.system.conftest import REASON, memory  # noqa: F401 - a fixture
 from tests.upgrade.contents import fill, nameless, pictures
@@ -23,10 +24,16 @@ def old(tmp_path_factory):
     return _extract(OLDEST, tmp_path_factory)
 
 
+@pytest.fixture(scope="session", params=PREVIOUS if FULL else [levels.newest() - 1])
+def level(request):
+    """The feature level of the earlier release."""
+    return request.param
+
+
 @pytest.fixture(scope="session")
-def previous(tmp_path_factory):
-    """The last release at the previous feature level. It runs without the native engine."""
-    return _extract(PREVIOUS, tmp_path_factory)
+def previous(level, tmp_path_factory):
+    """The last release at an earlier feature level. It runs without the native engine."""
+    return _extract(PREVIOUS[level], tmp_path_factory)
 
 
 def _extract(commit, tmp_path_factory):

@@ -19,8 +19,8 @@ from tests.system.warm import Warm
 
 OLDEST = "b74563b"
 """The oldest commit whose clusters every later version must be able to upgrade."""
-PREVIOUS = "fb1796fc"
-"""The last commit at the previous feature level, beside whose nodes this version must run."""
+PREVIOUS = {5: "ad30bd1f", 6: "fb1796fc"}
+"""The last commit at each recent feature level, beside whose nodes this version must run."""
 ROOT = Path(__file__).parents[2]
 
 

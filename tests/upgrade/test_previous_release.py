@@ -1,4 +1,4 @@
-"""Runs beside the previous release at its feature level, then uses the new level on its data."""
+"""Runs beside recent releases at their feature levels, then uses the new level on its data."""
 
 import json
 import random
@@ -18,7 +18,6 @@ from tests.upgrade.contents import differences, fill, pictures
 from tests.upgrade.fleet import Fleet
 from tests.upgrade.test_upgrade import assert_whole
 
-LEVEL = levels.newest() - 1
 FIRST, REST = ("meta1", "storage1", "mnt"), ("meta2", "meta3", "storage2", "storage3", "mnt2")
 NEW_COMMANDS = (
     ("node", "maintenance", "storage1", "--for", "1s", "--detach"),
@@ -57,7 +56,7 @@ def upgrade_status(cluster):
 def finish(cluster):
     until(lambda: not upgrade_status(cluster)["mounts"], seconds=60, what="no older client")
     cluster.cfs("admin", "upgrade", "finish", *admin(cluster))
-    assert upgrade_status(cluster)["level"] == LEVEL + 1
+    assert upgrade_status(cluster)["level"] == levels.newest()
 
 
 def replace_under_load(fleet, software, names, label):
@@ -95,9 +94,9 @@ def test_a_new_feature_level_has_a_new_version(previous, new):
         assert is_older(previous.version, new.version), "raise the version in pyproject.toml"
 
 
-def test_a_rolling_upgrade_and_growth_keep_everything(clusters, previous, new, tmp_path):
+def test_a_rolling_upgrade_and_growth_keep_everything(clusters, level, previous, new, tmp_path):
     cluster = clusters("a", previous, "--newest-level", "--groups", 32, "--shards", 3)
-    assert upgrade_status(cluster)["level"] == LEVEL, "update PREVIOUS"
+    assert upgrade_status(cluster)["level"] == level
     mounts = [cluster.mount, cluster.second_mount(tmp_path / "a/mnt2")]
     fleet = Fleet(cluster, mounts, None)
     fill(cluster, *mounts)
@@ -113,7 +112,7 @@ def test_a_rolling_upgrade_and_growth_keep_everything(clusters, previous, new, t
     assert Api(link["url"], link["link"].partition("#token=")[2]).post("/session")["secret"]
     new_commands = [[word.format(scratch=tmp_path) for word in words] for words in NEW_COMMANDS]
     for command in new_commands:
-        assert f"level {LEVEL + 1}" in new.cfs(*command, *admin(cluster), check=False).stderr
+        assert f"level {levels.newest()}" in new.cfs(*command, *admin(cluster), check=False).stderr
     assert_an_older_gateway_blocks_the_finish(cluster, previous)
 
     finish(cluster)
@@ -128,7 +127,7 @@ def test_a_rolling_upgrade_and_growth_keep_everything(clusters, previous, new, t
     assert "upgrade" in previous.cfs("status", *admin(cluster), check=False).stderr
 
 
-def test_sites_and_backups_work_across_the_levels(clusters, previous, new, tmp_path):
+def test_sites_and_backups_work_across_the_levels(clusters, level, previous, new, tmp_path):
     a = clusters("a", previous, "--newest-level", "--shards", 1, *SMALLEST)
     data = random.Random(1).randbytes(3 << 20)
     (a.mount / "data").write_bytes(data)
@@ -140,7 +139,7 @@ def test_sites_and_backups_work_across_the_levels(clusters, previous, new, tmp_p
     b = clusters("b", new, "--follow", tmp_path / "invitation", *SMALLEST)
     b.cfs("admin", "set", "site_period_s", 1, *admin(b))
     catch_up(a, b)
-    assert upgrade_status(b)["level"] == LEVEL
+    assert upgrade_status(b)["level"] == level
 
     Fleet(a, [a.mount], None).replace(new, "meta1", "storage1", "mnt")
     a.cfs = new.cfs
