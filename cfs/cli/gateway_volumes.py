@@ -15,7 +15,7 @@ from cfs.core import levels
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_MAP, ROOT_RENEW
 from cfs.core.api.root import GetMap, RenewCertificate
-from cfs.core.api.volumes import DEFAULT_NAME, DEFAULT_SCOPE, DIRECTORY, check_name, path_of
+from cfs.core.api.volumes import DEFAULT_NAME, DEFAULT_SCOPE, check_name, path_of, split_path
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.display.escaping import one_line
 from cfs.fs.membership.directory import NodeDirectory
@@ -41,14 +41,6 @@ def cluster_path(path: Path, volume: str) -> str:
     if volume == DEFAULT_NAME and split_path(str(path))[0] != volume:
         raise ConfigurationError(f"{path} is not in the default volume; omit --volume")
     return str(PurePosixPath(path_of(check_name(volume)), *path.parts[1:]))
-
-
-def split_path(path: str) -> tuple[str, str]:
-    """Split a path from the root of CFS into a volume's name and the path in that volume."""
-    match PurePosixPath(path).parts:
-        case (_, top, name, *inside) if top == DIRECTORY.decode():
-            return name, "/" + "/".join(inside)
-    return DEFAULT_NAME, path
 
 
 def with_volume(

@@ -16,7 +16,6 @@ from cfs.cli.gateway_volumes import (
     OnlyVolume,
     PathVolume,
     cluster_path,
-    split_path,
     warn_about_gateways,
 )
 from cfs.cli.location import ADMIN, Administrator
@@ -27,7 +26,7 @@ from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.gateways import GATEWAYS_LEVEL, Export
 from cfs.core.api.locking import UnlockHosts
-from cfs.core.api.volumes import DEFAULT_NAME
+from cfs.core.api.volumes import name_in
 from cfs.core.lock_hosts import hosts_at
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import ConfigurationError
@@ -157,7 +156,7 @@ async def _unlock(directory: Path, address: str) -> int:
 
 
 def _volume_of(export: Export) -> str:
-    return split_path(export.path)[0] if export.volume else DEFAULT_NAME
+    return name_in(export.path, export.volume)
 
 
 def _networks(texts: list[str]) -> tuple[str, ...]:

@@ -17,7 +17,6 @@ from cfs.cli.commands.snapshot import WIDTH, call_admin
 from cfs.cli.gateway_volumes import (
     OnlyVolume,
     cluster_path,
-    split_path,
     warn_about_gateways,
     with_volume,
 )
@@ -29,7 +28,7 @@ from cfs.cli.propagation import wait_for_gateways
 from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys
-from cfs.core.api.volumes import DEFAULT_NAME, check_name, path_of
+from cfs.core.api.volumes import DEFAULT_NAME, check_name, path_of, split_path
 from cfs.core.errors import FsError, Refused
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.configuration import ConfigurationError

@@ -19,7 +19,6 @@ from cfs.cli.gateway_volumes import (
     OnlyVolume,
     PathVolume,
     cluster_path,
-    split_path,
     warn_about_gateways,
     with_volume,
 )
@@ -31,6 +30,7 @@ from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.quota import TREE
 from cfs.core.api.smb import POLL_S, Share, check_share, share_key
+from cfs.core.api.volumes import split_path
 from cfs.core.errors import Refused
 from cfs.fs.display.escaping import one_line, stored_path
 from cfs.fs.gateway.smb.passwords import nt_hash

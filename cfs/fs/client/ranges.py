@@ -225,13 +225,17 @@ class Ranges:
         _check_copy(source, target)
         if source.file is target.file and abs(offset_in - offset_out) < length:
             raise FsError(errno.EINVAL)
-        length = await self._copyable(source, offset_in, target, offset_out, length)
-        if not length:
+        source_attr, target_attr = await self._regular(source), await self._regular(target)
+        source.check_fence()
+        length = min(length, source_attr.size - offset_in)
+        if length <= 0:
             return 0
-        same_shard = shard_of(Ino(source.file.ino)) == shard_of(Ino(target.file.ino))
-        attrs = [await self._names.getattr(handle.file.ino) for handle in (source, target)]
-        if attrs[0].volume != attrs[1].volume:  # they have different keys
+        if offset_out + length > SIZE_MAX:
+            raise FsError(errno.EFBIG)
+        target.report()
+        if source_attr.volume != target_attr.volume:  # they have different keys
             return await self._copy_bytes(fh_in, offset_in, fh_out, offset_out, length)
+        same_shard = shard_of(Ino(source.file.ino)) == shard_of(Ino(target.file.ino))
         share = self._share if same_shard and source.file.ino < SNAPSHOT_BIT else self._share_remote
         done = 0
         while done < length:
@@ -244,29 +248,12 @@ class Ranges:
                 break
         return done or await self._copy_bytes(fh_in, offset_in, fh_out, offset_out, length)
 
-    async def _copyable(
-        self, source: Handle, start: int, target: Handle, to: int, length: int
-    ) -> int:
-        """Validate a `copy_file_range` request; return its length clamped to the source's size.
-
-        Raises as `copy_file_range`.
-        """
-        size = await self._size(source.file.ino)
-        await self._size(target.file.ino)
-        source.check_fence()
-        length = min(length, size - start)
-        if length <= 0:
-            return 0
-        if to + length > SIZE_MAX:
-            raise FsError(errno.EFBIG)
-        target.report()
-        return length
-
-    async def _size(self, ino: int) -> int:
-        attr = await self._names.getattr(ino)
+    async def _regular(self, handle: Handle) -> Attr:
+        """Return the attributes of an open file, which must be a regular one."""
+        attr = await self._names.getattr(handle.file.ino)
         if not stat.S_ISREG(attr.mode):
             raise FsError(errno.EISDIR if stat.S_ISDIR(attr.mode) else errno.EINVAL)
-        return attr.size
+        return attr
 
     async def _copy_hole(
         self, source: File, start: int, handle: Handle, to: int, length: int

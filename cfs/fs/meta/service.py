@@ -311,7 +311,7 @@ class MetaService:
 
     def _lookup(self, context: Context, request: meta.Lookup, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
-        volume = confinement.volume_of(leader, context.peer)
+        volume = confinement.visible_volume(leader, context.peer)
         if request.snapshot:
             return leader.serve_read(
                 functools.partial(snapshot_view.lookup, leader.group, request, volume)
@@ -350,7 +350,7 @@ class MetaService:
 
     def _readdir(self, context: Context, request: meta.ReadDir, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
-        volume = confinement.volume_of(leader, context.peer)
+        volume = confinement.visible_volume(leader, context.peer)
         if request.snapshot:
             return leader.serve_read(
                 functools.partial(snapshot_view.listing, leader.group, request, volume)
@@ -400,14 +400,14 @@ class MetaService:
 
     def _listxattr(self, context: Context, request: meta.ListXattr, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
-        volume = confinement.volume_of(leader, context.peer)
+        volume = confinement.visible_volume(leader, context.peer)
         return leader.serve_read(functools.partial(xattrs.names, leader, request, volume))
 
     def _statfs(self, context: Context, request: meta.StatFs, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
 
         def now() -> meta.StatFsReply:
-            if confinement.volume_of(leader, context.peer) is not None:
+            if confinement.visible_volume(leader, context.peer) is not None:
                 at = leader.group.applied  # clients get their totals from the root leader
                 return meta.StatFsReply(inodes=0, logical_bytes=0, inline_bytes=0, at=at)
             totals = read.totals(leader.group.state)
@@ -428,7 +428,7 @@ class MetaService:
 
     def _limits(self, context: Context, request: GetLimits, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
-        is_confined = confinement.volume_of(leader, context.peer) is not None
+        is_confined = confinement.visible_volume(leader, context.peer) is not None
         scope = context.peer.scope if is_confined else WHOLE_CLUSTER
         return leader.serve_read(functools.partial(leader.quota_shares.limited, scope))
 
@@ -481,7 +481,7 @@ class MetaService:
         self, context: Context, request: meta.OpenSession, _payload: Any
     ) -> meta.OpenSessionReply:
         leader, peer = self.shard_leader(request.shard), context.peer
-        return await leader.open_session(peer, request, confinement.volume_of(leader, peer))
+        return await leader.open_session(peer, request, confinement.visible_volume(leader, peer))
 
     def _renew(self, context: Context, request: meta.Renew, _payload: Any) -> meta.RenewReply:
         not_here: list[int] = []
@@ -520,12 +520,12 @@ class MetaService:
 
     async def _changed(self, context: Context, request: GetChanged, _payload: Any) -> Any:
         state = await self._settled_state(request.shard)
-        volume = confinement.volume_of(self.shard_leader(request.shard), context.peer)
+        volume = confinement.visible_volume(self.shard_leader(request.shard), context.peer)
         return changed_inodes.changed(state, request, volume)
 
     async def _names(self, context: Context, request: FindNames, _payload: Any) -> Any:
         state = await self._settled_state(request.shard)
-        volume = confinement.volume_of(self.shard_leader(request.shard), context.peer)
+        volume = confinement.visible_volume(self.shard_leader(request.shard), context.peer)
         return changed_inodes.find_names(state, request, volume)
 
     def _compare_entries(self, context: Context, request: CompareEntries, _payload: Any) -> Any:

@@ -191,7 +191,7 @@ class RootService:
         keys = self._vault.volume_keys(state, scope.volume) if request.keys else {}
         cuts = self._vault.cuts(state)
         if scope.volume not in (DEFAULT_VOLUME, ALL_VOLUMES):
-            volume = admission.volume_of(state, context.peer)
+            volume = admission.tenant_volume(state, context.peer)
             cuts = volume_seed(cuts, volume.number)
             return root.GetVolumeKeysReply(keys=keys, cuts=cuts, root=volume.root, name=volume.name)
         wants_access = request.access and S3_KEYS.is_held_by(context.peer.role, scope)

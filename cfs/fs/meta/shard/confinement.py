@@ -4,7 +4,7 @@ Every handler of the metadata service that such a member may call is wrapped, an
 `RULES`. The rule runs first, so nothing is recalled, latched or queued for another volume's inode.
 It treats that inode and one that does not exist by the same path, so their replies are equal.
 
-Handlers that list inodes filter by `volume_of`. `confined_operations` checks mutations.
+Handlers that list inodes filter by `visible_volume`. `confined_operations` checks mutations.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ Rule = Callable[[ShardLeader, Peer, Any], Any]
 """Returns a request without what the caller cannot see, or raises the error for its absence."""
 
 
-def volume_of(leader: ShardLeader, peer: Peer | None) -> int | None:
+def visible_volume(leader: ShardLeader, peer: Peer | None) -> int | None:
     """Return the only volume that a caller may see, or None if nothing is hidden from it.
 
     `peer` is None for a call within the node.
@@ -78,7 +78,7 @@ def _confined(
         session = getattr(request, "session", 0)
         if peer.scope.tenant and session and not belongs(session, peer):
             raise not_owned(session, peer)
-        if rule is None or volume_of(leader := leader_of(request.shard), peer) is None:
+        if rule is None or visible_volume(leader := leader_of(request.shard), peer) is None:
             return handler(context, request, payload)
         checked = leader.serve_read(lambda: rule(leader, peer, request))
         if hasattr(checked, "__await__"):
@@ -177,7 +177,7 @@ RULES: dict[str, Rule | None] = {
     methods.META_CHECK_ENTRIES: _check_entries,
     methods.META_TRASH: _trash,
     methods.META_FIND_TRASH: _trash,
-    # The handlers of these filter by `volume_of`.
+    # The handlers of these filter by `visible_volume`.
     methods.META_MUTATE: None,
     methods.META_SESSION: None,
     methods.META_CHANGED: None,

@@ -65,7 +65,7 @@ class Mutations:
         session = leader.table.require_session(request.session, peer)
         check_request(request, peer.scope)
         sent = request.ops
-        if confinement.volume_of(leader, peer) is not None:
+        if confinement.visible_volume(leader, peer) is not None:
             request = await self._confined.admit(leader, peer.scope, request)
         await leader.quota_shares.ensure(self._transactions.call, request.ops)
         freezer = leader.freezer

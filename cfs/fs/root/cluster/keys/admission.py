@@ -84,10 +84,10 @@ def check_renewal(state: Reader, peer: Any, now_ms: int) -> None:
 def check_tenant(state: Reader, peer: Any) -> None:
     """Raise Refused if a peer is confined to a volume that no longer exists."""
     if peer.scope.volume not in (DEFAULT_VOLUME, ALL_VOLUMES):
-        volume_of(state, peer)
+        tenant_volume(state, peer)
 
 
-def volume_of(state: Reader, peer: Any) -> Volume:
+def tenant_volume(state: Reader, peer: Any) -> Volume:
     """Return a tenant's volume. Raises Refused.
 
     A restore of the metadata skips volume numbers, but a second restore of the same backup gives
