@@ -12,10 +12,11 @@ from cfs.core.api.root import GetStatus, NewSession
 from cfs.core.errors import Unavailable
 from cfs.net.accounts import BOUNDS
 from cfs.net.pool import LIMIT_WAIT_S
-from tests.system.cluster import LIGHT, cfs, run
+from tests.system.cluster import cfs, run
 from tests.system.member import run_as
 
-OPTIONS = LIGHT
+pytestmark = pytest.mark.acceptance
+
 QUICK_S = 15
 """Generous for a loaded machine, but below the deadlines of all callers."""
 PROGRAM = "import sys, cfs; cfs.connect(sys.argv[1]).close()"
@@ -40,7 +41,6 @@ def check_refused(start) -> None:
     assert "128 connections to this node, the limit for one member: stop some" in message
 
 
-@pytest.mark.acceptance
 def test_one_process_too_many_is_refused(cluster):
     directory, mount = cluster.join("crowded"), cluster.state.parent / "crowded-mount"
     mount.mkdir()
@@ -66,7 +66,6 @@ def test_one_process_too_many_is_refused(cluster):
     cfs("status", "--dir", directory)
 
 
-@pytest.mark.acceptance
 def test_the_last_admitted_mount_can_write_and_waits_at_the_limit(cluster):
     directory = cluster.join("busy")
     storage = [f"storage{n}" for n in (1, 2, 3)]
