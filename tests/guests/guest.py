@@ -121,8 +121,9 @@ class Guest:
             self.wait_for_boot()
 
     def _container_command(self) -> list[str]:
-        # The guard finds processes by their network, so it would miss these.
-        return ["setpriv", "--pdeathsig=KILL", "systemd-nspawn"]
+        # The guard finds processes by their network, so it would miss these. When the test run
+        # dies, nspawn gets SIGTERM and kills the container, which would outlive a killed nspawn.
+        return ["setpriv", "--pdeathsig=TERM", "systemd-nspawn", "--kill-signal=SIGKILL"]
 
     def wait_for_boot(self) -> None:
         """Return when every unit of the boot has started or failed."""
