@@ -108,6 +108,23 @@ def test_a_job_runs_to_its_end_and_keeps_its_result() -> None:
     assert play(scenario).seen == [b""]
 
 
+def test_an_idle_leader_does_not_read_finished_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(world: World, jobs: Jobs) -> None:
+        await _until(jobs, await jobs.start("count", {}, started_by="me"), "done")
+        world.gate = trio.Event()
+        waiting = await jobs.start("count", {}, started_by="me")
+        await trio.sleep(5)
+        with monkeypatch.context() as patch:
+            patch.delattr(machine, "read_jobs")
+            await trio.sleep(5)
+            assert [job.number for job in jobs.active("count")] == [waiting]
+            assert len(jobs.worker_states()) == 1
+        await jobs.control(waiting, state="cancelled")
+        assert jobs.active("count") == []
+
+    play(scenario)
+
+
 def test_resume_continues_at_the_cursor_saved_by_pause() -> None:
     async def scenario(world: World, jobs: Jobs) -> None:
         number = await jobs.start("count", {}, started_by="me")

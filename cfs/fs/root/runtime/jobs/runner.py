@@ -86,6 +86,9 @@ class Jobs:
         self._kinds: dict[str, JobKind] = {}
         self._running: dict[int, _Running] = {}
         self._wake = trio.Event()
+        self._unfinished_numbers: list[int] = []
+        self._listed_index = -1
+        """The applied log index at which `_unfinished_numbers` was read."""
 
     def register(self, kind: JobKind) -> None:
         """Register a kind of background job. Call this before `run`."""
@@ -160,13 +163,11 @@ class Jobs:
 
     def active(self, kind: str) -> list[JobRecord]:
         """Return the unfinished background jobs of a kind."""
-        records = jobs.read_jobs(self._replica.state)
-        return [j for j in records if j.kind == kind and not jobs.is_over(j)]
+        return [job for job in self._unfinished() if job.kind == kind]
 
     def is_stopping(self, kinds: Collection[str]) -> bool:
         """Return whether a job of these kinds has been stopped, but its task has not ended yet."""
-        records = jobs.read_jobs(self._replica.state)
-        wanted = {job.number for job in records if job.state == JobState.RUNNING}
+        wanted = {job.number for job in self._unfinished() if job.state == JobState.RUNNING}
         return any(r.kind in kinds and n not in wanted for n, r in self._running.items())
 
     def describe(self) -> list[Job]:
@@ -183,8 +184,7 @@ class Jobs:
                 progress=progress_text(job),
                 last_error=job.last_error,
             )
-            for job in self.describe()
-            if job.state not in (JobState.DONE, JobState.CANCELLED)
+            for job in map(self._described, self._unfinished())
         ]
 
     async def run(self) -> None:
@@ -207,12 +207,19 @@ class Jobs:
             raise Malformed(f"unknown kind of job {name!r}; this release supports {names}")
         return self._kinds[name]
 
+    def _unfinished(self) -> list[JobRecord]:
+        """Return the unfinished jobs. Workers poll this, so it skips the others where it can."""
+        state, group = self._replica.state, self._replica.group
+        assert group is not None
+        if group.applied == self._listed_index:
+            return [jobs.read_job(state, number) for number in self._unfinished_numbers]
+        unfinished = [job for job in jobs.read_jobs(state) if not jobs.is_over(job)]
+        self._unfinished_numbers = [job.number for job in unfinished]
+        self._listed_index = group.applied
+        return unfinished
+
     def _reconcile(self, nursery: trio.Nursery) -> None:
-        wanted = {
-            record.number: record
-            for record in jobs.read_jobs(self._replica.state)
-            if record.state == JobState.RUNNING
-        }
+        wanted = {job.number: job for job in self._unfinished() if job.state == JobState.RUNNING}
         for number, running in self._running.items():
             running.measure()
             if number in wanted:
