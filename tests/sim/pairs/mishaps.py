@@ -135,7 +135,7 @@ async def set_wrong_clock(rig: Rig, error_ns: int = 0, role: str = "") -> bool:
 
 
 async def correct_clocks(rig: Rig) -> bool:
-    was_wrong, right_ns = False, rig.days_passed * DAY_NS
+    was_wrong, right_ns = False, rig.skipped_s * 10**9
     for site in rig.sites:
         was_wrong |= bool(site.client_clock_ns)
         site.client_clock_ns, site.cluster.clocks_off_ns = 0, right_ns
@@ -147,7 +147,7 @@ async def correct_clocks(rig: Rig) -> bool:
 
 async def let_days_pass(rig: Rig) -> None:
     """Skip three days, in which the trash, old versions, locks and audit entries expire."""
-    rig.days_passed += 3
+    rig.skipped_s += 3 * DAY_NS // 10**9
     await correct_clocks(rig)
     await trio.sleep(3)
     command = await rig.primary.cfs("admin", "clock", "--accept")

@@ -82,7 +82,7 @@ async def check_replica(rig: Rig) -> None:
 
 def check_audit(rig: Rig) -> None:
     """Check that no entry of an audit log has expired, since none is even a day old."""
-    for site in () if rig.days_passed else rig.sites:
+    for site in () if rig.skipped_s else rig.sites:
         first = audit.read_head(site.cluster.root().state).first
         rig.require(first == 1, f"{site.name} has lost {first - 1} entries of its audit log")
 

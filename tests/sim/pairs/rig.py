@@ -55,7 +55,8 @@ class Rig:
         """The original contents of damaged objects that the administrator can put back."""
         self.last_objects: set[str] = set()
         """The objects of a tier that are the only intact copies of their segments."""
-        self.days_passed = 0
+        self.skipped_s = 0
+        """How far the true time has jumped ahead of the simulator's clock."""
         self.has_whole_backup = False
         self.had_mishap = False
         self.held_data: set[object] = set()

@@ -592,4 +592,4 @@ async def _configure_bucket(s3: S3) -> None:
 
 
 def true_time_s(rig: Rig) -> float:
-    return EPOCH_NS / 1e9 + rig.clock.now + rig.days_passed * DAY_S
+    return EPOCH_NS / 1e9 + rig.clock.now + rig.skipped_s
