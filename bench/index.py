@@ -2,7 +2,7 @@
 
     python -m bench.index DIRECTORY [FILES ...]
 
-Each size has its own one-shard cluster in DIRECTORY/state-FILES, which is filled on first use and
+Each size has its own one-shard cluster in DIRECTORY/FILES, which is filled on first use and
 kept for later runs. It needs root. CPU seconds stay meaningful on a busy machine.
 """
 
@@ -10,21 +10,18 @@ import argparse
 import contextlib
 import os
 import statistics
-import subprocess
-import sys
 import time
 from pathlib import Path
 
-import trio
-
-from bench.big_tree import FANOUT, PROJECT_FILES, fill
+from bench.big_tree_files import FANOUT, PROJECT_FILES, Tree
+from bench.growth_cluster import Cluster
+from bench.usage import cpu_s, memory_mb
 from cfs.cli.index_calls import ask
 from cfs.core.api import admin
 from cfs.core.api.reports import Filter
 from cfs.fs.node import processes
 from cfs.fs.root.reports.service import INDEX_DIRECTORY
 
-SMALLEST = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1)
 REPEATS = 5
 QUERIES = {
     "top-users": admin.TopUsers(),
@@ -44,18 +41,8 @@ def index_processes(node):
     return pids
 
 
-def cfs(*words):
-    command = [sys.executable, "-m", "cfs.cli.main", *map(str, words)]
-    subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-
-
-def cpu_s(pid):
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 def memory_mib(pid, field):
-    return int(Path(f"/proc/{pid}/status").read_text().partition(f"{field}:")[2].split()[0]) / 1024
+    return memory_mb(pid, field) * 1e6 / 2**20
 
 
 def elapsed_s(function, *arguments):
@@ -64,9 +51,9 @@ def elapsed_s(function, *arguments):
     return time.monotonic() - started
 
 
-def measure(state, mount, files):
+def measure(cluster, files):
     """Yield the name and value of each figure."""
-    client, node = state / "admin", state / "meta1"
+    client, node, mount = cluster.admin, cluster.state / "meta1", cluster.mount
     meta = processes.running(node)
     cpu, memory = cpu_s(meta), memory_mib(meta, "RssAnon")
     yield "first build, elapsed s", elapsed_s(ask, client, admin.TopUsers())
@@ -77,7 +64,7 @@ def measure(state, mount, files):
     cpu = cpu_s(writer)
     for file in (mount / "project000/run00").iterdir():
         os.utime(file)
-    cfs("sync", mount)
+    cluster.cfs("sync", mount)
     assert ask(client, admin.TopUsers()).total.files == files
     yield f"update after {FANOUT} changes, CPU s of the writer", cpu_s(writer) - cpu
     for name, request in QUERIES.items():
@@ -85,7 +72,7 @@ def measure(state, mount, files):
         times = [elapsed_s(ask, client, request) for _ in range(REPEATS)]
         yield f"`{name}`, CPU s", (cpu_s(reader) - cpu) / REPEATS
         yield f"`{name}`, elapsed s", statistics.median(times)
-    times = [elapsed_s(cfs, "admin", "top-users", "--dir", client) for _ in range(REPEATS)]
+    times = [elapsed_s(cluster.cfs, "admin", "top-users") for _ in range(REPEATS)]
     yield "`top-users` with the start of `cfs`, elapsed s", statistics.median(times)
     yield "peak memory of the writer, MiB", memory_mib(writer, "VmHWM")
     yield "peak memory of queries, MiB", memory_mib(reader, "VmHWM")
@@ -94,15 +81,12 @@ def measure(state, mount, files):
 
 
 def run(directory, files):
-    state, mount = directory / f"state-{files}", directory / "mnt"
-    is_new = not state.exists()
-    cfs("up", "--state", state, "--mount", mount, "--no-trial", *SMALLEST)
+    cluster, tree = Cluster(directory / str(files)), Tree(files, with_data=1)
     try:
-        if is_new:
-            trio.run(fill, state / "admin", 0, files)
-        return dict(measure(state, mount, files))
+        cluster.start_filled(lambda: tree.import_projects(cluster.mounts, tree.projects))
+        return dict(measure(cluster, files))
     finally:
-        cfs("down", "--state", state)
+        cluster.stop()
 
 
 def main():
@@ -112,6 +96,7 @@ def main():
     options = parser.parse_args()
     if any(files <= 0 or files % PROJECT_FILES for files in options.files):
         parser.error(f"the number of files must be a multiple of {PROJECT_FILES}")
+    options.directory.mkdir(parents=True, exist_ok=True)
     columns = [run(options.directory.resolve(), files) for files in options.files]
     print("| |", *(f"{files:,} files |" for files in options.files))
     print("|---|" + "---:|" * len(columns))
