@@ -1,8 +1,8 @@
 """Calls whose timeout measures the lack of progress, for slow links and for long work.
 
 A timeout that suits a local network would end every large reply on a slow link, and each repetition
-would slow the link further. `IdleTimeoutCalls` restarts the timeout whenever part of a large frame
-arrives. Any connection of the pool counts, because they all share the link.
+would slow the link further. `IdleTimeoutCalls` restarts the timeout whenever a payload or part of a
+large frame arrives. Any connection of the pool counts, because they all share the link.
 """
 
 from __future__ import annotations
@@ -20,6 +20,11 @@ from cfs.net.pool import Pool
 from cfs.net.tasks import open_tasks
 
 PROBE_S = 10.0
+IDLE_S_MIN = 3.0
+"""The shortest timeout. A new connection takes four round trips, and 1 s more if its SYN is lost.
+
+A node that is down is still noticed within 2 s, by the limits on connecting and on silence.
+"""
 
 
 class IdleTimeoutCalls:
@@ -38,6 +43,7 @@ class IdleTimeoutCalls:
         timeout_s: float,
     ) -> tuple[ReplyT, Any]:
         """Call a node. Raises DeadlineExceeded once no data has arrived for `timeout_s`."""
+        timeout_s = max(timeout_s, IDLE_S_MIN)
 
         async def watch() -> None:
             since = trio.current_time()

@@ -123,7 +123,7 @@ class Peer:
 
     @property
     def data_at(self) -> float:
-        """The monotonic (trio) time at which part of a large frame last arrived."""
+        """The monotonic (trio) time at which a payload, or part of a large frame, last arrived."""
         return self._receiver.data_at
 
     @property

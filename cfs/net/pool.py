@@ -170,7 +170,7 @@ class Pool:
 
     @property
     def data_at(self) -> float:
-        """The time at which part of a large frame last arrived from any node."""
+        """The time at which a payload, or part of a large frame, last arrived from any node."""
         peers = (link.peer for link in self._links.values() if link.peer is not None)
         return max((peer.data_at for peer in peers), default=-math.inf)
 

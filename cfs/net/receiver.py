@@ -38,7 +38,7 @@ class Receiver:
         self._end = 0
         self.last_heard = trio.current_time()
         self.data_at = -math.inf
-        """When part of a large frame last arrived."""
+        """When a payload, or part of a large frame, last arrived."""
         self.large_bytes = 0
         """The size of the large frame that is being received."""
 
@@ -66,7 +66,9 @@ class Receiver:
             return None
         self._admit(header)
         self._start = end
-        payload = self._view[message_end:end].tobytes() if header.payload_bytes else b""
+        payload = b""
+        if header.payload_bytes:
+            payload, self.data_at = self._view[message_end:end].tobytes(), self.last_heard
         return header, self._view[body:message_end], payload
 
     async def next(self) -> tuple[Header, Received, Received] | None:
@@ -103,6 +105,7 @@ class Receiver:
     async def _next_large(self, header: Header) -> tuple[Header, Received, Received]:
         self._admit(header)
         self._start += HEADER_BYTES
+        self.data_at = self.last_heard  # the buffer may hold the whole frame already
         self.large_bytes = header.message_bytes + header.payload_bytes
         message = await self._take(header.message_bytes)
         payload = await self._take(header.payload_bytes)

@@ -34,8 +34,10 @@ class Reader(Protocol):
 class SegmentReader:
     """Reads chunks and verifies them against their segment's checksums."""
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: Reader, *, runs_at_once: int = 1) -> None:
+        """`runs_at_once` limits the concurrent reads for the scattered chunks of a segment."""
         self._reader = reader
+        self._runs_at_once = runs_at_once
 
     async def read_sources(
         self, sources: Sequence[Source]
@@ -72,16 +74,18 @@ class SegmentReader:
             whole = await self._read(segment, 0, segment.length)
             rows = _rows_of(segment, memoryview(whole)[: container.table_length(whole)])
             return [container.extract(whole, row) for row in rows]
-        chunks: list[EncryptedChunk] = []
-        for run in _runs([row for row in await self.table(segment) if row.at in wanted]):
+        rows = [row for row in await self.table(segment) if row.at in wanted]
+        chunks: dict[Row, EncryptedChunk] = {}
+
+        async def read_run(run: list[Row]) -> None:
             start = run[0].at
             data = await self._read(segment, start, run[-1].at + run[-1].stored - start)
-            blobs = memoryview(data)
-            chunks += [
-                container.chunk_from_row(row, blobs[row.at - start : row.at - start + row.stored])
-                for row in run
-            ]
-        return chunks
+            for row in run:
+                blob = memoryview(data)[row.at - start : row.at - start + row.stored]
+                chunks[row] = container.chunk_from_row(row, blob)
+
+        await run_until_error(read_run, _runs(rows), at_once=self._runs_at_once)
+        return [chunks[row] for row in rows]
 
     async def read_intact(self, segment: Segment, wanted: Collection[int]) -> list[EncryptedChunk]:
         """Read the chunks at the offsets `wanted`, leaving out lost ones. Raises Unavailable."""

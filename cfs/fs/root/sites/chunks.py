@@ -13,15 +13,19 @@ replace readable data: then the recovery point is not published.
 A tenant can commit extents that name nothing, or another volume's chunk ids. So each volume is
 copied separately, and only the default one can hold back a recovery point for long. The others rely
 on the local snapshot that `missing` takes.
+
+The primary may be far away, so many reads are in flight, also while earlier chunks are stored.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+import trio
 from msgspec.structs import replace
 
 from cfs.core.api.chunks import FileRange
@@ -34,16 +38,26 @@ from cfs.core.meta import keys, pages
 from cfs.core.meta.chunk_search import MISSING, ref_of
 from cfs.core.meta.mirror import EVICTED
 from cfs.core.meta.records import since_of
+from cfs.core.segment.container import SEGMENT_BYTES_MAX, built_length
+from cfs.fs.data.budget import Budget
 from cfs.fs.data.fragments import Segment
 from cfs.fs.data.segment_reader import Reader, SegmentReader
 from cfs.fs.root.sites.refetch import encrypted
 from cfs.fs.root.storage.segments.locator import Locator
 from cfs.fs.root.storage.segments.relocator import Packs
+from cfs.net.tasks import run_until_error
 
-BATCH_BYTES = 16 << 20
-"""Maximum bytes of ciphertext in flight."""
-REFS_MAX = 1 << 18
-"""Maximum cached chunk locations; the local dedupe index has the others."""
+WINDOW_BYTES = 12 << 20
+"""Maximum bytes requested from the primary and not yet received: 150 MB/s at 80 ms.
+
+It is below `outbox.QUEUE_BYTES_MAX`, at which a storage node would drop a slow connection.
+"""
+READS_MAX = 96
+"""Maximum concurrent reads at the primary, however small."""
+HELD_BYTES = 32 << 20
+"""Maximum bytes of ciphertext that are being fetched or stored."""
+REFS_MAX = 1 << 16
+"""Maximum cached chunk locations of a shard; the local dedupe index has the others."""
 STAGE_BYTES = 256 << 10
 """The maximum bytes of metadata from the primary site in one entry of a shard's Raft log."""
 DELAYS_MAX = 3
@@ -54,7 +68,7 @@ Records = list[tuple[bytes, bytes]]
 
 
 class Metered:
-    """Reads stored data from the remote site under the replication rate limit.
+    """Reads stored data from the remote site under the replication rate limit and window.
 
     `spend` counts the bytes, and waits for the rate limit.
     """
@@ -62,11 +76,38 @@ class Metered:
     def __init__(self, reader: Reader, spend: Callable[[int], Awaitable[None]]) -> None:
         self._reader = reader
         self._spend = spend
+        self._window = Budget(WINDOW_BYTES)
 
     async def read(self, segment: Segment, at: int, length: int) -> Any:
         """Read a byte range of a data segment under the rate limit."""
-        await self._spend(length)
-        return await self._reader.read(segment, at, length)
+        async with _taken(self._window, max(length, WINDOW_BYTES // READS_MAX)):
+            await self._spend(length)
+            return await self._reader.read(segment, at, length)
+
+
+class Transfers:
+    """What the shards of one replication pass share: memory, and the chunks in transit.
+
+    `records` and `carried` (bytes) count what has arrived.
+    """
+
+    def __init__(self) -> None:
+        self.memory = Budget(HELD_BYTES)
+        self.carried = self.records = 0
+        self._claims: dict[trio.Event, set[tuple[int, bytes]]] = {}
+
+    @asynccontextmanager
+    async def claimed(self, volume: int, chunk_ids: Iterable[bytes]) -> AsyncIterator[None]:
+        """Wait until no other shard is copying one of these chunks, so that each travels once."""
+        ours = {(volume, chunk_id) for chunk_id in chunk_ids}
+        while busy := [done for done, held in self._claims.items() if not held.isdisjoint(ours)]:
+            await busy[0].wait()
+        self._claims[done := trio.Event()] = ours
+        try:
+            yield
+        finally:
+            del self._claims[done]
+            done.set()
 
 
 @dataclass(slots=True)
@@ -103,9 +144,7 @@ class _Known:
 
 
 class Chunks:
-    """Copies file data chunks from the primary site during one replication pass.
-
-    `records` and `carried` (bytes) count them.
+    """Copies the file data chunks of one shard from the primary site during one replication pass.
 
     The primary keeps collecting garbage, so chunks of a recovery point can disappear before they
     are copied. In that case their page has changed, and it arrives with the next recovery point.
@@ -119,6 +158,7 @@ class Chunks:
         locator: Locator,
         users: Callable[[Sequence[bytes]], Awaitable[Sequence[FileRange]]],
         losses: Losses,
+        transfers: Transfers,
         number: int,
         class_of: Callable[[bytes], str],
     ) -> None:
@@ -131,13 +171,13 @@ class Chunks:
         self._locator = locator
         self._users = users
         self._losses = losses
+        self._transfers = transfers
         self._number = number
         self._class_of = class_of
         self._volumes: dict[int, _Known] = {}
         self._condemned: set[bytes] = set()
         self.lacking: set[bytes] = set()
         """Keys of the extent lists that replication skipped because their data no longer exists."""
-        self.carried = self.records = 0
 
     async def settle(self, records: Records) -> Records:
         """Copy the chunks of replicated extents to this site, and point the extents at the copies.
@@ -162,7 +202,7 @@ class Chunks:
             lacking |= await self._settle(known, extents)
             moved |= {key: [self._moved(known, t) for t in page] for key, page in extents.items()}
         self.lacking |= lacking
-        self.records += len(records)
+        self._transfers.records += len(records)
         return [
             (key, pages.encode(moved[key], since_of(value))) if key in moved else (key, value)
             for key, value in records
@@ -179,7 +219,9 @@ class Chunks:
 
     async def _settle(self, known: _Known, extents: Mapping[bytes, Sequence[Extent]]) -> set[bytes]:
         """Copy the chunks of one volume's pages; return the pages that must wait for newer ones."""
-        await self._copy(known, extents)
+        wanted = {t.chunk_id: t for page in extents.values() for t in known.unresolved(page)}
+        async with self._transfers.claimed(known.volume, wanted):
+            await self._copy(known, extents, wanted)
         lost = {key: gone for key, page in extents.items() if (gone := known.newly_lost(page))}
         lacking = {key for key, gone in lost.items() if not self._is_confirmed(key, gone)}
         if known.volume != DEFAULT_VOLUME and self._losses.delays >= DELAYS_MAX:
@@ -210,8 +252,12 @@ class Chunks:
         seen = [self._losses.segments.setdefault(t.segment, self._number) for t in gone]
         return key in self._losses.pages or self._number not in seen
 
-    async def _copy(self, known: _Known, extents: Mapping[bytes, Sequence[Extent]]) -> None:
-        wanted = {t.chunk_id: t for page in extents.values() for t in known.unresolved(page)}
+    async def _copy(
+        self,
+        known: _Known,
+        extents: Mapping[bytes, Sequence[Extent]],
+        wanted: Mapping[bytes, Extent],
+    ) -> None:
         indexed = await self._uploader.find(list(wanted), known.volume)
         known.refs |= {c: ref for c, ref in indexed.items() if self._fits(ref, wanted[c])}
         own = [
@@ -257,18 +303,22 @@ class Chunks:
     async def _transfer_into(
         self, known: _Known, storage_class: str, segments: Iterable[list[ChunkRef]]
     ) -> None:
-        batch: list[EncryptedChunk] = []
-        size = 0
-        for refs in segments:
-            chunks = await self._remote.read_copies(refs)
-            known.gone |= {ref.chunk_id for ref in refs} - {chunk.chunk_id for chunk in chunks}
-            batch += chunks
-            size += sum(len(chunk.blob) for chunk in chunks)
-            if size >= BATCH_BYTES:
-                await self._store(known, batch, storage_class)
-                batch, size = [], 0
-        if batch:
-            await self._store(known, batch, storage_class)
+        async def copy(sources: list[list[ChunkRef]]) -> None:
+            refs = [ref for source in sources for ref in source]
+            arrived: dict[bytes, EncryptedChunk] = {}
+
+            async def read(source: list[ChunkRef]) -> None:
+                chunks = await self._remote.read_copies(source)
+                arrived.update((bytes(chunk.chunk_id), chunk) for chunk in chunks)
+
+            async with _taken(self._transfers.memory, sum(ref.stored for ref in refs)):
+                await run_until_error(read, sources, at_once=READS_MAX)
+                known.gone |= {ref.chunk_id for ref in refs} - arrived.keys()
+                if batch := [arrived[ref.chunk_id] for ref in refs if ref.chunk_id in arrived]:
+                    await self._store(known, batch, storage_class)
+
+        at_once = HELD_BYTES // SEGMENT_BYTES_MAX
+        await run_until_error(copy, _packed(segments), at_once=at_once)
 
     async def _salvage(self, known: _Known, lost: Mapping[bytes, Sequence[Extent]]) -> None:
         """Search here for chunks that the primary has lost, and check what the rest replace."""
@@ -300,7 +350,7 @@ class Chunks:
     ) -> None:
         refs = await self._uploader.pack(batch, storage_class=storage_class)
         known.refs |= {bytes(ref.chunk_id): ref for ref in refs}
-        self.carried += sum(len(chunk.blob) for chunk in batch)
+        self._transfers.carried += sum(len(chunk.blob) for chunk in batch)
 
 
 def batches(records: Records) -> list[Records]:
@@ -317,6 +367,29 @@ def batches(records: Records) -> list[Records]:
         result[-1].append((key, value))
         size += len(key) + len(value)
     return result
+
+
+def _packed(sources: Iterable[list[ChunkRef]]) -> list[list[list[ChunkRef]]]:
+    """Group the wanted parts of the primary's segments so that each group fills a segment here."""
+    groups: list[list[list[ChunkRef]]] = []
+    count = size = 0
+    for refs in sources:
+        stored = sum(ref.stored for ref in refs)
+        count, size = count + len(refs), size + stored
+        if not groups or built_length(count, size) > SEGMENT_BYTES_MAX:
+            groups.append([])
+            count, size = len(refs), stored
+        groups[-1].append(refs)
+    return groups
+
+
+@asynccontextmanager
+async def _taken(budget: Budget, count: int) -> AsyncIterator[None]:
+    await budget.take(count)
+    try:
+        yield
+    finally:
+        budget.release(count)
 
 
 def _range(key: bytes, extents: Sequence[Extent]) -> FileRange:

@@ -67,7 +67,7 @@ from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.sites import space, volume_sync
 from cfs.fs.root.sites.checkpoints import Checkpoints
-from cfs.fs.root.sites.chunks import Chunks, Losses, Metered, Records, batches
+from cfs.fs.root.sites.chunks import READS_MAX, Chunks, Losses, Metered, Records, Transfers, batches
 from cfs.fs.root.sites.link import Connect, Incoming, Link
 from cfs.fs.root.sites.missing import MissingData
 from cfs.fs.root.sites.state import SiteState
@@ -75,7 +75,7 @@ from cfs.fs.root.storage.segments.locator import Locator
 from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.periodic import run_periodically
 from cfs.net.retry import retry
-from cfs.net.tasks import open_tasks
+from cfs.net.tasks import open_tasks, run_until_error
 from cfs.net.workers import Worker
 
 _LOG = structlog.get_logger()
@@ -94,6 +94,11 @@ The delay doubles after each attempt; garbage is collected meanwhile.
 """
 COMMAND_S = 30.0
 TRIES = 5
+SHARDS_AT_ONCE = 8
+"""The number of shards whose changes are fetched concurrently, to share the round trips.
+
+A full copy takes one shard at a time, because the primary spools each open stream to its disk.
+"""
 RETRY_TIMEOUT_S = 100.0
 """How long a failed step of replication between sites is retried.
 
@@ -588,28 +593,36 @@ class Follower:
 
     # --- staging
 
-    async def _stage_all(self, link: Link, point: RecoveryPoint, site: SiteRecord) -> Chunks:
+    async def _stage_all(self, link: Link, point: RecoveryPoint, site: SiteRecord) -> Transfers:
         self._worker.state = "bringing"
         count = self._replica.cluster().shard_count
         await self._data.ready()
-        chunks = Chunks(
-            self._remote(link),
-            self._data.uploader,
-            locator=self._locator,
-            users=partial(self._users, link),
-            losses=self._losses,
-            number=self._number,
-            class_of=lambda segment: classes.of_segment(link.map, segment).name,
-        )
+        remote, transfers = self._remote(link), Transfers()
         self._checkpoints.begin(site)
         since = site.moment if site.arrived_ms else 0  # see `sites.require_full_copy`
-        for shard in range(count):
-            self._worker.progress = f"shard {shard + 1} of {count}"
+        unfinished = set(range(count))
+
+        async def stage(shard: int) -> None:
+            chunks = Chunks(
+                remote,
+                self._data.uploader,
+                locator=self._locator,
+                users=partial(self._users, link),
+                losses=self._losses,
+                transfers=transfers,
+                number=self._number,
+                class_of=lambda segment: classes.of_segment(link.map, segment).name,
+            )
             await self._stage_shard(link, shard, point.number, since, chunks)
-        return chunks
+            unfinished.remove(shard)
+            self._worker.progress = f"shard {min(unfinished, default=shard) + 1} of {count}"
+
+        self._worker.progress = f"shard 1 of {count}"
+        await run_until_error(stage, range(count), at_once=SHARDS_AT_ONCE if since else 1)
+        return transfers
 
     def _remote(self, link: Link) -> SegmentReader:
-        return SegmentReader(Metered(link.fragments, self._spend))
+        return SegmentReader(Metered(link.fragments, self._spend), runs_at_once=READS_MAX)
 
     async def _users(self, link: Link, segments: Sequence[bytes]) -> Sequence[FileRange]:
         """Ask the primary which files refer to its segments, if its release can tell."""
@@ -654,7 +667,6 @@ class Follower:
             since, after, lacking = number, b"", set()
             command = shard_commands.Unstage(number=self._number)
             await repeat(self._shards, group, command, timeout_s=COMMAND_S)
-        chunks.lacking = set()
         async with _kept_open(stream):
             while (piece := await self._with_retries(stream.next)) is not None:
                 await self._spend(len(piece))

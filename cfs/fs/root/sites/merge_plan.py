@@ -46,6 +46,7 @@ from cfs.fs.root.sites.differences import (
     parent_of,
     spelled,
 )
+from cfs.net.tasks import run_all
 
 AREA = b"/.cfs-failback"
 """The directory that holds the old primary's changes that failback did not merge.
@@ -53,6 +54,10 @@ AREA = b"/.cfs-failback"
 See `set_aside`.
 """
 HOMES = frozenset({b"/home", b"/homes", b"/users", b"/Users"})
+LISTINGS_AT_ONCE = 32
+"""The directories of the old primary that are listed together, because it may be far away."""
+LISTINGS_MAX, LISTING_ENTRIES_MAX = 128, 1024
+"""The limits on the number of listings that are read ahead, and on the entries of each."""
 FIRST_USER = 1000
 """The lowest uid of a regular user.
 
@@ -201,8 +206,11 @@ class _Survey:
         self.root_names: set[bytes] = set()
         self.links: set[tuple[bytes, bytes, int]] = set()
         """The symlinks that may force failback to merge subtrees together: path, target, owner."""
+        self._ahead: dict[bytes, dict[bytes, Attr]] = {}
+        """Listings of the old primary, which is read-only, that were read before their turn."""
 
     async def run(self) -> None:
+        common, _, promoted = self._trees
         tops = [await tree.find(b"") for tree in self._trees]
         waiting: list[tuple[bytes, list[Attr | None]]] = [(b"", tops)]
         stack: list[tuple[bytes, _Directory]] = []
@@ -211,8 +219,9 @@ class _Survey:
             del stack[path.count(b"/") :]
             if any(map(is_directory, versions)):
                 listings = [
-                    await tree.entries(attr, path)
-                    for tree, attr in zip(self._trees, versions, strict=True)
+                    await common.entries(versions[0], path),
+                    await self._list_old_primary(path, versions[1], waiting),
+                    await promoted.entries(versions[2], path),
                 ]
                 names = set[bytes]().union(*listings)
                 if not path:
@@ -226,6 +235,26 @@ class _Survey:
                 self.plan.directories.update(stack)
                 if any(attr is not None and not is_directory(attr) for attr in versions):
                     self.plan.directories[parent_of(path)].files_changed = True
+
+    async def _list_old_primary(
+        self, path: bytes, attr: Attr | None, waiting: list[tuple[bytes, list[Attr | None]]]
+    ) -> dict[bytes, Attr]:
+        """List a directory of the old primary, together with the next ones that are waiting."""
+        if not is_directory(attr):
+            return {}
+        wanted = {path: attr}
+
+        async def read(directory: bytes) -> None:
+            self._ahead[directory] = await self._trees[1].entries(wanted[directory], directory)
+
+        if path not in self._ahead:
+            room = min(LISTINGS_AT_ONCE, LISTINGS_MAX - len(self._ahead))
+            for later, (_, there, _) in reversed(waiting[-LISTING_ENTRIES_MAX:]):
+                fits = len(wanted) < room and there and there.size <= LISTING_ENTRIES_MAX
+                if fits and is_directory(there) and later not in self._ahead:
+                    wanted[later] = there
+            await run_all(read, wanted)
+        return self._ahead.pop(path)
 
     async def _compare(self, path: bytes, versions: list[Attr | None]) -> bool:
         """Record how each site changed a path since the failover; return whether either did."""

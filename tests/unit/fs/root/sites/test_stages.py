@@ -35,7 +35,6 @@ class Pages:
 
     def __init__(self, _there: object, _uploader: object, **_more: object) -> None:
         self.lacking: set[bytes] = set()
-        self.records = self.carried = 0
 
     async def settle(self, records: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
         await trio.lowlevel.checkpoint()
@@ -52,6 +51,7 @@ class Site:
         self.requests: list[tuple[int, int]] = []
         self.checkpoints: dict[int, bytes] = {}
         self.arrived_ms = 1
+        self.round_trip_s = 0.0
         self.breaks = 0
         """How many of the fake primary site's next replies are lost."""
         self.state = MemoryStore()
@@ -96,12 +96,12 @@ class Site:
         """Replicate metadata from a fake primary site that gives one batch or error per shard."""
 
         async def export(group: int, _mark: int, since: int, _after: bytes) -> Any:
-            await trio.lowlevel.checkpoint()
+            await trio.sleep(self.round_trip_s)
             self.requests.append((group, since))
             left = [pieces[group - 1]]
 
             async def next_piece() -> bytes | None:
-                await trio.lowlevel.checkpoint()
+                await trio.sleep(self.round_trip_s)
                 if self.breaks:
                     self.breaks -= 1
                     raise Unavailable("the link is down")
@@ -116,7 +116,25 @@ class Site:
 
         link: Any = SimpleNamespace(export=export, fragments=None, map=SimpleNamespace(level=5))
         record: Any = SimpleNamespace(term=1, moment=moment, arrived_ms=self.arrived_ms)
-        await self.follower._stage_all(link, SimpleNamespace(number=number), record)  # type: ignore[arg-type]
+        first = len(self.requests)
+        try:
+            await self.follower._stage_all(link, SimpleNamespace(number=number), record)  # type: ignore[arg-type]
+        finally:
+            self.requests[first:] = sorted(self.requests[first:])  # the shards run concurrently
+
+
+@pytest.mark.parametrize(("moment", "round_trips"), [(1, 3), (0, 6)])
+def test_shards_share_their_round_trips_except_in_a_full_copy(
+    moment: int, round_trips: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        site = Site(monkeypatch)
+        site.round_trip_s = 1.0
+        await site.bring(5, [{b"i1": PRESENT + b"one"}, {b"i2": PRESENT + b"two"}], moment=moment)
+        assert site.staged == {1: {b"i1": b"one"}, 2: {b"i2": b"two"}}
+        assert trio.current_time() == round_trips
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
 def test_a_fully_staged_shard_fetches_only_later_changes(
