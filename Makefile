@@ -19,7 +19,7 @@ SECONDS_EACH ?= 60
 # Else each pytest spends seven seconds on compiling what the one before it compiled.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: up down sites setup packages test check bench bench-sharing acceptance guests crash chaos soak clean man offers lock
+.PHONY: up down sites setup packages test check bench bench-sharing bench-network bench-sites acceptance guests crash chaos soak clean man offers lock
 
 setup: packages $(VENV)/.installed engine
 
@@ -146,6 +146,16 @@ bench: setup
 bench-sharing: setup
 	$(BIN)/python -m bench.sharing --state $(STATE) --mounts 2 $(BENCH_OPTIONS)
 	$(BIN)/python -m bench.sharing --state $(STATE) --mounts 8 --systems cfs $(BENCH_OPTIONS)
+
+# The rows of `make bench` with 1 ms between all machines.
+bench-network: setup
+	@sh packaging/packages.sh network
+	$(BIN)/python -m bench.network $(BENCH_OPTIONS)
+
+# Replication and failover with 80 ms and 1 % loss between the sites.
+bench-sites: setup
+	@sh packaging/packages.sh network
+	$(BIN)/python -m bench.sites $(BENCH_OPTIONS)
 
 include tools/targets.mk
 

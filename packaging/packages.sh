@@ -1,8 +1,8 @@
 #!/bin/sh
 # Install the Debian packages that CFS needs. `test` adds the test tools, `guests` the container
 # tools for tests/guests, and `acceptance` the large programs of the acceptance tests. `dist` adds
-# the packaging tools, and `cross` those for the other architecture. Prints nothing if all are
-# installed. Uses sudo when not root.
+# the packaging tools, `cross` those for the other architecture, and `network` the programs of
+# `make bench-network`. Prints nothing if all are installed. Uses sudo when not root.
 set -eu
 packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 # The engine needs Rust 1.85, which Debian 12 packages under other names than later releases.
@@ -22,6 +22,7 @@ if [ "${1:-}" = cross ]; then
     *) packages="gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user" ;;
   esac
 fi
+[ "${1:-}" = network ] && packages="fio iperf3 iproute2 iputils-ping nftables postgresql vde-switch vde-wirefilter"
 [ "${1:-}" = lintian ] && packages=lintian
 [ "${1:-}" = acceptance ] && packages="podman skopeo postgresql runc stress-ng"
 [ "${1:-}" = test ] && packages="$packages chromium cpio"

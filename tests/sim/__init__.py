@@ -31,6 +31,8 @@ space         checks that unused space is reclaimed
 run           one run of one seed
 sites         a run with two replicating sites
 site_restarts such a run in which whole sites restart
+lan           counts the round trips of a client's operations
+wan           counts the round trips between two distant sites
 pairs         runs that combine features, and scenarios for everything that deletes data
 journals      scripted scenarios for fsync journals
 everyday      a fault-free run that detects buffers in reference cycles
