@@ -29,7 +29,7 @@ QUEUE_PACKETS = 20_000
 
 
 class Probe(NamedTuple):
-    """What ping and iperf3 measured between two machines."""
+    """The measurements of ping and iperf3 between two machines."""
 
     round_trip_ms: float
     stream_mb_s: float
@@ -149,7 +149,7 @@ class Cluster:
         self._start(machine, name, "serve", role)
 
     def wait_until_ready(self, *, healthy=True):
-        """Wait until all nodes are in service, and by default for good health."""
+        """Wait until all nodes are in service, and by default until the cluster is healthy."""
 
         def is_ready():
             status = json.loads(self.cfs("status", "--json"))

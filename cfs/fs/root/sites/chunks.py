@@ -86,7 +86,7 @@ class Metered:
 
 
 class Transfers:
-    """What the shards of one replication pass share: memory, and the chunks in transit.
+    """The memory limit and the chunks in transit, which the shards of a replication pass share.
 
     `records` and `carried` (bytes) count what has arrived.
     """
