@@ -19,6 +19,7 @@ from tests.buckets.service import Service
 from tests.chaos.cluster import META_PORT, STORAGE_PORT, Cluster
 from tests.chaos.machines import Client, Process
 from tests.chaos.wires import sh
+from tests.soak.verdict import DISK_CACHE_BYTES
 from tests.system.cluster import run, until
 from tests.system.console import Api
 from tests.system.samba import PASSWORD, USERS, remove_runtime
@@ -115,7 +116,7 @@ class Deployment(Cluster):
             _set(directory, role, scrub_days=SCRUB_DAYS)
         else:  # small caches are full early, so that later growth is a leak
             _set(directory, "client", cache_bytes="8M", disk_cache_dir="cache")
-            _set(directory, "client", disk_cache_bytes="64M")
+            _set(directory, "client", disk_cache_bytes=DISK_CACHE_BYTES)
 
     def _make(self) -> None:
         super()._make()

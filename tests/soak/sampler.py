@@ -66,6 +66,7 @@ class Sampler:
 
     def _processes(self, at: float) -> Iterator[tuple[str, Sample]]:
         known = {p.running.pid: name for name, p in self._cluster.processes().items()}
+        known = {pid: name for pid, name in known.items() if name != "h bucket"}  # not CFS
         others: dict[str, list[Sample]] = defaultdict(list)
         for machine in self._cluster.machines:
             for pid in self._cluster.wires.pids(machine):

@@ -21,8 +21,9 @@ FULL_S = 180.0
 """Warm-up time after which a mount's bounded caches are full."""
 RETAINED_S = 1200.0
 """Warm-up time after which snapshots, the trash and backups release as much as they gain."""
-WAL_BYTES_MAX = (wal.SEGMENTS_MAX + 1) * wal.SEGMENT_BYTES
-"""The most that a write-ahead log may take. It fills up to its limit, however little is stored."""
+DISK_CACHE_BYTES = 64 << 20
+LIMITS = {"wal": (wal.SEGMENTS_MAX + 1) * wal.SEGMENT_BYTES, "cache": DISK_CACHE_BYTES}
+"""The directories that fill up to a limit, however little is stored."""
 SAMPLES_MIN = 15
 SLOWER = 2.0
 SLOWER_S_MIN = 0.005
@@ -43,8 +44,8 @@ class Growth:
 
     @property
     def too_much(self) -> bool:
-        if self.process.endswith("/wal"):
-            return self.late > WAL_BYTES_MAX
+        if limit := LIMITS.get(self.process.partition("/")[2]):
+            return self.late > limit
         return self.late - self.early > GROWTH_MAX[self.metric]
 
 

@@ -10,7 +10,7 @@ from tests.soak.faults import Recovery
 from tests.soak.lanes import Lane, Lanes, WrongResult
 from tests.soak.latency import Latencies
 from tests.soak.results import Soak
-from tests.soak.verdict import RETAINED_S, WAL_BYTES_MAX, failures
+from tests.soak.verdict import LIMITS, RETAINED_S, failures
 
 MIB = 1 << 20
 
@@ -21,7 +21,8 @@ def test_growing_directories_and_idle_features_fail_a_run():
         "b data": lambda at: min(at, RETAINED_S) * MIB,
         "c data": lambda at: at % 300 * MIB,
         "a meta/wal": lambda at: at * MIB // 50,
-        "b meta/wal": lambda _: WAL_BYTES_MAX + 1,
+        "b meta/wal": lambda _: LIMITS["wal"] + 1,
+        "d client/cache": lambda at: at * MIB // 120,
     }
     disks = {name: [(at, size(at)) for at in range(0, 7200, 20)] for name, size in sizes.items()}
     soak = Soak(Latencies(10.0), disks=disks)
