@@ -58,6 +58,8 @@ class AddressLeases:
         self.avoided: frozenset[str] = frozenset()
         """The gateways in maintenance, which serve an address only if no other can."""
         self._leases: dict[str, _Lease] = {}
+        self._dropped: list[Connection] = []
+        """The connections that gateways report after releasing an address, for its next holder."""
 
     def heartbeat(
         self, now: float, name: str, heartbeat: GatewayHeartbeat, addresses: Sequence[str]
@@ -68,11 +70,14 @@ class AddressLeases:
         self._leases = {a: x for a, x in self._leases.items() if a in addresses or now < x.until}
         self._assign(now, heartbeat.held, name, addresses)
         granted = tuple(a for a in addresses if self._renew(now, name, a))
-        orphaned: list[Connection] = []
+        dropped = [c for c in heartbeat.connections if c[0] not in heartbeat.held]
+        self._dropped = [c for c in dropped + self._dropped if c[0] in addresses][:CLIENTS_MAX]
+        orphaned = [c for c in self._dropped if c[0] in granted]
         for address in granted:
             lease = self._leases[address]
             if address in heartbeat.held:
                 lease.connections = tuple(c for c in heartbeat.connections if c[0] == address)
+                self._dropped = [c for c in self._dropped if c[0] != address]
             else:
                 orphaned += lease.connections
         if heartbeat.leaving:

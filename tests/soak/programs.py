@@ -152,9 +152,12 @@ class GatewayClients:
         _sources(self._rng, self._back, count=0)
         try:
             yield user, self._rng.choice(SERVICE_ADDRESSES), path.name
-            expect(digests(path), digests(self._scratch), "the upload")
+            stored = digests(path)
+            unfinished = [stored.pop(name) for name in list(stored) if name.startswith(".s3~")]
+            expect(stored, digests(self._scratch), "the upload")
             expect(digests(self._back), digests(self._scratch), "the download")
             expect({p.stat().st_uid for p in path.iterdir()}, {USERS[user]}, "the owners")
+            assert not unfinished, "temporary files are left"  # only a fault explains them
         finally:
             sh("rm", "-rf", path)
 

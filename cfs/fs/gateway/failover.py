@@ -65,6 +65,8 @@ class Failover:
         self._send = send
         self._version = version
         self._addresses: tuple[str, ...] = ()
+        self._dropped: list[Connection] = []
+        """The connections to released addresses, until the root leader has been told of them."""
         self._valid_until = -math.inf
         self._changing = trio.Lock()
         self._error = ""
@@ -79,7 +81,14 @@ class Failover:
             tasks.cancel_scope.cancel()
         await self._release_except(())
         with suppress(CfsError):  # the leases then expire, and the gateway is reported as down
-            await self._send(GatewayHeartbeat(version=self._version, services=(), leaving=True))
+            await self._send(
+                GatewayHeartbeat(
+                    version=self._version,
+                    services=(),
+                    connections=tuple(self._dropped),
+                    leaving=True,
+                )
+            )
 
     async def _send_heartbeats(self) -> None:
         await run_periodically(
@@ -112,19 +121,21 @@ class Failover:
         held = tuple(self.held)
         # Not on the data path's threads, where it could wait until the lease has expired.
         connections = await trio.to_thread.run_sync(interfaces.connections, held) if held else []
-        sent = trio.current_time()
+        sent, dropped = trio.current_time(), self._dropped
         orders = await self._send(
             GatewayHeartbeat(
                 version=self._version,
                 held=tuple(self.held),
                 eligible=tuple(usable),
                 services=tuple(replace(r, clients=r.clients[:CLIENTS_MAX]) for r in reports),
-                connections=tuple(connections[:CLIENTS_MAX]),
+                connections=(*dropped, *connections)[:CLIENTS_MAX],
                 error=self._error,
             )
         )
         async with self._changing:
             self._addresses = orders.addresses
+            if self._dropped is dropped:  # else the lease has expired meanwhile
+                self._dropped = []
             await self._release_except(orders.granted)
             self._valid_until = sent + ADDRESS_LEASE_S
             if trio.current_time() >= self._failed_at + 2 * PENALTY_S:
@@ -144,11 +155,15 @@ class Failover:
             return
         interfaces.lease(interface, address, left_s)
         if address not in self.held:
-            self.held[address] = _Held(interface, [c for c in orphaned if c[0] == address])
+            self.held[address] = _Held(interface, [])
             for service in self._services:
                 await service.address_gained(address)
             LOG.info("service_address_gained", address=address)
         held = self.held[address]
+        if added := {c for c in orphaned if c[0] == address}.difference(held.orphaned):
+            # A previous holder that was cut off reports its connections late.
+            held.orphaned = (sorted(added) + held.orphaned)[: 2 * CLIENTS_MAX]
+            held.announcements = ANNOUNCEMENTS
         if held.announcements:
             held.announcements -= 1
             interfaces.announce(interface, address)
@@ -159,6 +174,11 @@ class Failover:
 
     async def _release_except(self, kept: Sequence[str]) -> None:
         lost = [address for address in self.held if address not in kept]
+        if lost:
+            # Without its address this machine cannot tell the clients, so the successor must. The
+            # last heartbeat lacks those that have connected since.
+            with suppress(OSError):
+                self._dropped = (interfaces.connections(lost) + self._dropped)[:CLIENTS_MAX]
         for service in self._services:
             for address in lost:
                 await service.address_lost(address)
