@@ -57,8 +57,9 @@ def _restrict_files(directory: Path) -> bool:
         stack.callback(os.close, ruleset)
         for path, rights in (dict.fromkeys(readable, _READ) | {directory: _READ | _WRITE}).items():
             with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+                # It stays open, because a rule belongs to an inode: once /proc/self has left the
+                # dentry cache it gets a new one, and DuckDB aborts if it cannot read there.
                 descriptor = os.open(path, os.O_PATH | os.O_DIRECTORY)
-                stack.callback(os.close, descriptor)
                 rule = struct.pack("=Qi", rights, descriptor)
                 _call("syscall", _ADD_RULE, ruleset, _RULE_PATH_BENEATH, rule, 0)
         _call("syscall", _RESTRICT_SELF, ruleset, 0)

@@ -18,6 +18,19 @@ for statement in sys.argv[1:]:
     except PermissionError:
         print(statement)
 """
+EVICTION = """
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from cfs.fs.index import sandbox
+
+with ThreadPoolExecutor(1) as unconfined:
+    unconfined.submit(int).result()
+    sandbox.confine(Path.cwd())
+    # A remount evicts the unused dentries, as memory pressure does. It need not succeed.
+    unconfined.submit(subprocess.call, ["mount", "-o", "remount", "/proc"]).result()
+Path("/proc/self/cgroup").read_text()
+"""
 ALLOWED = ["os.mkdir('d'); Path('d/f').write_text('x'); os.unlink('d/f')", "import decimal"]
 DENIED = [
     "open('../key')",
@@ -43,3 +56,17 @@ def test_only_the_index_directory_and_libraries_are_accessible(tmp_path):
     if done.stderr.startswith("unavailable"):
         pytest.skip(done.stderr)
     assert done.stdout.splitlines() == DENIED, done.stderr
+
+
+def test_duckdb_can_read_its_limits_after_the_dentry_cache_shrinks(tmp_path):
+    own_proc = ["unshare", "--pid", "--fork", "--mount-proc"]
+    if subprocess.run([*own_proc, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("needs a /proc of its own")
+    done = subprocess.run(
+        [*own_proc, sys.executable, "-P", "-c", EVICTION],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
