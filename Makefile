@@ -10,8 +10,7 @@ PACE ?= 1
 MINUTES ?= 60
 FUZZ ?= 100
 BESIDE := tests/contract tests/crash tests/model tests/scenario tests/sim tests/unit
-THEN := $(patsubst %,tests/system/test_%.py,backup damaged_meta fsck keys posix profile quota \
-  rebalance repair restores scrub snapshots trash)
+THEN := $(patsubst %,tests/system/test_%.py,backup posix quota snapshots trash)
 PYTEST := $(BIN)/pytest -m "not acceptance" --durations=10
 PARTS ?=
 SCENARIOS ?=

@@ -6,9 +6,10 @@ import sys
 
 import pytest
 
-from tests.system.cluster import LIGHT, cfs, full, run, until
+from tests.system.cluster import cfs, full, run, until
 
-OPTIONS = LIGHT
+pytestmark = pytest.mark.acceptance
+
 OPERATIONS = full(100_000, 1_500)
 
 

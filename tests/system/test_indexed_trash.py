@@ -16,6 +16,8 @@ from tests.system.databases import check_databases, create_databases, delete_dat
 from tests.system.random_trees import describe, grow
 from tests.system.test_snapshots import admin
 
+pytestmark = pytest.mark.acceptance
+
 GROUPS = 16
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 3)
 
@@ -71,7 +73,6 @@ def test_databases_keep_their_commits(mount):
     assert undelete.undelete_at(place_of(top / "wal-journal")).restored
 
 
-@pytest.mark.acceptance
 def test_the_difficult_restores_work_with_the_index(cluster, mount, monkeypatch):
     wait_for_index(mount)
     unindexed.test_random_trees_come_back(cluster, mount, 0)

@@ -7,7 +7,11 @@ import re
 import signal
 import tarfile
 
+import pytest
+
 from tests.system.cluster import LENIENT, cfs, until
+
+pytestmark = pytest.mark.acceptance
 
 
 def admin(cluster):

@@ -5,8 +5,12 @@ import random
 import shutil
 import urllib.request
 
+import pytest
+
 from cfs.cli.up_metrics import TARGETS
 from tests.system.cluster import cfs, full, until
+
+pytestmark = pytest.mark.acceptance
 
 GROUPS = 8
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--metrics")

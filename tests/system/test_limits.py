@@ -14,6 +14,8 @@ import pytest
 
 from tests.system.cluster import FULL, LENIENT, full, until
 
+pytestmark = pytest.mark.acceptance
+
 TIB = 1 << 40
 SIZE_MAX = 16 * TIB
 LINKS = 65_000
@@ -104,7 +106,6 @@ def test_the_maximum_number_of_hard_links(cluster):
     base.rmdir()
 
 
-@pytest.mark.acceptance
 def test_a_directory_of_very_many_entries(cluster):
     """A huge directory is listed with bounded memory on the client and metadata nodes."""
     base = cluster.mount / "many"
@@ -151,7 +152,6 @@ print("read", flush=True)
 """
 
 
-@pytest.mark.acceptance
 def test_very_many_open_files(cluster):
     """A mount supports a very large number of open files.
 

@@ -20,6 +20,8 @@ from tests.system.under_load import (
     wait_for_health,
 )
 
+pytestmark = pytest.mark.acceptance
+
 DATA = random.Random(1).randbytes(3 << 20)
 SMALL = ("--shards", 1, "--groups", 8)
 
@@ -28,7 +30,7 @@ def addresses(cluster):
     return {node["name"]: node["address"].split(":")[0] for node in cluster.status()["nodes"]}
 
 
-@pytest.mark.parametrize("metas", [1, pytest.param(3, marks=pytest.mark.acceptance)])
+@pytest.mark.parametrize("metas", [1, 3])
 def test_nodes_move_singly_and_all_at_once_under_a_running_mount(tmp_path, metas):
     with running(tmp_path, *SMALL, "--meta", metas, "--storage", 1, "--profile", "1+0") as cluster:
         (cluster.mount / "file").write_bytes(DATA)
@@ -88,7 +90,6 @@ def test_two_reinstalled_machines_adopt_their_disks(tmp_path):
         assert "revoked" in stolen.stderr
 
 
-@pytest.mark.acceptance
 def test_a_node_moves_under_load_and_is_killed_halfway(tmp_path):
     with running(tmp_path, *SMALL, "--meta", 1) as cluster, under_load(cluster) as load:
         kill(cluster, "storage1")
@@ -100,7 +101,6 @@ def test_a_node_moves_under_load_and_is_killed_halfway(tmp_path):
         wait_for_health(cluster)
 
 
-@pytest.mark.acceptance
 def test_a_reinstalled_machine_adopts_its_disk_under_load(tmp_path):
     with running(tmp_path, *SMALL) as cluster, under_load(cluster) as load:
         old = next(node for node in cluster.status()["nodes"] if node["name"] == "storage1")
@@ -121,7 +121,6 @@ def test_a_reinstalled_machine_adopts_its_disk_under_load(tmp_path):
         kill(cluster, "storage2")  # the comparison needs the adopted fragments
 
 
-@pytest.mark.acceptance
 def test_a_site_moves_under_load_and_the_next_leader_of_the_other_follows(tmp_path):
     smallest = (*SMALL, "--storage", 1, "--profile", "1+0")
     invitation = tmp_path / "invitation"

@@ -20,6 +20,8 @@ from cfs.fs.node import processes
 from tests.system.cluster import cfs, make_accessible, until
 from tests.system.conftest import running
 
+pytestmark = pytest.mark.acceptance
+
 WAIT_S = 180
 SMALL = ("--storage", 1, "--profile", "1+0", "--groups", 8)
 INSERTS = """
@@ -173,7 +175,6 @@ def test_a_shard_moves_to_a_second_process_survives_its_death_and_moves_back(tmp
         check_files(cluster, "before", "during")
 
 
-@pytest.mark.acceptance
 @pytest.mark.skipif(not shutil.which("sqlite3"), reason="needs sqlite3")
 def test_nothing_is_lost_when_a_process_or_a_node_dies_under_load(tmp_path):
     nodes = ("meta1", "meta2", "meta3")
@@ -212,7 +213,6 @@ def test_nothing_is_lost_when_a_process_or_a_node_dies_under_load(tmp_path):
         wait_until_down(cluster, "meta2", "meta2/2")
 
 
-@pytest.mark.acceptance
 def test_a_node_is_rebuilt_drained_and_recovered_with_all_its_processes(tmp_path):
     nodes = ("meta1", "meta2", "meta3", "meta2/2", "meta3/2")
     with running(tmp_path, "--shards", 3, *SMALL) as cluster:
@@ -260,7 +260,6 @@ def test_a_node_is_rebuilt_drained_and_recovered_with_all_its_processes(tmp_path
         admin(cluster, "admin", "fsck")
 
 
-@pytest.mark.acceptance
 def test_metrics_keys_backups_and_the_second_site_cover_all_processes(tmp_path):
     with running(tmp_path / "a", "--meta", 1, "--shards", 1, "--metrics", *SMALL) as cluster:
         log = cluster.state / "meta1/log/node.log"

@@ -10,9 +10,10 @@ import pytest
 
 from cfs.fs.gateway.fuse import user_table
 from cfs.fs.node import processes
-from tests.system.cluster import LIGHT, cfs, run, until
+from tests.system.cluster import cfs, run, until
 
-OPTIONS = LIGHT
+pytestmark = pytest.mark.acceptance
+
 HELPER = Path(__file__).parents[2] / "packaging" / "mount.cfs"
 
 

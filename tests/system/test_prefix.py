@@ -10,6 +10,8 @@ import pytest
 from tests.system import history
 from tests.system.cluster import cfs, full, keeper_pid, run, until
 
+pytestmark = pytest.mark.acceptance
+
 CLIENTS = full(5, 3)
 ROUNDS = full(40, 1)
 STEPS = 220
@@ -133,7 +135,6 @@ def test_the_checker_accepts_prefixes_and_rejects_gaps(tmp_path):
     assert refused > 5, "most omitted operations should leave a visible gap"
 
 
-@pytest.mark.acceptance
 @pytest.mark.parametrize("number", range(ROUNDS))
 def test_a_killed_client_leaves_a_prefix(cluster, writers, number):
     rng = random.Random(number)
@@ -170,7 +171,6 @@ def test_everything_killed_leaves_a_prefix(cluster, writers, number):
     cluster.settle()
 
 
-@pytest.mark.acceptance
 @pytest.mark.parametrize("number", range(full(20, 1)))
 def test_surviving_clients_lose_nothing_when_servers_are_killed(cluster, writers, number):
     rng = random.Random(20_000 + number)

@@ -4,12 +4,15 @@ After a change back to a narrower profile, placement groups drop their surplus m
 can be drained again.
 """
 
-from tests.system.cluster import LIGHT, cfs, cfs_json, full, until
+import pytest
+
+from tests.system.cluster import FEW_GROUPS, cfs, cfs_json, full, until
 from tests.system.nodes import assert_same, write_tree
 from tests.system.redundancy import Load, add, admin, jobs, nodes, remount, start
 
-OPTIONS = LIGHT
-GROUPS = full(1024, 32)
+pytestmark = pytest.mark.acceptance
+
+GROUPS = FEW_GROUPS
 
 
 def test_a_new_profile_reencodes_stored_data(cluster):

@@ -112,7 +112,8 @@ def test_bench_measures_a_mount_and_leaves_nothing(cluster):
     assert not list(cluster.mount.glob("cfs-bench-*"))
 
 
-@pytest.mark.parametrize("kind", ["leader", pytest.param("node", marks=pytest.mark.acceptance)])
+@pytest.mark.acceptance
+@pytest.mark.parametrize("kind", ["leader", "node"])
 def test_a_drill_crashes_one_node_and_loses_nothing(cluster, kind):
     wait_for_health(cluster)
     before = start_times(cluster)

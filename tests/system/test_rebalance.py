@@ -8,8 +8,9 @@ from tests.system.cluster import FEW_GROUPS, cfs_json, full, run, until
 from tests.system.nodes import assert_same, stop, write_tree
 from tests.system.redundancy import Load, add, admin, jobs, nodes, remount, start, state_of
 
+pytestmark = pytest.mark.acceptance
+
 GROUPS = FEW_GROUPS
-OPTIONS = ("--shards", full(8, 2))
 
 
 def test_three_nodes_replace_three_under_load(cluster):
@@ -77,7 +78,6 @@ def _rebalance(cluster):
     return admin(cluster, "rebalance", "--max-rate", "none", check=False, timeout=300).stdout
 
 
-@pytest.mark.acceptance
 def test_a_metadata_node_is_replaced_by_another(cluster):
     """Draining the node that leads most Raft groups moves its replicas and loses nothing."""
     load = Load(cluster.mount / "load2", seed=7)

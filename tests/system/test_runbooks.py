@@ -20,6 +20,8 @@ from tests.system.runbook import DOCS, paths_of, runbook
 from tests.system.test_metrics import metric_value
 from tests.system.test_secondary import TINY, Site
 
+pytestmark = pytest.mark.acceptance
+
 GROUPS = 8
 OPTIONS = ("--shards", 1)
 WAIT_S = 180
@@ -70,7 +72,6 @@ def test_status_settings_and_backup(office):
             step(command)
 
 
-@pytest.mark.acceptance
 def test_back_up_and_restore(tmp_path):
     options = ("--meta", 1, "--storage", 1, "--profile", "1+0", *OPTIONS)
     with running(tmp_path / "old", *options) as old, running(tmp_path / "new", *options) as new:
@@ -131,7 +132,6 @@ def test_set_a_quota(office):
         step("quota list")
 
 
-@pytest.mark.acceptance
 def test_rotate_keys(office, tmp_path):
     master = office.state / "meta1/master.key"
     old_key = master.read_bytes()
@@ -144,7 +144,6 @@ def test_rotate_keys(office, tmp_path):
         assert_intact(fresh)
 
 
-@pytest.mark.acceptance
 def test_set_up_monitoring(tmp_path):
     page = (DOCS / "metrics.md").read_text()
     section = textwrap.dedent(re.search(r" +\[metrics\]\n.*\n", page)[0])
@@ -167,7 +166,6 @@ def test_set_up_monitoring(tmp_path):
         )
 
 
-@pytest.mark.acceptance
 def test_fail_over_and_back(tmp_path):
     a, b = Site(tmp_path / "a", "site-a"), Site(tmp_path / "b", "site-b")
     with ExitStack() as stack, runbook("failback.md", b) as step:
@@ -204,7 +202,6 @@ def test_fail_over_and_back(tmp_path):
         assert_intact(a.mount)
 
 
-@pytest.mark.acceptance
 def test_replace_a_node(tmp_path):
     options = ("--meta", 1, "--storage", 4, "--groups", GROUPS, *OPTIONS)
     with running(tmp_path, *options) as cluster, runbook("replace-node.md", cluster) as step:
@@ -220,7 +217,6 @@ def test_replace_a_node(tmp_path):
             assert_intact(fresh)
 
 
-@pytest.mark.acceptance
 def test_recover_metadata_nodes_and_the_admin_directory(tmp_path):
     options = ("--storage", 1, "--profile", "1+0", "--groups", GROUPS, *OPTIONS)
     with running(tmp_path, *options) as cluster, runbook("recovery.md", cluster) as step:

@@ -18,6 +18,8 @@ from tests.system.cluster import Cluster, cfs, run, until
 from tests.system.test_metrics import metric_value
 from tests.system.test_s3 import client
 
+pytestmark = pytest.mark.acceptance
+
 TINY = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--groups", 16)
 MIB = 1 << 20
 LARGE = random.Random(1).randbytes(MIB)
@@ -148,7 +150,6 @@ def test_the_secondary_keeps_its_snapshots_and_controls_replication(sites):
     assert "mine" not in [s["name"] for s in a.query("snapshot", "list")["snapshots"]]
 
 
-@pytest.mark.acceptance
 def test_object_locks_hold_after_failover_and_failback(sites):
     a, b = sites
     key = json.loads((a.state / "admin/s3-key.json").read_text())
@@ -188,7 +189,6 @@ def test_object_locks_hold_after_failover_and_failback(sites):
     assert_locked(a)
 
 
-@pytest.mark.acceptance
 def test_a_lost_primary_is_rebuilt_and_local_snapshots_outlast_its_keys(sites, tmp_path):
     """Follows the steps in docs/sites.md for rebuilding a permanently lost site."""
     a, b = sites
@@ -215,7 +215,6 @@ def test_a_lost_primary_is_rebuilt_and_local_snapshots_outlast_its_keys(sites, t
         rebuilt.down()
 
 
-@pytest.mark.acceptance
 def test_a_lost_secondary_is_rebuilt(sites, tmp_path):
     a, b = sites
     b.down()
@@ -230,7 +229,6 @@ def test_a_lost_secondary_is_rebuilt(sites, tmp_path):
         rebuilt.down()
 
 
-@pytest.mark.acceptance
 def test_a_full_secondary_says_so_and_catches_up_once_data_is_deleted(sites, tmp_path):
     a, b = sites
     disk, rng = b.state / "storage1", random.Random(3)

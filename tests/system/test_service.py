@@ -15,6 +15,8 @@ from cfs.fs.gateway.fuse.mount_table import mount_at
 from cfs.fs.node import processes
 from tests.system.cluster import cfs, until
 
+pytestmark = pytest.mark.acceptance
+
 OPTIONS = ("--meta", 1, "--storage", 1, "--shards", 1)
 GROUPS = 16
 

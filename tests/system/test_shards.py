@@ -22,6 +22,8 @@ from tests.system.nodes import runs, stop
 from tests.system.test_s3 import client
 from tests.system.test_sites import Load, until_same
 
+pytestmark = pytest.mark.acceptance
+
 SMALL = ("--storage", 1, "--profile", "1+0", "--groups", 8)
 SOURCES = Path(raft.__file__).parent
 
@@ -86,7 +88,6 @@ def test_a_mounted_tree_extends_into_an_added_shard(tmp_path):
         assert shards(cluster)[1]["inodes"] >= 5
 
 
-@pytest.mark.acceptance
 def test_backups_the_index_and_s3_cover_added_shards(tmp_path):
     with running(tmp_path / "old", "--shards", 1, "--level", 1) as cluster:
         assert "level 5" in admin(cluster, "admin", "shards", "set", 2, check=False).stderr
@@ -169,7 +170,6 @@ def _unpack_repeatedly(home, uid, archive, done):
     return made
 
 
-@pytest.mark.acceptance
 def test_a_busy_tree_spreads_over_added_shards_and_nodes(tmp_path):
     run("tar", "cf", archive := tmp_path / "tar", "--exclude=*.pyc", "-C", SOURCES.parent, "raft")
     with running(tmp_path, "--shards", 1, metas=3) as cluster:
@@ -211,7 +211,6 @@ def test_a_busy_tree_spreads_over_added_shards_and_nodes(tmp_path):
         admin(cluster, "admin", "fsck")
 
 
-@pytest.mark.acceptance
 def test_two_sites_agree_on_the_shards_through_failover_and_failback(tmp_path):
     with running(tmp_path / "a", "--name", "a", "--shards", 1) as a:
         invitation = tmp_path / "invitation"

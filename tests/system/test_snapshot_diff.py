@@ -12,6 +12,8 @@ from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from tests.system.random_trees import damage, grow
 from tests.system.test_full_backup import SMALL, command
 
+pytestmark = pytest.mark.acceptance
+
 GROUPS = 8
 OPTIONS = (*SMALL, "--shards", 2)
 
@@ -65,9 +67,7 @@ def compare_both_ways(monkeypatch, *pair):
     return found, seen
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(n, marks=pytest.mark.acceptance) for n in range(2, 12))]
-)
+@pytest.mark.parametrize("seed", [0, 1, *(n for n in range(2, 12))])
 def test_random_changes_give_the_result_of_a_full_walk(cluster, monkeypatch, seed):
     rng, top = random.Random(seed), cluster.mount / f"random{seed}"
     grow(top, rng, 60)

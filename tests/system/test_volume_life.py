@@ -9,6 +9,8 @@ import pytest
 from tests.system.cluster import Cluster, cfs, run, until
 from tests.system.nodes import stop
 
+pytestmark = pytest.mark.acceptance
+
 SMALL = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 2, "--groups", 16)
 DATA = {"small": b"some words", "dir/large": bytes(range(251)) * 4000}
 
@@ -97,7 +99,6 @@ def test_a_volume_is_resealed_removed_and_restored(clusters, tmp_path):
     assert len(lost["remains"]) == 1
 
 
-@pytest.mark.acceptance
 def test_a_whole_restore_brings_back_volumes_and_a_path_changes_its_volume(clusters, tmp_path):
     a, backups = clusters("first"), tmp_path / "backups"
     for name in ("red", "blue", "gone"):
@@ -149,7 +150,6 @@ def test_a_whole_restore_brings_back_volumes_and_a_path_changes_its_volume(clust
     assert is_clean(b)
 
 
-@pytest.mark.acceptance
 def test_restored_metadata_gives_no_number_or_key_version_again(clusters, tmp_path):
     a, backups = clusters("rolled-back"), tmp_path / "backups"
     admin(a, "volume", "create", "red", "--quota", "20M")
@@ -179,7 +179,6 @@ def test_restored_metadata_gives_no_number_or_key_version_again(clusters, tmp_pa
     assert is_clean(a)
 
 
-@pytest.mark.acceptance
 def test_tenants_follow_a_failover_and_a_failback(clusters, tmp_path):
     a = clusters("site-a")
     for name in ("red", "gone"):

@@ -10,6 +10,8 @@ import pytest
 
 from tests.system.cluster import cfs, run, until
 
+pytestmark = pytest.mark.acceptance
+
 GROUPS = 16
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 2)
 MIB = 1 << 20
@@ -53,7 +55,6 @@ def test_dd_gets_the_bandwidth_until_the_volume_is_full(cluster, red):
     )
 
 
-@pytest.mark.acceptance
 def test_two_mounts_share_the_operations_and_lose_nothing(cluster, red):
     other = cluster.second_mount(cluster.mount.parent / "other", options=["--volume", "red"])
     admin(cluster, "volume", "set", "red", "--operations", "40", "--bandwidth", "1M")

@@ -51,7 +51,10 @@ NUMBERS = itertools.count(1)
 It is not in `conftest`, which is imported under two names.
 """
 BOTH_LAYOUTS = pytest.mark.parametrize(
-    "served", [1, 4], indirect=True, scope="session", ids=["dot-s3", "annexes"]
+    "served",
+    [pytest.param(1, id="dot-s3", marks=pytest.mark.acceptance), pytest.param(4, id="annexes")],
+    indirect=True,
+    scope="session",
 )
 """Runs a test with both the old and the new storage layout of the S3 gateway's internal files.
 
