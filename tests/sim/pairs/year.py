@@ -127,7 +127,8 @@ class YearRun:
         if len(rig.promises.live) > 2:
             await steps.delete(rig)
             self._deleted_on.append(self._day)
-        await steps.write(rig, 6)
+        path = f"{rig.ledger.top}/{rig.new_name('f')}"  # new directories would pile up
+        await steps.write_file(rig, path, rig.ledger.new_blocks(6))
         for number in range(BRIEF_SNAPSHOTS):
             await rig.primary.command("snapshot_create", name=f"brief{number}")
             await rig.primary.command("snapshot_delete", name=f"brief{number}")
