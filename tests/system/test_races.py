@@ -90,8 +90,7 @@ while time.monotonic() < end:
 """
 
 
-# With two mounts this finds a known fault about once a minute: see docs/stability.md.
-@pytest.mark.parametrize("mounts", [1, pytest.param(2, marks=pytest.mark.acceptance)])
+@pytest.mark.parametrize("mounts", [1, 2])
 def test_create_succeeds_under_a_quota_while_others_remove_the_name(cluster, other, mounts):
     """Creating a file under a quota succeeds while other processes remove its name.
 

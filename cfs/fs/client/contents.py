@@ -22,6 +22,7 @@ from cfs.core.meta import access, protection
 from cfs.core.meta.files import SIZE_MAX
 from cfs.fs.client.attributes import Attributes
 from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.unlinked import ANY_INODE
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Handle, Handles
 from cfs.fs.client.locking import Locking
@@ -204,6 +205,8 @@ class Contents:
         caller: Caller | None = None,
     ) -> tuple[int, Attr] | None:
         """Create and open a file; return None if that needs waiting or the name exists."""
+        if self.client.unlinked.is_expected(ANY_INODE):
+            return None  # the new file must be pinned
         mode = stat.S_IFREG | stat.S_IMODE(mode)
         try:
             attr = self.client.local.try_create(

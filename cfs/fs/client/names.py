@@ -33,6 +33,7 @@ from cfs.core.meta import access, link_notes
 from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, RESERVED, SNAPSHOTS
 from cfs.fs.client.annexes import Annexes
 from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.unlinked import ANY_INODE
 from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
 from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
@@ -40,9 +41,11 @@ from cfs.fs.client.publishing import Publisher
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import is_trash
 from cfs.net.log import LOG
+from cfs.net.tasks import run_all
 
 EXACT_REMOVAL_ATTEMPTS = 8
 """How often an unlink or rename is retried while other operations keep replacing its target."""
+PINS_AT_ONCE = 64
 
 _T = TypeVar("_T")
 _Op = TypeVar("_Op")
@@ -359,7 +362,10 @@ class Names:
         )
         created = await client.local.create(op, client.deadline())
         if created is not None:
-            return created, self.created(created, opened=opened) if regular else None
+            file = self.created(created, opened=opened) if regular else None
+            if file is not None and opened and client.unlinked.is_expected(file.ino):
+                await self._pin_new(file)
+            return created, file
         with client.fences.request() as token:
             at, result = await client.session.mutate(shard, op, deadline=client.deadline())
             if not result.attrs:  # happens only for a directory created in another shard
@@ -385,7 +391,7 @@ class Names:
                 file.begin(attr)
             if opened:
                 file.opens += 1
-        if opened and inode is None:
+        if opened and (inode is None or client.unlinked.is_expected(file.ino)):
             await self._pin_new(file)
         client.ownership.settle(file)
         return attr, file
@@ -876,8 +882,7 @@ class Names:
 
         A concurrent create or rename can put an open, unpinned file under the name first. The shard
         then answers ESTALE, and that file is prepared in turn. An operation that is `conditional`
-        already is sent unchanged, and so is the last attempt, which relies on the shard's delay
-        before it reclaims an inode.
+        already is sent unchanged. So is the last attempt, which could remove any open file.
         """
         for _ in range(0 if conditional else EXACT_REMOVAL_ATTEMPTS):
             try:
@@ -887,8 +892,21 @@ class Names:
                 if error.errno != errno.ESTALE:
                     raise
                 self.client.cache.invalidate_name(parent, name)
-        async with self._unlinking(parent, name) as target:
+        guard = contextlib.nullcontext() if conditional else self._all_pinned(parent)
+        async with guard, self._unlinking(parent, name) as target:
             return await send(target or 0, exactly=False)
+
+    @contextlib.asynccontextmanager
+    async def _all_pinned(self, parent: int) -> AsyncIterator[None]:
+        """Pin every file that is open here, or is opened or created before the block ends."""
+        client = self.client
+        with client.unlinked.expecting(ANY_INODE):
+            inos = [file.ino for file in client.ownership.files if file.opens]
+            await run_all(self._pin_if_open, inos, at_once=PINS_AT_ONCE)
+            try:
+                yield
+            finally:  # a create whose reply is still to be processed then pins its file
+                client.fences.close_shard(shard_of(Ino(parent)))
 
     @contextlib.asynccontextmanager
     async def _unlinking(self, parent: int, name: bytes) -> AsyncIterator[int | None]:

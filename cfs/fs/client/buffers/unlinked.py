@@ -16,6 +16,9 @@ from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.writeback import Writeback
 from cfs.fs.client.inodes.cache import Cache
 
+ANY_INODE = 0
+"""The target of a removal that takes whichever inode has the name."""
+
 
 class Unlinked:
     """Tracks unlinked files whose dirty data is kept until the kernel forgets the inode."""
@@ -44,7 +47,7 @@ class Unlinked:
 
     def is_expected(self, ino: int) -> bool:
         """Return whether an in-flight request may remove the inode's last name."""
-        return ino in self._expected
+        return ino in self._expected or ANY_INODE in self._expected
 
     def removed(self, file: File) -> None:
         """Discard the dirty data of a fully unlinked file, unless the file is still in use."""

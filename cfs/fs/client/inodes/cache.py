@@ -303,8 +303,9 @@ class Cache:
         attr, xattr_names = self.attr(inode.ino), inode.xattr_names
         self.forget(inode.ino)
         if attr is not None and inode.pending is None:
-            self._leases.granted(inode, Lease.READ)
-            inode.attr, inode.xattr_names = attr, xattr_names
+            with self._fences.request() as token:
+                if self.store_attr(attr, Lease.READ, token) is not None:
+                    inode.xattr_names = xattr_names
 
     def forget_shard(self, shard: int) -> list[Inode]:
         """Drop the cached state of all inodes of a metadata shard, and return those inodes."""

@@ -14,9 +14,12 @@ An inode's fence is discarded once no request that it could affect is in flight.
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator
 
 from cfs.core.ids import Ino, shard_of
+
+_CLOSED = sys.maxsize
 
 
 class Fences:
@@ -88,7 +91,19 @@ class Fences:
 
     def close_shard(self, shard: int) -> None:
         """Make the replies to all in-flight requests to one metadata shard uncacheable."""
-        self._shards[shard] = self._token
+        self._shards[shard] = max(self._token, self._shards.get(shard, 0))
+
+    @contextlib.contextmanager
+    def reasserting(self, shard: int) -> Iterator[None]:
+        """Keep all replies of a shard uncacheable while a list of its leases is on its way.
+
+        The old leader could otherwise grant a lease of which the new one never learns.
+        """
+        self._shards[shard] = _CLOSED
+        try:
+            yield
+        finally:
+            self._shards[shard] = self._token
 
     def passes(self, token: int, ino: int) -> bool:
         """Return whether a reply is cacheable: the inode lost no lease since the request began.

@@ -340,7 +340,6 @@ class Session:
             if state.trust_until != seen and trio.current_time() < state.trust_until:
                 return
             shard = state.shard
-            self._fences.close_shard(shard)
             first = not state.term_s
             held = () if expired or first else tuple(self._held(state))
             if not expired:
@@ -387,10 +386,10 @@ class Session:
                 revocations=state.revocations,
             )
             sent = trio.current_time()
-            reply = await self._router.call(
-                group_of(ShardId(state.shard)), META_SESSION, request, deadline=deadline
-            )
-            self._fences.close_shard(state.shard)
+            with self._fences.reasserting(state.shard):
+                reply = await self._router.call(
+                    group_of(ShardId(state.shard)), META_SESSION, request, deadline=deadline
+                )
             if not renewed and state.opened not in {0, reply.opened}:
                 # With no lease to reassert, the leader has reopened it; but its locks are gone.
                 raise SessionExpired(f"session {self.id} had expired on shard {state.shard}")

@@ -17,6 +17,7 @@ import trio
 from cfs.core.api import meta
 from cfs.core.errors import FsError
 from cfs.core.meta import read
+from cfs.fs.client import names
 from cfs.fs.client.files import Files
 from cfs.fs.meta.shard import leader, quota_share, reaper
 from tests.unit.fs.client.world import World, run
@@ -211,6 +212,41 @@ def test_a_file_survives_a_removal_that_was_sent_before_its_create_returned(remo
         await files.fsync(handle)
         assert await files.read(handle, 0, 10) == b"kept"
         assert (await files.getattr(attr.ino)).nlink == 0
+
+    run(main)
+
+
+@pytest.mark.parametrize("lead_ms", [-300, -1, 0, 1, 300])
+@pytest.mark.parametrize("removal", ["unlink", "rename"])
+def test_the_last_attempt_of_a_removal_spares_a_file_that_it_did_not_expect(
+    removal, lead_ms, monkeypatch
+):
+    monkeypatch.setattr(leader, "LINGER_S", 0.0)  # as under a quota
+    monkeypatch.setattr(reaper, "GATHER_S", 0.0)
+    monkeypatch.setattr(names, "EXACT_REMOVAL_ATTEMPTS", 0)
+
+    async def main(world: World) -> None:
+        files = await world.client("a", delegate=False)
+        await files.mknod(1, b"other", 0o644)
+        await trio.sleep(10)  # the reaper waits after a start
+        world.call_delay = lambda method, _: 0.5 * (method == "meta.mutate")
+
+        async def remove() -> None:
+            await trio.sleep(1 + lead_ms / 1000)
+            with contextlib.suppress(FsError):
+                await (
+                    files.unlink(1, b"f")
+                    if removal == "unlink"
+                    else files.rename(1, b"other", 1, b"f")
+                )
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(remove)
+            await trio.sleep(1)
+            handle, _ = await files.create_file(1, b"f", 0o644, os.O_RDWR)
+        await trio.sleep(5)
+        await files.write(handle, 0, b"kept")
+        await files.fsync(handle)
 
     run(main)
 
