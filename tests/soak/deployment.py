@@ -33,6 +33,7 @@ BUCKET_PORT = 9000
 BACKUPS = "s3://bucket/backups"
 SNAPSHOTS_KEPT, BACKUPS_KEPT, TRASH_S = 3, 2, 120
 QUOTA_BYTES = 256 << 20
+TENANT_BYTES_PER_S = 1 << 20
 SCRUB_DAYS = 0.01
 LEFT_OUT = (
     "failover",
@@ -203,7 +204,8 @@ class Deployment(Cluster):
 
     def _start_tenant(self) -> None:
         space = ("--quota", QUOTA_BYTES, "--inodes", 10_000, "--stored", "1G")
-        self.admin("volume", "create", "tenant", *space, "--operations", 100, "--bandwidth", "1M")
+        rates = ("--operations", 100, "--bandwidth", TENANT_BYTES_PER_S)
+        self.admin("volume", "create", "tenant", *space, *rates)
         self.tenant = self._mount("t", self._enrol("t", "client", volume="tenant"))
 
     def _turn_features_on(self, top: Path) -> None:

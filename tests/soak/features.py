@@ -17,6 +17,7 @@ from tests.soak.deployment import (
     BACKUPS_KEPT,
     QUOTA_BYTES,
     SNAPSHOTS_KEPT,
+    TENANT_BYTES_PER_S,
     TRASH_S,
     Deployment,
 )
@@ -106,7 +107,10 @@ class Features:
         for old in mount.glob("*-*"):
             self._verify(old)
             old.unlink()
-        self._write(mount, 4 << 20)
+        began = time.monotonic()
+        self._write(mount, 4 * TENANT_BYTES_PER_S)
+        if (took_s := time.monotonic() - began) < 2:
+            raise WrongResult(f"four seconds of the volume's bandwidth took {took_s:.1f} s")
 
     def _exceed(self, directory: Path) -> None:
         with (directory / "excess").open("wb") as file:

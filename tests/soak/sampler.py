@@ -21,7 +21,6 @@ COUNTERS = (
     "cfs_nfs_written_bytes_total",
     "cfs_site_received_bytes_total",
     "cfs_tier_transferred_bytes_total",
-    "cfs_volume_throttled_total",
 )
 """The metrics that show that a background feature acts."""
 

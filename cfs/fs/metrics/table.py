@@ -769,7 +769,7 @@ VOLUME_THROTTLED = Metric(
     type=COUNTER,
     labels=("volume",),
     exported_by=ExportedBy.LEADER,
-    meaning="requests of a volume's tenants that its limits have delayed",
+    meaning="requests of a volume's tenants that servers turned away for exceeding its rates",
 )
 SITE_ROLE = Metric(
     name="cfs_site_role",
