@@ -113,7 +113,7 @@ _INFRASTRUCTURE: Rows = {
         _highest(_chart("Raw space", table.VOLUME_STORED, "volume")),
         _highest(_chart("Requests of tenants", table.VOLUME_OPERATIONS, "volume")),
         _highest(_chart("Traffic of tenants", table.VOLUME_TRAFFIC, "volume")),
-        _highest(_chart("Delayed requests", table.VOLUME_THROTTLED, "volume")),
+        _highest(_chart("Requests turned away", table.VOLUME_THROTTLED, "volume")),
     ),
     "Background work": (
         _chart("Jobs", table.JOBS, "state"),
