@@ -80,7 +80,7 @@ test: setup docs $(VENV)/clients/.installed actionlint
 	grep -v '^\.* *\[ *[0-9]*%\]$$' $(VENV)/beside.log; \
 	exit $$((mounts | others))
 
-# Every test that `make test` leaves out, and all system and upgrade tests at full size: hours.
+# Every test at full size, including those that `make test` leaves out: hours.
 # It resumes after an interruption. Select parts with: make acceptance PARTS="upgrade sites"
 acceptance: release-tools seaweedfs old-glibc actionlint $(VENV)/clients/.installed
 	@sh packaging/packages.sh test

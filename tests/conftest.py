@@ -5,17 +5,24 @@
 No test finds a cluster that was there before, such as that of `make up` or one in /var/lib/cfs.
 """
 
+import gc
 import os
 from pathlib import Path
 
 from hypothesis import settings
 
 from cfs.fs.node import discovery
+from cfs.fs.node.process import GC_THRESHOLDS
 from tools.ci.results import pytest_runtest_logreport  # noqa: F401 - a hook
 
 settings.register_profile("seeded", derandomize=True, deadline=None)
 settings.register_profile("search", deadline=None)
 settings.load_profile("search" if os.environ.get("HYPOTHESIS_SEARCH") else "seeded")
+
+
+def pytest_collection_finish():
+    gc.freeze()  # or every full collection would visit all modules and tests, for a second
+    gc.set_threshold(*GC_THRESHOLDS)
 
 
 def pytest_configure():

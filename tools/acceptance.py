@@ -19,11 +19,10 @@ import msgspec
 from tools.shell import TOP, BuildError, git, run_main
 
 RECORDS = Path("build/acceptance")
-NO_TESTS = 5
-"""The exit code of pytest if it selected no test."""
 
 PARTS = {
-    "unit": "contract model scenario unit",
+    "unit": "unit",
+    "models": "contract model scenario",
     "simulator": "sim/* crash/*",
     "upgrade": "upgrade/*",
     "sites": "system/*site* system/failover system/secondary system/volume_life",
@@ -41,9 +40,6 @@ PARTS = {
     "guests": "guests/*",
 }
 """The directories or modules of each part. A module belongs to the first part that matches it."""
-
-AT_FULL_SIZE = ("system", "upgrade", "guests", "kubernetes")
-"""The directories whose every test runs. In the others, `make test` has run the unmarked tests."""
 
 
 class Outcome(msgspec.Struct):
@@ -72,14 +68,13 @@ def targets(top: Path) -> dict[str, list[str]]:
 
 
 def run_tests(top: Path, target: str) -> Outcome:
-    """Run the acceptance tests of one module or directory."""
-    marked = () if Path(target).parts[1] in AT_FULL_SIZE else ("-m", "acceptance")
+    """Run all tests of one module or directory at full size."""
     with tempfile.TemporaryDirectory() as directory:
         report, began = Path(directory, "report.xml"), time.monotonic()
-        command = (sys.executable, "-m", "pytest", f"--junitxml={report}", *marked, target)
+        command = (sys.executable, "-m", "pytest", f"--junitxml={report}", target)
         environment = {**os.environ, "CFS_FULL_SIZE": "1"}
         code = subprocess.call(command, cwd=top, env=environment)  # noqa: S603 - no shell
-        outcome = Outcome(0 if code == NO_TESTS else code, time.monotonic() - began, 0, [], [])
+        outcome = Outcome(code, time.monotonic() - began, 0, [], [])
         cases = ET.parse(report).iter("testcase") if report.exists() else ()  # noqa: S314
         for case in cases:
             name, skipped = f"{target}::{case.get('name')}", case.find("skipped")

@@ -7,6 +7,7 @@ import pytest
 from cfs.core.raft.membership import members_of
 from cfs.core.raft.message import Transfer
 from tests.model.raft_cluster import Cluster, Node
+from tests.unit.seeds import seeds
 
 SEEDS_PER_BATCH = 25
 
@@ -167,7 +168,7 @@ def _expect_progress(cluster: Cluster) -> None:
     assert cluster.run_until(lambda: cluster.reads_done > done, 2000), "no read after healing"
 
 
-@pytest.mark.parametrize("batch", range(8))
+@pytest.mark.parametrize("batch", seeds(8))
 def test_histories(batch: int) -> None:
     for seed in range(batch * SEEDS_PER_BATCH, (batch + 1) * SEEDS_PER_BATCH):
         try:
@@ -176,7 +177,7 @@ def test_histories(batch: int) -> None:
             raise AssertionError(f"seed {seed}: {error}") from error
 
 
-@pytest.mark.parametrize("batch", range(4))
+@pytest.mark.parametrize("batch", seeds(4))
 def test_histories_with_lost_tails(batch: int) -> None:
     for seed in range(batch * SEEDS_PER_BATCH, (batch + 1) * SEEDS_PER_BATCH):
         try:

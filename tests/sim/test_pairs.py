@@ -17,14 +17,15 @@ def require_success(*arguments):
     return output
 
 
-def test_a_few_seeds_pass_and_repeat_their_traces():
-    assert "4 runs" in require_success("--pairs", "--seeds", "1..2", "--repeat", "2")
+def test_a_seed_passes_and_repeats_its_trace():
+    assert "2 runs" in require_success("--pairs", "--seeds", "1..1", "--repeat", "2")
 
 
 def test_deleters_keep_the_last_good_copy():
     require_success("--deleters", *SAMPLE, "--doubts", "damaged")
 
 
+@pytest.mark.acceptance
 def test_clocks_that_were_behind_do_not_empty_the_trash():
     require_success("--deleters", "trash expiry", "--doubts", "all clocks behind", "restored")
 

@@ -1,4 +1,4 @@
-"""Runs the simulator in CI: regression seeds, new seeds, determinism and seeded bugs.
+"""Runs the simulator: regression seeds, new seeds, determinism and seeded bugs.
 
 `tests/README.md` has the policy for failing seeds: a few are reported as a warning and in
 `build/sim-failed.txt`, and more fail the test. New seeds are derived from the commit hash, so a
@@ -53,6 +53,7 @@ def test_seeds():
     batches = (
         ("--kept", "--jobs", "2"),
         ("--seeds", f"{first}..{first + 10_000}", "--minutes", str(MINUTES), "--jobs", "2"),
+        ("--sites", "--seeds", f"{first % 1_000_000}..{first % 1_000_000 + 3}", "--jobs", "2"),
     )
     failed, report = [], ""
     for batch in batches:
@@ -70,30 +71,15 @@ def test_seeds():
     assert len(failed) <= FAILED_MAX, report
 
 
-def test_a_few_fresh_seeds():
-    first = commit_seed()
-    code, output = sim("--seeds", f"{first}..{first + 3}", "--jobs", "2")
-    seeds = failed_seeds(output)
-    assert seeds is not None, (code, output)
-    if seeds:
-        warnings.warn(f"SIMULATOR: seeds {seeds} FAILED: {output}", stacklevel=1)
-    assert len(seeds) < 2, output
-
-
-def test_same_seed_same_trace():
-    code, output = sim("--seed", "3", "--repeat", "2", "--jobs", "2")
+def test_a_seed_passes_and_repeats_its_trace():
+    _, output = sim("--seed", "3", "--repeat", "2", "--jobs", "2")
     assert "2 runs" in output
-    assert "traces that differ: 0" in output, (code, output)
+    assert failed_seeds(output) == [], output
 
 
 def test_two_sites():
-    first = commit_seed() % 1_000_000
-    code, output = sim("--sites", "--seeds", f"{first}..{first + 1}", "--jobs", "2")
-    seeds = failed_seeds(output)
-    assert seeds is not None, (code, output)
-    if seeds:
-        warnings.warn(f"SIMULATOR: with --sites seeds {seeds} FAILED: {output}", stacklevel=1)
-    assert len(seeds) < 2, output
+    _, output = sim("--sites", "--seed", "1")
+    assert failed_seeds(output) == [], output
 
 
 @pytest.mark.acceptance

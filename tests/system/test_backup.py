@@ -104,6 +104,7 @@ def test_restore_names_the_damaged_piece_of_a_backup(cluster, tmp_path):
     assert "specify it with --master-key FILE" in done.stderr
 
 
+@pytest.mark.acceptance
 def test_one_survivor_recovers_from_the_loss_of_a_majority(cluster, tmp_path):
     tree = {f"major/{n}": b"%d" % n * 5000 for n in range(40)}
     copy_tree(tree, cluster.mount)

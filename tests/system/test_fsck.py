@@ -18,8 +18,10 @@ from cfs.fs.meta.state.group_record import (
     pack_slot,
     record_hash,
 )
-from tests.system.cluster import LENIENT, cfs, until
+from tests.system.cluster import LENIENT, LIGHT, cfs, until
 from tests.system.nodes import stop
+
+OPTIONS = LIGHT
 
 
 def fsck(cluster, *options):

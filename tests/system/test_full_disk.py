@@ -188,6 +188,7 @@ def test_after_deletes_writes_work_again_without_a_restart(cluster, written):
     assert pids == {name: cluster.pid(name) for name in pids}
 
 
+@pytest.mark.acceptance
 def test_a_metadata_node_with_a_full_disk_steps_down_and_recovers_when_space_is_freed(
     cluster, images
 ):

@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cluster import cfs, until
+from tests.system.cluster import LIGHT, cfs, until
+from tests.unit.seeds import rare
 
+OPTIONS = LIGHT
 PAGE = 4096
 OLD, NEW, LATER = b"o", b"n", b"l"
 WRITER = textwrap.dedent("""
@@ -45,7 +47,7 @@ CASES = (
 )
 
 
-@pytest.mark.parametrize("crash", ["client", "servers", "all"])
+@pytest.mark.parametrize("crash", [*rare("client", "servers"), "all"])
 def test_synced_mmap_writes_survive_a_crash(cluster, crash):
     top = cluster.mount / f"mapped-{crash}"
     top.mkdir()

@@ -32,9 +32,10 @@ from cfs.net.accounts import BOUNDS
 from cfs.net.certificates import make_request, new_key
 from cfs.net.identity import Identity
 from cfs.net.rpc import Server
-from tests.system.cluster import cfs, checked, run, until
+from tests.system.cluster import LIGHT, cfs, checked, run, until
 from tests.system.member import run_as
 
+OPTIONS = LIGHT
 CONTENT = random.Random(27).randbytes(300_000)
 PROMPT_S = 20
 """Timeout for operations that should be immediate; generous, for loaded machines."""

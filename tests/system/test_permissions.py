@@ -13,6 +13,7 @@ import sys
 import pytest
 
 from tests.system.cluster import cfs, run
+from tests.unit.seeds import rare
 
 ALICE, BOB, CAROL = 20_001, 20_002, 20_003
 TEAM = 20_100
@@ -317,7 +318,7 @@ def test_a_missing_subdirectory_is_reported(cluster, tmp_path):
     assert "--subdir /none: No such file or directory" in done.stderr + done.stdout
 
 
-@pytest.mark.parametrize("binding", ["kernel", "pyfuse3"])
+@pytest.mark.parametrize("binding", ["kernel", *rare("pyfuse3")])
 def test_a_read_only_mount_refuses_every_change(workdir, more, binding):
     (workdir / "f").write_bytes(b"x")
     (workdir / "d").mkdir()

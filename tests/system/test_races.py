@@ -15,6 +15,7 @@ import pytest
 
 from tests.system import hammer
 from tests.system.cluster import cfs, full
+from tests.unit.seeds import rare
 
 PROCESSES = 4
 SECONDS = full(120, 8)
@@ -67,7 +68,7 @@ def test_the_local_file_system_gives_only_allowed_errors(tmp_path):
     check_bystanders(tmp_path, race([tmp_path], 1))
 
 
-@pytest.mark.parametrize("mounts", [1, 2])
+@pytest.mark.parametrize("mounts", [*rare(1), 2])
 def test_races_give_no_other_errors_and_lose_no_bystander(cluster, other, mounts):
     before = losses(cluster)
     views = [mount / f"race{mounts}" for mount in (cluster.mount, other)]
@@ -90,7 +91,7 @@ while time.monotonic() < end:
 """
 
 
-@pytest.mark.parametrize("mounts", [1, 2])
+@pytest.mark.parametrize("mounts", [*rare(1), 2])
 def test_create_succeeds_under_a_quota_while_others_remove_the_name(cluster, other, mounts):
     """Creating a file under a quota succeeds while other processes remove its name.
 

@@ -12,6 +12,7 @@ import pytest
 from tests.system.cluster import cfs, cfs_json, run, until
 from tests.system.conftest import running
 
+pytestmark = pytest.mark.acceptance
 GROUPS = 16
 OPTIONS = ("--shards", 2)
 SMALLEST = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--groups", GROUPS)
@@ -112,7 +113,6 @@ def test_bench_measures_a_mount_and_leaves_nothing(cluster):
     assert not list(cluster.mount.glob("cfs-bench-*"))
 
 
-@pytest.mark.acceptance
 @pytest.mark.parametrize("kind", ["leader", "node"])
 def test_a_drill_crashes_one_node_and_loses_nothing(cluster, kind):
     wait_for_health(cluster)
@@ -126,7 +126,6 @@ def test_a_drill_crashes_one_node_and_loses_nothing(cluster, kind):
     assert not (cluster.mount / ".cfs-drill").exists()
 
 
-@pytest.mark.acceptance
 def test_the_node_returns_when_the_drill_is_killed(cluster):
     wait_for_health(cluster)
     with start_drill(cluster, "crashing", "node", "--outage=20s") as process:
@@ -138,7 +137,6 @@ def test_the_node_returns_when_the_drill_is_killed(cluster):
     shutil.rmtree(cluster.mount / ".cfs-drill")
 
 
-@pytest.mark.acceptance
 def test_the_restore_drill_tells_deleted_data_from_lost_data(tmp_path):
     with running(tmp_path / "a", *SMALLEST, *OPTIONS) as cluster:
         for kind in ("node", "leader"):
@@ -157,7 +155,6 @@ def test_the_restore_drill_tells_deleted_data_from_lost_data(tmp_path):
         assert result["failures"][0].endswith(f"inode {(cluster.mount / 'kept').stat().st_ino}")
 
 
-@pytest.mark.acceptance
 def test_the_site_drill_restores_the_roles_even_when_interrupted(tmp_path):
     invitation = tmp_path / "invitation"
     with running(tmp_path / "a", "--name=site-a", *SMALLEST, *OPTIONS) as a:

@@ -508,6 +508,7 @@ def rows(path: Path) -> dict[str, int]:
         return dict(database.execute("select who, count(*) from t group by who"))
 
 
+@pytest.mark.acceptance
 def test_sqlite_git_and_revoked_keys_come_through_failback(sites):
     a, b = sites
     at_a = ("--dir", a.state / "admin")

@@ -214,7 +214,7 @@ def _write_project(project, modules):
     )
 
 
-@pytest.mark.parametrize(("mode", "times"), [("delete", full(10_000, 300)), ("wal", 300)])
+@pytest.mark.parametrize(("mode", "times"), [("delete", full(10_000, 100)), ("wal", 300)])
 def test_sqlite(cluster, mode, times):
     path = cluster.mount / f"{mode}.db"
     with contextlib.closing(sqlite3.connect(path)) as database:

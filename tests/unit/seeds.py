@@ -1,4 +1,4 @@
-"""Seeds of a randomised test: `make test` runs the first few, `make acceptance` the others."""
+"""Seeds and variants of a test: `make test` runs the first few, `make acceptance` all."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ def commit_seed() -> int:
         return 1
 
 
+def rare(*values: Any) -> list[Any]:
+    """Return parameters that only `make acceptance` runs."""
+    return [pytest.param(value, marks=pytest.mark.acceptance) for value in values]
+
+
 def seeds(count: int) -> list[Any]:
     """Return `count` seeds to parametrize a test with."""
-    return [
-        *range(FAST),
-        *(pytest.param(n, marks=pytest.mark.acceptance) for n in range(FAST, count)),
-    ]
+    return [*range(FAST), *rare(*range(FAST, count))]

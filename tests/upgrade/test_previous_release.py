@@ -127,6 +127,7 @@ def test_a_rolling_upgrade_and_growth_keep_everything(clusters, level, previous,
     assert "upgrade" in previous.cfs("status", *admin(cluster), check=False).stderr
 
 
+@pytest.mark.acceptance
 def test_sites_and_backups_work_across_the_levels(clusters, level, previous, new, tmp_path):
     a = clusters("a", previous, "--newest-level", "--shards", 1, *SMALLEST)
     data = random.Random(1).randbytes(3 << 20)

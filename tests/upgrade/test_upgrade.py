@@ -129,6 +129,7 @@ def test_a_backup_by_the_old_software_can_be_restored(fleet, was, backups, old, 
     assert not differences(was, pictures(cluster, cluster.mount))
 
 
+@pytest.mark.acceptance
 def test_old_software_is_refused_once_the_upgrade_is_finished(fleet, was, old, new, tmp_path):
     cluster = fleet.cluster
     cluster.cfs = new.cfs

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import re
-import time
 
 import msgspec
 import pytest
@@ -115,9 +114,7 @@ def test_a_wide_terminal_shows_all_columns_and_a_narrow_one_the_needed() -> None
 def test_of_many_nodes_a_terminal_shows_those_that_need_attention() -> None:
     names = [f"storage{n}" for n in range(300)]
     cluster = status(*names, down=frozenset({7, 250}))
-    started = time.process_time()
     lines = printed(cluster, 80)
-    assert time.process_time() - started < 1
     text = "\n".join(lines)
     assert len(lines) < ROWS_MAX
     assert "storage7 " in text

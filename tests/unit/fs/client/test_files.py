@@ -14,6 +14,7 @@ from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.buffers.buffer import SMALL_WRITER_BYTES
+from tests.system.cluster import full
 from tests.unit.fs.client.world import World, run
 
 
@@ -180,7 +181,7 @@ def test_append_by_two_clients_that_open_each_time() -> None:
         assert len(lines) == len(set(lines)) == 60
         assert await b.read_file("/log") == await a.read_file("/log")
 
-    run(scenario, seeds=10)
+    run(scenario, seeds=full(10, 3))
 
 
 def test_unlinked_open_file_lives() -> None:

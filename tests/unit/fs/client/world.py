@@ -34,8 +34,10 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.limits import Limits
 from cfs.fs.meta.service import MetaService
 from cfs.net.handlers import Context
+from tests.system.cluster import full
 
 CHUNK = 65_536
+SEEDS = full(3, 1)
 
 
 class Clock:
@@ -463,7 +465,7 @@ async def open_world() -> AsyncIterator[World]:
         nursery.cancel_scope.cancel()
 
 
-def run(scenario: Callable[[World], Any], seeds: int = 3) -> None:
+def run(scenario: Callable[[World], Any], seeds: int = SEEDS) -> None:
     """Run an async test on virtual time, repeating it with differently seeded task orders."""
     before = trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING
     trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True

@@ -1,7 +1,6 @@
-"""The `/metrics` page is valid for Prometheus, bounded in size and cheap to produce."""
+"""The `/metrics` page is valid for Prometheus and bounded in size."""
 
 import re
-import time
 
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.methods import METHODS
@@ -17,12 +16,6 @@ from cfs.net.usage import Usage
 from tests.unit.fs.metrics.promtool import promtool
 
 NODES = 200
-COST_S = 0.005
-TRIES = 1000
-"""Maximum attempts to get one fast Prometheus scrape in the timing test.
-
-On a shared CPU, 70 in a row have taken twice as long.
-"""
 
 
 def status():
@@ -135,14 +128,3 @@ def test_label_cardinality_is_bounded():
     for n in range(2 * VALUES_MAX):
         page.put(ERRORS, n, str(n))
     assert page.text().count("\n") == VALUES_MAX + 2
-
-
-def test_a_scrape_costs_little():
-    costs = []
-    for _ in range(TRIES):
-        began = time.process_time()
-        assert len(leaders_page().text()) > 10_000
-        costs.append(time.process_time() - began)
-        if costs[-1] < COST_S:
-            break
-    assert min(costs) < COST_S

@@ -37,6 +37,7 @@ from tests.unit.fs.root.sites.diverged import (
     edit,
     with_sites,
 )
+from tests.unit.seeds import rare
 
 pytestmark = pytest.mark.slow
 
@@ -284,7 +285,7 @@ COMMON = files("/d/one", "/d/two", "/d/gone/f", "/d/quiet")
 AT_A: Edits = {"/d/one": "a", "/d/two": "a", "/d/gone/f": None, "/d/new/f": "a"}
 
 
-@pytest.mark.parametrize("event", ["crash", "/d/quiet", "/d/two", "crash and /d/quiet"])
+@pytest.mark.parametrize("event", ["/d/two", "crash and /d/quiet", *rare("crash", "/d/quiet")])
 def test_a_directory_is_merged_atomically_despite_crashes_and_concurrent_writes(event: str) -> None:
     written = event.removeprefix("crash").removeprefix(" and ")
     at_b: Edits = {written: "b"} if written else {}

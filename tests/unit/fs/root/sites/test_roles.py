@@ -31,6 +31,7 @@ from cfs.fs.root.sites.failover import Failover
 from cfs.fs.root.sites.follower import Follower
 from cfs.fs.root.sites.source import Source
 from cfs.fs.root.sites.state import SiteState
+from tests.unit.seeds import rare
 
 
 class Faults:
@@ -300,7 +301,7 @@ async def retry_failover(site: Site, *, accept_loss: bool = False) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [False, True])
 @pytest.mark.parametrize("ends", ["b", "a"])
-@pytest.mark.parametrize("meanwhile", [False, True])
+@pytest.mark.parametrize("meanwhile", [True, *rare(False)])
 def test_an_interrupted_failover_can_be_finished_or_undone(
     after: bool,  # noqa: FBT001
     ends: str,
