@@ -335,7 +335,7 @@ class LocalChanges:
             == cached_attr(moved).project
         ):
             return None
-        replaced = None if entry is None else self._replaceable(source, entry, lane)
+        replaced = None if entry is None else self._removable(entry.ino, lane)
         if op.caller is not None and (entry is None or replaced is not None):
             access.may_rename(
                 op.caller,
@@ -345,6 +345,8 @@ class LocalChanges:
                 None if replaced is None else cached_attr(replaced),
                 crosses=old is not new,
             )
+        if entry is not None and replaced is not None:
+            _check_replaceable(source, entry, cached_attr(replaced))
         overwritten = entry.ino if entry is not None else 0
         if (overwritten and replaced is None) or not (
             self._queue_commit(source.ino) and self._may_drop(overwritten)
@@ -375,13 +377,6 @@ class LocalChanges:
             raise FsError(errno.EEXIST)
         renaming.check_replaced(op, 0 if entry is None else entry.ino)
         return source, entry
-
-    def _replaceable(self, source: CachedEntry, entry: CachedEntry, lane: Lane) -> Inode | None:
-        renaming.check_kinds(source.kind, entry.kind, entry.name)
-        replaced = self._removable(entry.ino, lane)
-        if replaced is not None and entry.kind == stat.S_IFDIR:
-            namespace.check_empty(cached_attr(replaced), entry.ino)
-        return replaced
 
     # --- attributes
 
@@ -619,6 +614,12 @@ def cached_attr(inode: Inode) -> Attr:
     """Return an inode's attributes, which must be cached."""
     assert inode.attr is not None
     return inode.attr
+
+
+def _check_replaceable(source: CachedEntry, entry: CachedEntry, replaced: Attr) -> None:
+    renaming.check_kinds(source.kind, entry.kind, entry.name)
+    if entry.kind == stat.S_IFDIR:
+        namespace.check_empty(replaced, entry.ino)
 
 
 def _is_flagged(inode: Inode) -> bool:

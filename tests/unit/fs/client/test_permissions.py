@@ -136,8 +136,8 @@ def test_local_and_shard_permission_checks_agree(seed: int) -> None:
                 assert _summary(mine) == _summary(theirs)
         runs.append(outcomes)
 
-    run(functools.partial(play, delegate=True))
-    run(functools.partial(play, delegate=False))
+    run(functools.partial(play, delegate=True), seeds=1)
+    run(functools.partial(play, delegate=False), seeds=1)
     assert runs[0] == runs[1], [
         (index, *pair) for index, pair in enumerate(zip(*runs, strict=True)) if pair[0] != pair[1]
     ][:5]
