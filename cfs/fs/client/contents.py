@@ -88,7 +88,7 @@ class Contents:
                 lease = Lease.READ | Lease.OPEN
                 _, attr = await self._reader.layout(file, 0, client.limits.layout, lease)
             attr = attr or await self._names.getattr(ino)
-            if self._needs_pin(file, attr):
+            if client.unlinked.needs_pin(file):
                 await client.pin(ino, client.deadline())
             _check_open(attr, flags, caller)
             if attr.protection is not None and access.wanted(flags) & access.WRITE:
@@ -112,20 +112,10 @@ class Contents:
         if attr.protection is not None and access.wanted(flags) & access.WRITE:
             return None
         file = client.ownership.file(ino)
-        if self._needs_pin(file, attr):
+        if client.unlinked.needs_pin(file):
             return None
         file.opens += 1
         return self.handles.open(file, flags)
-
-    def _needs_pin(self, file: File, attr: Attr) -> bool:
-        """Return whether an open file must be registered with its shard to survive an unlink.
-
-        That is so if it could be freed without this client getting a lease recall.
-        """
-        client, inode = self.client, file.inode
-        leased = client.cache.leased(inode) and inode.recall is None
-        safe = leased and attr.nlink > 0 and not client.unlinked.is_expected(file.ino)
-        return not safe and not file.pinned
 
     async def keep(self, ino: int, seconds: float) -> None:
         """Keep a file's inode from being freed for some seconds, even if it is unlinked.

@@ -363,7 +363,7 @@ class Names:
         created = await client.local.create(op, client.deadline())
         if created is not None:
             file = self.created(created, opened=opened) if regular else None
-            if file is not None and opened and client.unlinked.is_expected(file.ino):
+            if file is not None and opened and client.unlinked.needs_pin(file):
                 await self._pin_new(file)
             return created, file
         with client.fences.request() as token:
@@ -391,7 +391,7 @@ class Names:
                 file.begin(attr)
             if opened:
                 file.opens += 1
-        if opened and (inode is None or client.unlinked.is_expected(file.ino)):
+        if opened and (inode is None or client.unlinked.needs_pin(file)):
             await self._pin_new(file)
         client.ownership.settle(file)
         return attr, file
@@ -793,6 +793,8 @@ class Names:
             return
         moved = await self._find(parent, name)
         if moved is None:
+            for directory in (parent, new_parent) if op.caller is not None else ():
+                access.may_enter(await self.getattr(directory), op.caller)
             raise FsError(errno.ENOENT)
         self._check_complete(moved)
         is_plain = not flags & RENAME_EXCHANGE and op.replaces <= 0 and not op.request_id

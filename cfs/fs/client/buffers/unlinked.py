@@ -49,6 +49,16 @@ class Unlinked:
         """Return whether an in-flight request may remove the inode's last name."""
         return ino in self._expected or ANY_INODE in self._expected
 
+    def needs_pin(self, file: File) -> bool:
+        """Return whether an open file must be registered with its shard to survive an unlink.
+
+        That is so if it could be freed without this client getting a lease recall.
+        """
+        inode = file.inode
+        is_leased = self._cache.leased(inode) and inode.recall is None
+        has_name = inode.attr is not None and inode.attr.nlink > 0
+        return not file.pinned and not (is_leased and has_name and not self.is_expected(file.ino))
+
     def removed(self, file: File) -> None:
         """Discard the dirty data of a fully unlinked file, unless the file is still in use."""
         if file.opens:

@@ -134,22 +134,25 @@ class Cache:
 
     def store_attr(self, attr: Attr, modes: int, token: int) -> Inode | None:
         """Cache an inode's attributes and granted lease; None if the lease is already lost."""
-        ino = attr.ino
-        if not self._fences.passes(token, ino):
-            return None
-        inode = self._inodes.get(ino)
-        granted = modes & _DATA
-        if granted:
-            inode = inode or self._inodes[ino]
-            self._leases.granted(inode, granted)
-        elif inode is None:
-            return None
-        if not inode.modes & _DATA:
+        inode = self._covered(attr.ino, modes & _DATA, token)
+        if inode is None:
             return None
         if inode.pending is not None and inode.attr is not None:
             _defer(inode, attr)
         elif inode.attr is None or attr.version >= inode.attr.version:
             inode.attr = attr
+        return inode
+
+    def _covered(self, ino: int, granted: int, token: int) -> Inode | None:
+        """Record the lease that a reply grants; return the inode if a lease covers the reply."""
+        inode = self._inodes.get(ino)
+        is_held = inode is not None and bool(inode.modes & _DATA)
+        if not granted:
+            return inode if is_held and self._fences.passes(token, ino) else None
+        if not self._fences.accept_lease(token, ino, is_new=not is_held):
+            return None
+        inode = inode or self._inodes[ino]
+        self._leases.granted(inode, granted)
         return inode
 
     def store_change(self, attr: Attr, token: int) -> None:
@@ -196,13 +199,8 @@ class Cache:
 
     def grant_directory(self, ino: int, modes: int, token: int) -> bool:
         """Record a granted directory lease; return whether the lease is still held."""
-        inode = self.use(ino)
-        if not self._fences.passes(token, ino):
-            return False
-        if modes & Lease.READ:
-            inode = inode or self._inodes[ino]
-            self._leases.granted(inode, Lease.READ)
-        return inode is not None and bool(inode.modes & _DATA)
+        self.use(ino)
+        return self._covered(ino, modes & Lease.READ, token) is not None
 
     def store_name(self, parent: int, name: CachedEntry, token: int) -> None:
         """Cache a positive or negative directory entry if leased and nothing newer is cached."""

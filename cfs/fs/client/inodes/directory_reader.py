@@ -70,9 +70,8 @@ class DirectoryReader:
                 reply: meta.ReadDirReply = await self._session.read(
                     inode.shard, META_READDIR, request, deadline=deadline
                 )
-                if not self._fences.passes(token, ino):
+                if not self._cache.grant_directory(ino, reply.lease, token):
                     return
-                self._cache.grant_directory(ino, reply.lease, token)
                 if folded is not None:
                     for entry in reply.entries:
                         folded.add(entry.name)

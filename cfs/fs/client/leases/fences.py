@@ -5,6 +5,9 @@ the inode's fence is raised to the newest token. When a shard's session is reope
 fence is raised. A reply whose token is not above both fences refers to a lost lease: it is valid
 for its caller but must not be cached.
 
+A reply that grants no lease is only covered by one that was held before its request was sent. A
+lease that another reply has granted since may be younger than its contents.
+
 A request for WRITE may wait while the leader has the client's READ lease recalled. That recall
 cannot concern the lease that is granted afterwards, so grants have a second fence, which it spares.
 
@@ -25,11 +28,14 @@ _CLOSED = sys.maxsize
 class Fences:
     """Tracks in-flight requests, to keep replies that raced with a lease loss out of the cache."""
 
-    __slots__ = ("_dropping", "_grants", "_in_flight", "_inos", "_shards", "_token")
+    __slots__ = ("_dropping", "_grants", "_in_flight", "_inos", "_leased", "_shards", "_token")
 
     def __init__(self) -> None:
         self._token = 0
-        self._in_flight: dict[int, None] = {}
+        self._in_flight: dict[int, set[int]] = {}
+        """For each request, the inodes in `_leased` on which its own reply granted a lease."""
+        self._leased: dict[int, int] = {}
+        """For each inode, the newest token when its lease began."""
         self._inos: dict[int, int] = {}
         self._grants: dict[int, int] = {}
         self._shards: dict[int, int] = {}
@@ -38,7 +44,7 @@ class Fences:
     def begin(self) -> int:
         """Register a request about to be sent; return a token for detecting a stale reply."""
         self._token = token = self._token + 1
-        self._in_flight[token] = None
+        self._in_flight[token] = set()
         return token
 
     @contextlib.contextmanager
@@ -53,14 +59,26 @@ class Fences:
     def end(self, token: int) -> None:
         """Stop checking a metadata request for a stale reply, once it is processed or abandoned."""
         del self._in_flight[token]
-        if self._inos or self._grants:
+        if self._inos or self._grants or self._leased:
             if not self._in_flight:
                 self._inos.clear()
                 self._grants.clear()
-            elif max(len(self._inos), len(self._grants)) > 4096:
+                self._leased.clear()
+            elif max(len(self._inos), len(self._grants), len(self._leased)) > 4096:
                 oldest = next(iter(self._in_flight))
                 self._inos = {i: t for i, t in self._inos.items() if t >= oldest}
                 self._grants = {i: t for i, t in self._grants.items() if t >= oldest}
+                self._leased = {i: t for i, t in self._leased.items() if t >= oldest}
+
+    def accept_lease(self, token: int, ino: int, *, is_new: bool) -> bool:
+        """Record that a reply grants a lease; return False if the lease is already lost."""
+        if not self._is_open(token, ino):
+            return False
+        if is_new and len(self._in_flight) > 1:
+            self._leased[ino] = self._token
+        if ino in self._leased:
+            self._in_flight[token].add(ino)
+        return True
 
     def close_ino(self, ino: int, *, grants: bool = True) -> None:
         """Make the replies to in-flight requests uncacheable for one inode.
@@ -106,10 +124,11 @@ class Fences:
             self._shards[shard] = self._token
 
     def passes(self, token: int, ino: int) -> bool:
-        """Return whether a reply is cacheable: the inode lost no lease since the request began.
+        """Return whether the reply to a request is cacheable, if the inode is leased."""
+        is_covered = token > self._leased.get(ino, 0) or ino in self._in_flight.get(token, ())
+        return is_covered and self._is_open(token, ino)
 
-        `token` identifies the request.
-        """
+    def _is_open(self, token: int, ino: int) -> bool:
         return (
             token > self._inos.get(ino, 0)
             and token > self._shards.get(shard_of(Ino(ino)), 0)

@@ -235,7 +235,7 @@ class Mutations:
         first_seq: int,
         ops: Sequence[Any],
     ) -> tuple[int, list[OpResult]]:
-        state = leader.group.state
+        state, planned_at = leader.group.state, leader.group.applied
         inos = _touched(state, ops)
         own = session.session
         acquired = {i for op in ops if isinstance(op, meta.Acquire) for i in (op.ino, *op.more)}
@@ -249,13 +249,14 @@ class Mutations:
             _join_queues(leader, own, inos, wanted)
         await leader.latches.take(keys)
         try:
-            recalled = await _wait_for_turns(leader, own, wanted)
+            await _wait_for_turns(leader, own, wanted)
             leader.table.mark_pending(own, inos)
             try:
-                if (await leader.recalls.clear(own, inos) or recalled) and not request.chained:
-                    self._check_unchanged(leader, ops, inos)
+                await leader.recalls.clear(own, inos)
                 if protected:  # the sender's own buffered writes are committed first, too
                     await leader.recalls.recall(protected, but=NO_SESSION, keep=Lease.READ)
+                if leader.group.applied != planned_at and not request.chained:
+                    self._check_unchanged(leader, own, ops, [i for i in inos if ino_key(i) in keys])
                 if not leader.group.is_leader:
                     raise NotLeader(f"shard {leader.shard} moved", leader=leader.group.leader)
                 session.check_not_lapsed()  # a new WRITE lease would vouch for its stale cache
@@ -297,14 +298,16 @@ class Mutations:
                 raise PlanAgain("the directory entries changed meanwhile; try again")
 
     def _check_unchanged(
-        self, leader: ShardLeader, ops: Sequence[Any], inos: Sequence[int]
+        self, leader: ShardLeader, session: int, ops: Sequence[Any], latched: Sequence[int]
     ) -> None:
-        """Force a retry if a client's operations affect other inodes after a lease recall.
+        """Force a retry if, after a wait, other clients may hold leases on an affected inode.
 
-        A recalled delegation can cause this. Raises `Locked`.
+        A recalled delegation can change the inodes that a name refers to, and the session can lose
+        a WRITE lease that stood in for the latch. Raises `Locked`.
         """
-        more = set(_touched(leader.group.state, ops)).difference(inos)
-        if more or any(self._transactions.spans(leader, op) for op in ops):
+        unlatched = set(_touched(leader.group.state, ops)).difference(latched)
+        is_exposed = not all(leader.owns(session, ino) for ino in unlatched)
+        if is_exposed or any(self._transactions.spans(leader, op) for op in ops):
             raise PlanAgain("the directory entries changed meanwhile; try again")
 
     def _after(
@@ -349,15 +352,14 @@ def _join_queues(
         turns.note_writer(session, ino, wants_turn=ino in wanted)
 
 
-async def _wait_for_turns(leader: ShardLeader, session: int, wanted: Sequence[int]) -> bool:
-    """Recall the writers of inodes and let waiting reads pass; return whether there were any."""
+async def _wait_for_turns(leader: ShardLeader, session: int, wanted: Sequence[int]) -> None:
+    """Recall the writers of inodes and let waiting reads pass."""
     shared = [ino for ino in wanted if leader.turns.is_shared(ino)]
     if not shared:
-        return False
-    recalled = await leader.recalls.recall(shared, but=session, keep=Lease.READ)
+        return
+    await leader.recalls.recall(shared, but=session, keep=Lease.READ)
     for ino in shared:
         await leader.turns.let_others_pass(ino)
-    return recalled
 
 
 def _note_for_turns(leader: ShardLeader, session: int, op: Any, answer: OpResult) -> None:

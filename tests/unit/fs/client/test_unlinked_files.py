@@ -19,8 +19,8 @@ from cfs.core.errors import FsError
 from cfs.core.meta import read
 from cfs.fs.client import names
 from cfs.fs.client.files import Files
-from cfs.fs.meta.shard import leader, quota_share, reaper
-from tests.unit.fs.client.world import World, run
+from cfs.fs.meta.shard import leader, reaper
+from tests.unit.fs.client.world import World, reclaim_at_once, run
 
 LATE_S = 3.5
 """An injected RPC delay, longer than the session renewal interval but below the RPC timeout."""
@@ -143,9 +143,7 @@ def test_a_file_that_is_opened_during_its_removal_stays_usable(remove, step) -> 
 
 
 def test_a_new_leader_reclaims_nothing_before_pins_are_reasserted(monkeypatch) -> None:
-    monkeypatch.setattr(quota_share.QuotaShares, "version", 1)
-    monkeypatch.setattr(quota_share.needs, "lacking", lambda *_: ())
-    monkeypatch.setattr(leader.ShardLeader, "may_linger", lambda *_: False)  # as under a quota
+    reclaim_at_once(monkeypatch)
 
     async def main(world: World) -> None:
         writer, reader = await world.client("a"), await world.client("b")
@@ -221,8 +219,7 @@ def test_a_file_survives_a_removal_that_was_sent_before_its_create_returned(remo
 def test_the_last_attempt_of_a_removal_spares_a_file_that_it_did_not_expect(
     removal, lead_ms, monkeypatch
 ):
-    monkeypatch.setattr(leader, "LINGER_S", 0.0)  # as under a quota
-    monkeypatch.setattr(reaper, "GATHER_S", 0.0)
+    reclaim_at_once(monkeypatch)
     monkeypatch.setattr(names, "EXACT_REMOVAL_ATTEMPTS", 0)
 
     async def main(world: World) -> None:

@@ -33,6 +33,8 @@ from cfs.core.place.capacity import Capacity
 from cfs.fs.client.files import Files
 from cfs.fs.client.limits import Limits
 from cfs.fs.meta.service import MetaService
+from cfs.fs.meta.shard import quota_share
+from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.handlers import Context
 from tests.system.cluster import full
 
@@ -449,6 +451,13 @@ class World:
 
     def calls(self, method: str, client: str | None = None) -> int:
         return sum(1 for m, c, _ in self.log if m == method and client in {None, c})
+
+
+def reclaim_at_once(monkeypatch: Any) -> None:
+    """Make the shard reclaim a file with its last link, as it does under a quota."""
+    monkeypatch.setattr(quota_share.QuotaShares, "version", 1)
+    monkeypatch.setattr(quota_share.needs, "lacking", lambda *_: ())
+    monkeypatch.setattr(ShardLeader, "may_linger", lambda *_: False)
 
 
 @contextlib.asynccontextmanager
