@@ -18,7 +18,7 @@ from cfs.cli.output.report import report
 from cfs.core.errors import Refused
 from cfs.fs.display.escaping import stored_path
 from cfs.fs.gateway.fuse.control_requests import ControlRequest
-from cfs.fs.node.quantity import parse_rate
+from cfs.fs.node.quantity import optional_rate
 
 Rate = Annotated[
     str,
@@ -48,7 +48,7 @@ def run_copy_job(
         path=stored_path(target.inside),
         restore=restore,
         remove=remove,
-        rate=parse_rate(rate) if rate else None,
+        rate=optional_rate(rate),
     )
     with open_control(directory) as mount:
         mount.flush()

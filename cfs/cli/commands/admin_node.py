@@ -33,7 +33,7 @@ from cfs.core.errors import Refused
 from cfs.core.place import classes
 from cfs.core.place.domains import exposure
 from cfs.fs.display.escaping import one_line
-from cfs.fs.node.quantity import parse_rate
+from cfs.fs.node.quantity import optional_rate
 
 aliases = typer.Typer(
     help="Aliases of `cfs node` commands.", no_args_is_help=True, cls=SectionedGroup
@@ -144,7 +144,7 @@ def drain(
         report("returned", message, as_json=as_json, name=name, disk=disk)
         return
     if disk is not None:
-        rate = parse_rate(max_rate) if max_rate else None
+        rate = optional_rate(max_rate)
         job = call_admin(directory, admin.DiskDrain(node=name, disk=disk, rate=rate))
         done = one_line(f"disk {disk} of {name} is empty and out of use: unmount it")
         show_started(directory, job.id, as_json=as_json, detach=detach, summary=lambda _job: done)

@@ -21,7 +21,12 @@ from cfs.cli.output.totals import size
 from cfs.core.api import admin
 from cfs.fs.display.classes import disk_rows
 from cfs.fs.display.escaping import one_line
-from cfs.fs.node.quantity import ConfigurationError, parse_duration, parse_profile, parse_rate
+from cfs.fs.node.quantity import (
+    ConfigurationError,
+    optional_rate,
+    parse_duration,
+    parse_profile,
+)
 
 app = typer.Typer(help="Keep directories on SSDs or on hard disks.", no_args_is_help=True)
 
@@ -98,7 +103,7 @@ def assign(
 
     Subdirectories that have a class of their own keep it.
     """
-    request = admin.ClassAssign(path=path_inside(path), name=name, rate=_rate(rate))
+    request = admin.ClassAssign(path=path_inside(path), name=name, rate=optional_rate(rate))
     job = call_admin(directory, request, timeout_s=ASSIGN_S).id
     _follow(
         directory, job, f"{one_line(path)} has the class {name}", detach=detach, as_json=as_json
@@ -115,7 +120,7 @@ def unassign(
     as_json: Events = False,
 ) -> None:
     """Let a directory inherit its parent's storage class again."""
-    request = admin.ClassAssign(path=path_inside(path), rate=_rate(rate))
+    request = admin.ClassAssign(path=path_inside(path), rate=optional_rate(rate))
     job = call_admin(directory, request, timeout_s=ASSIGN_S).id
     _follow(directory, job, f"{one_line(path)} inherits its class", detach=detach, as_json=as_json)
 
@@ -209,7 +214,7 @@ def remove(
 
     Data that is still in it, such as that of snapshots, moves to other classes first.
     """
-    job = call_admin(directory, admin.ClassRemove(name=name, rate=_rate(rate))).id
+    job = call_admin(directory, admin.ClassRemove(name=name, rate=optional_rate(rate))).id
     _follow(directory, job, f"removed the class {name}", detach=detach, as_json=as_json)
 
 
@@ -229,10 +234,6 @@ def _define(
         if each.name == request.name:
             fields = admin.plain(each)
             report(event, output.summary(each), as_json=as_json, changed=changed, **fields)
-
-
-def _rate(text: str) -> int | None:
-    return parse_rate(text) if text else None
 
 
 def _age(text: str) -> int | None:

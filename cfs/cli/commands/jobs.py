@@ -34,7 +34,7 @@ from cfs.core.errors import DeadlineExceeded, Malformed, Refused, Retryable
 from cfs.fs.display.escaping import one_line, quoted
 from cfs.fs.gateway.fuse.control_requests import ControlRequest
 from cfs.fs.node.configuration import ConfigurationError
-from cfs.fs.node.quantity import parse_rate, rate_text
+from cfs.fs.node.quantity import optional_rate, parse_rate, rate_text
 from cfs.fs.root.runtime.jobs.progress import progress_text
 from cfs.net.clocks import format_duration
 
@@ -197,7 +197,7 @@ def start_and_follow(
     An empty `rate` selects the default of the job kind. Raises Refused if the job fails or is
     cancelled, and any error from starting it.
     """
-    limit = parse_rate(rate) if rate else None
+    limit = optional_rate(rate)
     number = call_admin(directory, admin.JobStart(kind=kind, spec=spec, rate=limit)).id
     show_started(directory, number, as_json=as_json, detach=detach)
 
@@ -225,7 +225,7 @@ def resume_or_start(
 
     This makes a command safe to repeat after an interruption. Returns None with `detach`.
     """
-    limit = parse_rate(rate) if rate else None
+    limit = optional_rate(rate)
     job = unfinished(directory, kind, spec)
     if job is None:
         number = call_admin(directory, admin.JobStart(kind=kind, spec=spec or {}, rate=limit)).id

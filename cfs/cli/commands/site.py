@@ -17,7 +17,7 @@ from cfs.cli.output.screen import Console
 from cfs.core.api import admin
 from cfs.core.api.site import FAILOVER_TIMEOUT_S
 from cfs.fs.display.escaping import one_line
-from cfs.fs.node.quantity import parse_rate
+from cfs.fs.node.quantity import optional_rate
 from cfs.net.clocks import format_duration
 
 INVITATION_S = 3600
@@ -181,7 +181,7 @@ def failback(
     if no_merge and independent:
         raise typer.BadParameter("--independent has no effect with --no-merge: give only one")
     request = admin.SiteFailback(
-        rate=parse_rate(max_rate) if max_rate else None,
+        rate=optional_rate(max_rate),
         dry_run=dry_run,
         no_merge=no_merge,
         independent=_as_listed(independent or []),

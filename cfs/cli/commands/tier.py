@@ -28,7 +28,12 @@ from cfs.core.api import admin
 from cfs.core.api.tier import REMOVE_JOB, BucketCredentials, Target, TierPolicy
 from cfs.fs.bucket.port import parse_url
 from cfs.fs.display.escaping import one_line
-from cfs.fs.node.quantity import ConfigurationError, parse_duration, parse_fraction, parse_rate
+from cfs.fs.node.quantity import (
+    ConfigurationError,
+    optional_rate,
+    parse_duration,
+    parse_fraction,
+)
 
 app = typer.Typer(help="Move cold data to an S3 bucket, and back.", no_args_is_help=True)
 
@@ -158,7 +163,7 @@ def evict(
 
     Whole segments move, with any other files' data in them. Pinned data stays.
     """
-    request = admin.TierEvict(path=path_inside(path), rate=parse_rate(rate) if rate else None)
+    request = admin.TierEvict(path=path_inside(path), rate=optional_rate(rate))
     _follow(directory, call_admin(directory, request).id, "evicted", detach=detach, as_json=as_json)
 
 
@@ -172,7 +177,7 @@ def recall(
     as_json: Events = False,
 ) -> None:
     """Bring a file or directory tree back to the disks now."""
-    request = admin.TierRecall(path=path_inside(path), rate=parse_rate(rate) if rate else None)
+    request = admin.TierRecall(path=path_inside(path), rate=optional_rate(rate))
     _follow(
         directory, call_admin(directory, request).id, "recalled", detach=detach, as_json=as_json
     )
@@ -196,7 +201,7 @@ def remove(
     request = admin.JobStart(
         kind=REMOVE_JOB,
         spec={"keep_objects": keep_objects},
-        rate=parse_rate(rate) if rate else None,
+        rate=optional_rate(rate),
     )
     job = call_admin(directory, request).id
     _follow(directory, job, "removed the tier; recalled", detach=detach, as_json=as_json)

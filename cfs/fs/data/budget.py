@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import trio
 
@@ -38,6 +40,15 @@ class Budget:
                 self._waiting.remove(entry)
                 self._serve()
             raise
+
+    @asynccontextmanager
+    async def taken(self, count: int) -> AsyncIterator[None]:
+        """Hold bytes for the duration of a block."""
+        await self.take(count)
+        try:
+            yield
+        finally:
+            self.release(count)
 
     def release(self, count: int) -> None:
         """Return acquired bytes to the budget."""

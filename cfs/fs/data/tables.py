@@ -28,7 +28,7 @@ CACHED_MAX = 1024
 HEAD_BYTES = 4096
 """Bytes first read from a data segment to get its table of chunks; enough for 78 chunks."""
 READ_TIMEOUT_S = 2.0
-"""Timeout for reading chunk tables of data segments, as long as that of a dedupe index query."""
+"""Timeout for reading chunk tables of data segments, long enough for a busy machine."""
 CONCURRENCY = 16
 
 

@@ -75,6 +75,11 @@ def parse_rate(text: str) -> int:
     return _bytes(bare, "rate", "50M, 1.5G, 800K (per second) or none", typed=text)
 
 
+def optional_rate(text: str | None) -> int | None:
+    """Parse a rate like `parse_rate`, or return None if none was given."""
+    return parse_rate(text) if text else None
+
+
 def rate_text(rate: int) -> str:
     """Format a rate in bytes per second, such as `50M/s`."""
     if rate == 0:

@@ -80,7 +80,7 @@ class Metered:
 
     async def read(self, segment: Segment, at: int, length: int) -> Any:
         """Read a byte range of a data segment under the rate limit."""
-        async with _taken(self._window, max(length, WINDOW_BYTES // READS_MAX)):
+        async with self._window.taken(max(length, WINDOW_BYTES // READS_MAX)):
             await self._spend(length)
             return await self._reader.read(segment, at, length)
 
@@ -311,7 +311,7 @@ class Chunks:
                 chunks = await self._remote.read_copies(source)
                 arrived.update((bytes(chunk.chunk_id), chunk) for chunk in chunks)
 
-            async with _taken(self._transfers.memory, sum(ref.stored for ref in refs)):
+            async with self._transfers.memory.taken(sum(ref.stored for ref in refs)):
                 await run_until_error(read, sources, at_once=READS_MAX)
                 known.gone |= {ref.chunk_id for ref in refs} - arrived.keys()
                 if batch := [arrived[ref.chunk_id] for ref in refs if ref.chunk_id in arrived]:
@@ -381,15 +381,6 @@ def _packed(sources: Iterable[list[ChunkRef]]) -> list[list[list[ChunkRef]]]:
             count, size = len(refs), stored
         groups[-1].append(refs)
     return groups
-
-
-@asynccontextmanager
-async def _taken(budget: Budget, count: int) -> AsyncIterator[None]:
-    await budget.take(count)
-    try:
-        yield
-    finally:
-        budget.release(count)
 
 
 def _range(key: bytes, extents: Sequence[Extent]) -> FileRange:
