@@ -375,8 +375,9 @@ class Names:
             client.cache.store_change(directory, token)
             entry = CachedEntry(name, attr.ino, stat.S_IFMT(mode), UNKNOWN_COOKIE, at)
             client.cache.change_name(parent, entry, token)
-            same_shard = shard_of(Ino(attr.ino)) == shard
-            inode = client.cache.store_attr(attr, lease, token) if same_shard else None
+            known = client.inodes.get(attr.ino)  # another task may have found and changed it
+            is_pristine = shard_of(Ino(attr.ino)) == shard and not (known and known.modes)
+            inode = client.cache.store_attr(attr, lease, token) if is_pristine else None
             if inode is not None:
                 inode.xattr_names = frozenset()
                 inode.complete = stat.S_ISDIR(mode)

@@ -229,7 +229,8 @@ class Ownership:
 
     def granted(self, file: File, attr: meta.Attr, token: int) -> None:
         """Adopt a granted WRITE lease, unless it was recalled before the reply arrived."""
-        if self._cache.store_attr(attr, Lease.WRITE, token) is None:
+        is_repeated = file.inode.modes & Lease.WRITE  # then the file's state may be newer
+        if self._cache.store_attr(attr, Lease.WRITE, token) is None or is_repeated:
             return
         cause = "its locks were" if file.forfeited else "the WRITE lease was"
         if not file.take_write(attr):

@@ -177,6 +177,38 @@ def test_a_create_whose_reply_follows_that_of_its_removal_keeps_its_file(monkeyp
     run(scenario)
 
 
+def test_a_late_reply_to_a_create_does_not_undo_the_writes_of_another_task() -> None:
+    async def scenario(world: World) -> None:
+        files = await world.client("a", delegate=False)
+        await files.getattr(1)
+        delay_replies_to_creates(world)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(files.mknod, 1, b"f", 0o644)
+            await trio.sleep(0.1)
+            handle = await files.open((await files.lookup(1, b"f")).ino, os.O_RDWR | os.O_APPEND)
+            await files.write(handle, 0, b"first")
+            await files.fsync(handle)
+        await files.write(handle, 0, b"second")
+        assert await files.read(handle, 0, 100) == b"firstsecond"
+
+    run(scenario)
+
+
+def test_a_late_second_grant_does_not_discard_dirty_data() -> None:
+    async def scenario(world: World) -> None:
+        files = await world.client("a", delegate=False)
+        handle, attr = await files.create_file(1, b"f", 0o644, os.O_RDWR)
+        with files.client.fences.request() as token:
+            await files.write(handle, 0, b"first")
+            await files.fsync(handle)
+            await files.write(handle, 5, b"second")
+            files.client.ownership.granted(files.handle(handle).file, attr, token)
+        await files.fsync(handle)
+        assert await files.read(handle, 0, 100) == b"firstsecond"
+
+    run(scenario)
+
+
 def test_a_change_that_loses_its_lease_while_it_waits_recalls_the_next_holder() -> None:
     async def scenario(world: World) -> None:
         a, b, silent = [await world.client(name, delegate=False) for name in "abc"]
