@@ -119,6 +119,7 @@ class Handles:
         """Allocate a handle for a file; the caller has already incremented `file.opens`."""
         fh = self.next
         self.next = fh + 1
+        file.handle_count += 1
         self.files[fh] = Handle(
             file=file, flags=flags, errors_seen=file.error_count, fh=fh, log=self._log
         )
@@ -128,6 +129,7 @@ class Handles:
     def close(self, fh: int) -> File:
         """Remove a file's handle, and return the file."""
         file = self.files.pop(fh).file
+        file.handle_count -= 1
         self._log.put(Event.CLOSED, fh)
         if file.fenced:
             self._barred.pop(fh, None)

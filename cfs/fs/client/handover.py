@@ -194,6 +194,7 @@ class Handover:
             return SnapshotFile(opened.ino)  # type: ignore[return-value]
         file = self.client.ownership.file(opened.ino)
         file.opens += 1
+        file.handle_count += 1
         file.pinned = True
         if opened.error and file.error is None:
             file.fail(FsError(opened.error, LOST_EARLIER))

@@ -66,6 +66,7 @@ class SnapshotFile:
     def __init__(self, ino: int) -> None:
         self.ino = ino
         self.inode = Inode(ino)
+        self.handle_count = 0
         self.tiles: list[Extent] = []
         self.start = self.stop = 0
         self.layout_lock = trio.Lock()

@@ -15,6 +15,7 @@ Invariant: `flushing` changes only while `flush_lock` is held.
 
 from __future__ import annotations
 
+import stat
 from bisect import bisect_right
 from operator import attrgetter
 from typing import Protocol
@@ -83,6 +84,7 @@ class File:
         "flush_lock",
         "flushing",
         "forfeited",
+        "handle_count",
         "ino",
         "inode",
         "journal",
@@ -113,7 +115,7 @@ class File:
     def __init__(self, inode: Inode) -> None:
         self.ino = inode.ino
         self.inode = inode
-        self.opens = 0
+        self.opens = self.handle_count = 0  # `opens` also counts opens and truncations in progress
         self.local_locks_epoch = -1
         """The lease generation under which locks are granted locally; see `lock_table`."""
         self.pinned = False
@@ -267,7 +269,8 @@ class File:
 
     def view(self, attr: Attr) -> Attr:
         """Return `attr` updated with uncommitted local changes."""
-        if self.unclean or (self.inode.modes & Lease.WRITE and attr.size != self.size):
+        is_resized = self.inode.modes & Lease.WRITE and attr.size != self.size
+        if self.unclean or (is_resized and stat.S_ISREG(attr.mode)):  # a directory can be open too
             return msgspec.structs.replace(
                 attr,
                 size=self.size,

@@ -425,7 +425,7 @@ class Writeback:
                 if error.errno == errno.ENOSPC:
                     self._space.refused(file.storage_class)
                     return
-                if file.opens or error.errno != errno.ENOENT:
+                if file.handle_count or error.errno != errno.ENOENT:
                     self._ownership.fail(file, error)
                 self._ownership.discard(file)
                 # the kernel may have cached the uncommitted size
@@ -442,7 +442,7 @@ class Writeback:
             try:
                 await self.flush(file, deadline, synced=True)
             except FsError as error:
-                if error.errno != errno.ENOENT or file.opens:  # else closed and deleted
+                if error.errno != errno.ENOENT or file.handle_count:  # else closed and deleted
                     raise
 
         await run_all(flush_file, list(self._unclean))

@@ -743,3 +743,15 @@ def test_fsync_after_rename_skips_the_batching_delay() -> None:
             await a.release(fh)
 
     run(scenario, seeds=1)
+
+
+def test_an_open_directory_keeps_its_size_and_time_while_it_is_delegated() -> None:
+    async def scenario(world: World) -> None:
+        files = await world.client("a")
+        directory = (await files.mkdir(1, b"d", 0o755)).ino
+        await files.open(directory, os.O_RDONLY)
+        created = await files.mknod(directory, b"f", 0o644)
+        attr = await files.getattr(directory)
+        assert (attr.size, attr.mtime_ns) == (1, created.mtime_ns)
+
+    run(scenario)

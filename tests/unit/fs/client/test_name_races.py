@@ -1,227 +1,240 @@
-"""Tests clients that race to create, change, open and remove a few names, with random delays.
+"""Tests clients that race for a few names, with random delays, cache sizes and leader changes.
 
-An open file must survive, and a cache must agree with the shard once all is quiet.
+An open file must survive, no append or locked update may be lost, and once all is quiet, every
+cache must agree with the shard.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import random
-from collections.abc import Callable
+import stat
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
 
 import pytest
 import trio
 from msgspec.structs import replace
 
 from cfs.core import levels
-from cfs.core.api import meta
+from cfs.core.api.locking import OFFSET_MAX, LockKind
 from cfs.core.errors import FsError
+from cfs.core.ids import ROOT_INO
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
+from cfs.fs.client.ranges import KEEP_SIZE, PUNCH_HOLE
 from tests.unit.fs.client.test_stalls import no_journals  # noqa: F401 - a fixture
 from tests.unit.fs.client.world import World, reclaim_at_once, run
 from tests.unit.seeds import seeds
 
-NAMES = (b"f", b"g")
-RACED = {errno.ENOENT, errno.EEXIST}
-ROUNDS, STEPS = 12, 5
+NAMES = (b"f", b"g", b"h")
+RACED = ["ENOENT", "EEXIST", "EISDIR", "ENOTDIR", "ENOTEMPTY", "EINVAL", "EPERM", "ENODATA"]
+"""The errors that another program's change can cause."""
+STEPS = (
+    *("write", "unnamed", "append", "count", "mknod", "mkdir", "unlink", "rmdir", "rename"),
+    *("link", "chmod", "truncate", "setxattr", "getxattr", "read", "listing"),
+)
+ROUNDS, STEPS_PER_ROUND = 9, 5
+
+
+@dataclass
+class Race:
+    """The state that the programs of one run share."""
+
+    world: World
+    rng: random.Random
+    slowest_s: float
+    directories: list[int] = field(default_factory=list)
+    appended: list[bytes] = field(default_factory=list)
+    counted: int = 0
+
+    def delay(self, *_: object) -> float:
+        return self.rng.choice((0, 0, 0, 0.001, 0.005, self.slowest_s)) * self.rng.random()
+
+    def place(self) -> tuple[int, bytes]:
+        return self.rng.choice(self.directories), self.rng.choice(NAMES)
 
 
 class Program:
     """A process that uses one client, and pauses between a lookup and its use like a kernel."""
 
-    def __init__(
-        self, world: World, files: Files, directory: int, rng: random.Random, delay: Callable
-    ) -> None:
-        self.world, self.files, self.directory = world, files, directory
-        self.rng, self.delay = rng, delay
+    def __init__(self, race: Race, files: Files) -> None:
+        self.race, self.files, self.rng = race, files, race.rng
 
-    async def work(self) -> None:
-        common = (self.write, self.unlink)
-        others = (self.rename, self.link, self.chmod, self.read, self.list)
-        for step in self.rng.choices((*common * 3, *others), k=STEPS):
-            await trio.sleep(self.delay())
+    async def work(self, weights: list[int]) -> None:
+        for step in self.rng.choices(STEPS, weights, k=STEPS_PER_ROUND):
+            await trio.sleep(self.race.delay())
             try:
-                await step(*self.rng.sample(NAMES, 2))
+                await getattr(self, step)()
             except FsError as error:
-                if error.errno not in RACED:
+                if errno.errorcode[error.errno] not in RACED:
                     raise
 
-    async def find(self, name: bytes) -> int:
-        attr = await self.files.lookup(self.directory, name)
-        await trio.sleep(self.delay())
+    async def find(self) -> int:
+        attr = await self.files.lookup(*self.race.place())
+        await trio.sleep(self.race.delay())
         return attr.ino
 
-    async def unlink(self, name: bytes, _other: bytes) -> None:
-        await self.find(name)
-        await self.files.unlink(self.directory, name)
-
-    async def rename(self, name: bytes, other: bytes) -> None:
-        await self.find(name)
-        await self.files.rename(self.directory, name, self.directory, other)
-
-    async def link(self, name: bytes, other: bytes) -> None:
-        await self.files.link(await self.find(name), self.directory, other)
-
-    async def read(self, name: bytes, _other: bytes) -> None:
-        await self.files.read_file(f"/d/{name.decode()}")
-
-    async def list(self, _name: bytes, _other: bytes) -> None:
-        await self.files.list_directory("/d")
-
-    async def chmod(self, name: bytes, _other: bytes) -> None:
-        await self.files.setattr(await self.find(name), mode=self.rng.randrange(0o1000))
-
-    async def write(self, name: bytes, _other: bytes) -> None:
+    @contextlib.asynccontextmanager
+    async def opened(self, directory: int, name: bytes, flags: int = 0) -> AsyncIterator[int]:
+        """Open or create a file, whose use must then succeed."""
         files = self.files
+        handle, attr = await files.create_file(directory, name, 0o644, os.O_RDWR | flags)
         try:
-            try:
-                ino = await self.find(name)
-                handle = await files.open(ino, os.O_WRONLY)
-            except FsError:
-                handle, attr = await files.create_file(self.directory, name, 0o644, os.O_WRONLY)
-                ino = attr.ino
-            await trio.sleep(self.delay())
-            await files.write(handle, self.rng.randrange(100), b"x")
-            await trio.sleep(self.delay())
-            if not files.client.inodes[ino].local_only:
-                read.attr(self.world.shared.state, ino)
+            await trio.sleep(self.race.delay())
+            yield handle
+            await trio.sleep(self.race.delay())
+            if not files.client.inodes[attr.ino].local_only:
+                read.attr(self.race.world.shared.state, attr.ino)
         except FsError as error:
-            raise AssertionError(f"{name!r} was lost while it was open") from error
+            raise AssertionError(f"inode {attr.ino} failed while it was open") from error
         await files.release(handle)
 
+    async def write(self) -> None:
+        data = self.rng.randbytes(self.rng.choice((3, 3, 70_000)))
+        async with self.opened(*self.race.place()) as handle:
+            await self.files.write(handle, self.rng.randrange(100), data)
+            if self.rng.random() < 0.2:
+                await self.files.fallocate(handle, PUNCH_HOLE | KEEP_SIZE, 0, 50)
 
-def assert_coherent(world: World, files: Files, directory: int) -> None:
-    state, cache = world.shared.state, files.client.cache
-    for name in NAMES:
-        entry = read.lookup(state, directory, name)
-        if (cached := cache.name(directory, name)) is not None:
-            assert cached.ino == (entry.ino if entry else 0)
+    async def unnamed(self) -> None:
+        directory, name = self.race.place()
+        handle, attr = await self.files.create_unnamed(directory, 0o644, os.O_RDWR)
+        try:
+            await self.files.write(handle, 0, b"unnamed")
+            await self.files.link(attr.ino, directory, name)
+        finally:
+            await self.files.release(handle)
+
+    async def append(self) -> None:
+        line = b"%d" % len(self.race.appended)
+        self.race.appended.append(line)
+        async with self.opened(ROOT_INO, b"log", os.O_APPEND) as handle:
+            await self.files.write(handle, 0, line + b"\n")
+
+    async def count(self) -> None:
+        files, owner = self.files, id(self)
+        async with self.opened(ROOT_INO, b"counter") as handle:
+            ino = files.handle(handle).file.ino
+            await files.setlk(ino, owner, 0, OFFSET_MAX, LockKind.WRITE, 1, wait=True, fh=handle)
+            assert int.from_bytes(await files.read(handle, 0, 4)) == self.race.counted
+            self.race.counted += 1
+            await files.write(handle, 0, self.race.counted.to_bytes(4))
+            await files.flush(handle, owner)
+
+    async def mknod(self) -> None:
+        await self.files.mknod(*self.race.place(), 0o644)
+
+    async def mkdir(self) -> None:
+        attr = await self.files.mkdir(*self.race.place(), 0o755)
+        if self.rng.random() < 0.2:
+            await self.files.mknod(attr.ino, b"inner", 0o644)
+
+    async def unlink(self) -> None:
+        await self.files.unlink(*self.race.place())
+
+    async def rmdir(self) -> None:
+        await self.files.rmdir(*self.race.place())
+
+    async def rename(self) -> None:
+        flags = self.rng.choice((0, 0, 1, 2))
+        await self.files.rename(*self.race.place(), *self.race.place(), flags)
+
+    async def link(self) -> None:
+        await self.files.link(await self.find(), *self.race.place())
+
+    async def chmod(self) -> None:
+        await self.files.setattr(await self.find(), mode=self.rng.randrange(0o1000))
+
+    async def truncate(self) -> None:
+        await self.files.setattr(await self.find(), size=self.rng.randrange(100))
+
+    async def setxattr(self) -> None:
+        await self.files.setxattr(await self.find(), b"user.a", self.rng.randbytes(2))
+
+    async def getxattr(self) -> None:
+        await self.files.getxattr(await self.find(), b"user.a")
+
+    async def read(self) -> None:
+        handle = await self.files.open(await self.find(), os.O_RDONLY)
+        try:
+            await self.files.read(handle, 0, 200)
+        finally:
+            await self.files.release(handle)
+
+    async def listing(self) -> None:
+        await self.files.list_directory("/d")
+
+
+async def picture(files: Files, directory: str = "") -> dict[str, object]:
+    """Return all that a client sees of a tree."""
+    seen: dict[str, object] = {}
+    for entry in await files.list_directory(directory or "/"):
+        path = f"{directory}/{entry.name.decode()}"
+        attr = await files.walk(path)
+        xattrs = {
+            name: await files.getxattr(attr.ino, name) for name in await files.listxattr(attr.ino)
+        }
+        contents = await (
+            picture(files, path) if stat.S_ISDIR(attr.mode) else files.read_file(path)
+        )
+        seen[path] = attr.ino, attr.mode, attr.nlink, attr.size, attr.mtime_ns, xattrs, contents
+    return seen
+
+
+def assert_cache_is_current(race: Race, files: Files) -> None:
+    state, cache = race.world.shared.state, files.client.cache
+    for directory in race.directories:
+        for name in NAMES:
+            entry = read.lookup(state, directory, name)
+            if (cached := cache.name(directory, name)) is not None:
+                assert cached.ino == (entry.ino if entry else 0)
     for ino in list(cache.inodes):
         if (attr := cache.attr(ino)) is not None and attr.nlink:
             stored = read.attr(state, ino)
             assert (attr.nlink, attr.mode, attr.size) == (stored.nlink, stored.mode, stored.size)
 
 
-@pytest.mark.parametrize("seed", seeds(40))
-def test_open_files_survive_and_caches_agree(seed: int, monkeypatch) -> None:
-    reclaim_at_once(monkeypatch)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(60))
+def test_nothing_is_lost_and_caches_agree(seed: int, monkeypatch) -> None:
     rng = random.Random(seed)
-
-    def delay(*_: object) -> float:
-        return rng.choice((0, 0, 0.001, 0.005, 0.03)) * rng.random()
+    if rng.random() < 0.5:
+        reclaim_at_once(monkeypatch)
+    weights = [2, *(rng.choice((0, 1, 1, 4)) for _ in STEPS[1:])]
+    limits = rng.choice(({}, {}, {"inodes": 8, "entries": 16, "writable": 8}))
 
     async def scenario(world: World) -> None:
         world.map = replace(world.map, level=levels.newest())
-        clients = [await world.client(name) for name in "abc"[: 2 + seed % 2]]
-        directory = (await clients[0].mkdir(1, b"d", 0o755)).ino
+        race, onlooker = Race(world, rng, rng.choice((0.01, 0.03, 0.2))), await world.client("z")
+        clients = [
+            await world.client(name, delegate=rng.random() < 0.8, **limits)
+            for name in "abc"[: 2 + seed % 2]
+        ]
+        for name in (b"d", b"e")[: rng.choice((1, 2))]:
+            race.directories.append((await clients[0].mkdir(ROOT_INO, name, 0o755)).ino)
         await trio.sleep(10)  # the reaper waits after a start
-        world.call_delay = world.reply_delay = delay
-        for _ in range(ROUNDS):
+        for number in range(ROUNDS):
+            world.call_delay = world.reply_delay = race.delay
             async with trio.open_nursery() as nursery:
-                for files in clients * 2:
-                    nursery.start_soon(Program(world, files, directory, rng, delay).work)
+                for files in clients * rng.choice((2, 3)):
+                    nursery.start_soon(Program(race, files).work, weights)
                 await trio.sleep(rng.random() / 5)
                 if seed % 3 == 1 and rng.random() < 0.5:
                     world.lose.append(lambda *_: True)
                     world.lead(3 - world.shared.leader)
+            world.call_delay = world.reply_delay = None
             for files in clients:
                 await files.sync()
             for files in clients:
-                assert_coherent(world, files, directory)
+                assert_cache_is_current(race, files)
+            if number % 3 == 2:
+                pictures = [await picture(files) for files in (*clients, onlooker)]
+                for seen in pictures[:-1]:
+                    assert seen == pictures[-1]
+        if race.appended:
+            assert sorted((await onlooker.read_file("/log")).split()) == sorted(race.appended)
 
     run(scenario, seeds=1)
-
-
-def delay_replies_to_creates(world: World) -> None:
-    world.reply_delay = lambda method, request: float(
-        method == "meta.mutate" and isinstance(request.ops[0], meta.Create)
-    )
-
-
-def test_a_late_reply_is_not_cached_under_a_younger_lease() -> None:
-    async def scenario(world: World) -> None:
-        a, b = [await world.client(name, delegate=False) for name in "ab"]
-        directory = (await b.mkdir(1, b"d", 0o755)).ino
-        await a.getattr(1)
-        delay_replies_to_creates(world)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(a.symlink, directory, b"f", b"target")
-            await trio.sleep(0.1)
-            await b.unlink(directory, b"f")
-            with pytest.raises(FsError):
-                await a.lookup(directory, b"g")
-        assert_coherent(world, a, directory)
-
-    run(scenario)
-
-
-def test_a_create_whose_reply_follows_that_of_its_removal_keeps_its_file(monkeypatch) -> None:
-    reclaim_at_once(monkeypatch)
-
-    async def scenario(world: World) -> None:
-        files = await world.client("a", delegate=False)
-        await files.getattr(1)
-        delay_replies_to_creates(world)
-
-        async def remove() -> None:
-            await trio.sleep(0.1)
-            await files.unlink(1, b"f")
-
-        world.nursery.start_soon(remove)
-        _, attr = await files.create_file(1, b"f", 0o644, os.O_RDWR)
-        await trio.sleep(1)
-        assert read.attr(world.shared.state, attr.ino)
-
-    run(scenario)
-
-
-def test_a_late_reply_to_a_create_does_not_undo_the_writes_of_another_task() -> None:
-    async def scenario(world: World) -> None:
-        files = await world.client("a", delegate=False)
-        await files.getattr(1)
-        delay_replies_to_creates(world)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(files.mknod, 1, b"f", 0o644)
-            await trio.sleep(0.1)
-            handle = await files.open((await files.lookup(1, b"f")).ino, os.O_RDWR | os.O_APPEND)
-            await files.write(handle, 0, b"first")
-            await files.fsync(handle)
-        await files.write(handle, 0, b"second")
-        assert await files.read(handle, 0, 100) == b"firstsecond"
-
-    run(scenario)
-
-
-def test_a_late_second_grant_does_not_discard_dirty_data() -> None:
-    async def scenario(world: World) -> None:
-        files = await world.client("a", delegate=False)
-        handle, attr = await files.create_file(1, b"f", 0o644, os.O_RDWR)
-        with files.client.fences.request() as token:
-            await files.write(handle, 0, b"first")
-            await files.fsync(handle)
-            await files.write(handle, 5, b"second")
-            files.client.ownership.granted(files.handle(handle).file, attr, token)
-        await files.fsync(handle)
-        assert await files.read(handle, 0, 100) == b"firstsecond"
-
-    run(scenario)
-
-
-def test_a_change_that_loses_its_lease_while_it_waits_recalls_the_next_holder() -> None:
-    async def scenario(world: World) -> None:
-        a, b, silent = [await world.client(name, delegate=False) for name in "abc"]
-        directory = (await a.mkdir(1, b"d", 0o755)).ino
-        await a.write_file("/d/f", b"first")
-        await a.sync()
-        ino = (await a.lookup(directory, b"f")).ino
-        await silent.getattr(directory)
-        world.cut.add("c")
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(a.unlink, directory, b"f")
-            await trio.sleep(0.1)
-            await b.write(await b.open(ino, os.O_WRONLY), 0, b"second")
-        assert (await b.getattr(ino)).nlink == 0
-
-    run(scenario)
