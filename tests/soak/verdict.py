@@ -17,10 +17,8 @@ from tests.soak.results import Sample, Soak
 
 GROWTH_MAX = {"memory": 32 << 20, "descriptors": 32, "threads": 16, "disk": 32 << 20}
 """How much a process's memory, descriptors and threads may grow before it counts as a leak."""
-FULL_S = 180.0
-"""Warm-up time after which a mount's bounded caches are full."""
-RETAINED_S = 1200.0
-"""Warm-up time after which snapshots, the trash and backups release as much as they gain."""
+WARM_S = 1200.0
+"""The time after which caches and the allocator's reserve are full, and retention has set in."""
 DISK_CACHE_BYTES = 64 << 20
 LIMITS = {"wal": (wal.SEGMENTS_MAX + 1) * wal.SEGMENT_BYTES, "cache": DISK_CACHE_BYTES}
 """The directories that fill up to a limit, however little is stored."""
@@ -55,7 +53,7 @@ def growths(samples: dict[str, list[Sample]]) -> list[Growth]:
     for process, seen in sorted(samples.items()):
         ((pid, _),) = Counter(s.pid for s in seen).most_common(1)
         longest = [s for s in seen if s.pid == pid]
-        life = [s for s in longest if s.at >= longest[0].at + FULL_S]
+        life = [s for s in longest if s.at >= longest[0].at + WARM_S]
         if len(life) < SAMPLES_MIN:
             continue
         fifth = len(life) // 5
@@ -70,7 +68,7 @@ def disk_growths(disks: dict[str, list[tuple[float, int]]]) -> list[Growth]:
     """Return the growth of every directory and log, if the run was long enough."""
     results = []
     for name, seen in sorted(disks.items()):
-        sizes = [size for at, size in seen if at >= RETAINED_S]
+        sizes = [size for at, size in seen if at >= WARM_S]
         if len(sizes) >= SAMPLES_MIN:
             fifth = len(sizes) // 5
             early, late = min(sizes[:fifth]), min(sizes[-fifth:])

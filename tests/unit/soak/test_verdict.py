@@ -10,7 +10,7 @@ from tests.soak.faults import Recovery
 from tests.soak.lanes import Lane, Lanes, WrongResult
 from tests.soak.latency import Latencies
 from tests.soak.results import Soak
-from tests.soak.verdict import LIMITS, RETAINED_S, failures
+from tests.soak.verdict import LIMITS, WARM_S, failures
 
 MIB = 1 << 20
 
@@ -18,7 +18,7 @@ MIB = 1 << 20
 def test_growing_directories_and_idle_features_fail_a_run():
     sizes = {
         "a data": lambda at: at * MIB // 50,
-        "b data": lambda at: min(at, RETAINED_S) * MIB,
+        "b data": lambda at: min(at, WARM_S) * MIB,
         "c data": lambda at: at % 300 * MIB,
         "a meta/wal": lambda at: at * MIB // 50,
         "b meta/wal": lambda _: LIMITS["wal"] + 1,

@@ -94,6 +94,7 @@ def test_truncating_a_closed_file_during_its_removal_reports_no_loss(monkeypatch
 
     async def scenario(world: World) -> None:
         files = await world.client("a", delegate=False)
+        await files.getattr(1)  # or the create opens the session, and pins its file
         handle, attr = await files.create_file(1, b"f", 0o644, os.O_RDWR)
         await files.write(handle, 0, b"unsynced")
         await files.release(handle)
