@@ -46,6 +46,7 @@ from cfs.net.tasks import run_all
 EXACT_REMOVAL_ATTEMPTS = 8
 """How often an unlink or rename is retried while other operations keep replacing its target."""
 PINS_AT_ONCE = 64
+"""The number of open files that are pinned concurrently before the last attempt."""
 
 _T = TypeVar("_T")
 _Op = TypeVar("_Op")

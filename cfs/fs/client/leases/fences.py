@@ -23,12 +23,23 @@ from collections.abc import Iterator
 from cfs.core.ids import Ino, shard_of
 
 _CLOSED = sys.maxsize
+PRUNE_MIN = 4096
+"""The number of fences from which those that affect no request in flight are discarded."""
 
 
 class Fences:
     """Tracks in-flight requests, to keep replies that raced with a lease loss out of the cache."""
 
-    __slots__ = ("_dropping", "_grants", "_in_flight", "_inos", "_leased", "_shards", "_token")
+    __slots__ = (
+        "_dropping",
+        "_grants",
+        "_in_flight",
+        "_inos",
+        "_leased",
+        "_prune_at",
+        "_shards",
+        "_token",
+    )
 
     def __init__(self) -> None:
         self._token = 0
@@ -39,6 +50,7 @@ class Fences:
         self._inos: dict[int, int] = {}
         self._grants: dict[int, int] = {}
         self._shards: dict[int, int] = {}
+        self._prune_at = PRUNE_MIN
         self._dropping: set[int] = set()
 
     def begin(self) -> int:
@@ -64,11 +76,15 @@ class Fences:
                 self._inos.clear()
                 self._grants.clear()
                 self._leased.clear()
-            elif max(len(self._inos), len(self._grants), len(self._leased)) > 4096:
+            elif self._count() > self._prune_at:
                 oldest = next(iter(self._in_flight))
                 self._inos = {i: t for i, t in self._inos.items() if t >= oldest}
                 self._grants = {i: t for i, t in self._grants.items() if t >= oldest}
                 self._leased = {i: t for i, t in self._leased.items() if t >= oldest}
+                self._prune_at = max(PRUNE_MIN, 2 * self._count())  # a slow request keeps many
+
+    def _count(self) -> int:
+        return len(self._inos) + len(self._grants) + len(self._leased)
 
     def accept_lease(self, token: int, ino: int, *, is_new: bool) -> bool:
         """Record that a reply grants a lease; return False if the lease is already lost."""
