@@ -172,7 +172,10 @@ class History:
         listed = {*keys_of(s3, self.bucket), *(key for key, *_ in versions_of(s3, self.bucket))}
         for key in listed:
             file = self.files_of(key).get("")
-            named = key.rstrip("/") if file and stat.S_ISDIR(file.mode) else key
+            is_directory = file and stat.S_ISDIR(file.mode)
+            with suppress(FsError):  # an empty directory is listed even if an object has its key
+                is_directory = is_directory or (key.endswith("/") and not self.root.names(key))
+            named = key.rstrip("/") if is_directory else key
             assert allows(lambda named=named: mount.names(self.directory_of(named))), key
         self.outcomes["listing", len(listed) > 0] += 1
 
@@ -199,7 +202,7 @@ class History:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(full(10, 1)))
+@pytest.mark.parametrize("seed", range(full(20, 1)))
 def test_s3_allows_nothing_that_the_mount_denies(s3, served, bucket, seed) -> None:
     history = History(served, bucket, seed)
     history.root.chmod("", 0o1777 if seed % 2 else 0o777)
