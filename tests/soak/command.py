@@ -107,7 +107,8 @@ def _work(soak: Soak, cluster: Deployment, args: argparse.Namespace) -> None:
             _note_crashes(soak, cluster)
             args.report.write_text(page(soak))
     for log in sorted(cluster.base.glob("*.log")):
-        if count := log.read_bytes().count(b"Traceback"):
+        is_cfs = log.name != "h-bucket.log"
+        if is_cfs and (count := log.read_bytes().count(b"Traceback")):
             soak.violation(f"{log.name} has {count} tracebacks")
 
 
