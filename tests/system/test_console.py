@@ -95,6 +95,15 @@ def api(cluster):
     return api
 
 
+def test_requests_for_files_leave_no_descriptors(cluster, api):
+    directory = Path(f"/proc/{processes.running(cluster.state / 'admin/console')}/fd")
+    api.get("/trash")
+    before = len(list(directory.iterdir()))
+    for _ in range(12):
+        api.get("/trash")
+    assert len(list(directory.iterdir())) < before + 4
+
+
 def test_every_route_with_every_role(api):
     least = {
         (method, f"/api/v1/{path}"): role

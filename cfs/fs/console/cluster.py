@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -75,6 +76,7 @@ class Cluster:
         """
         async with self._client_lock, open_tasks() as nursery:
             self._clients.clear()
+            gc.collect()  # the previous client's reference cycles hold a descriptor and its caches
             files = await connect(self.process, nursery, self._clients.append, delegate=False)
             try:
                 yield files
