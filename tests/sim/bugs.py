@@ -221,9 +221,8 @@ def lease_endless() -> None:
 
 @bug("recalls of leases are not sent")
 def recall_dropped() -> None:
-    async def clear(self: Any, session: int, inos: Any) -> bool:
+    async def clear(self: Any, session: int, inos: Any) -> None:
         await trio.lowlevel.checkpoint()
-        return False
 
     Recalls.clear = clear  # type: ignore[method-assign]
 

@@ -6,7 +6,9 @@ import sys
 
 import pytest
 
-SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.acceptance) for seed in range(2, 13))]
+from tests.unit.seeds import rare
+
+SEEDS = [1, *rare(*range(2, 13))]
 
 
 @pytest.mark.parametrize("seed", SEEDS)

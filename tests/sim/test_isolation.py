@@ -9,8 +9,9 @@ import pytest
 
 from tests.sim.isolation.probes import KINDS
 from tests.unit.damage import FUZZ
+from tests.unit.seeds import rare
 
-OTHERS = [pytest.param(kind, marks=pytest.mark.acceptance) for kind in KINDS if kind != "tenant"]
+OTHERS = rare(*(kind for kind in KINDS if kind != "tenant"))
 
 
 def run(*words, timeout_s=600):

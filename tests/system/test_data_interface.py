@@ -14,8 +14,9 @@ import pytest
 
 from tests.system.cluster import full, run, until
 from tests.system.overlay import overlay
+from tests.unit.seeds import rare
 
-SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.acceptance) for seed in range(1, 6))]
+SEEDS = [0, *rare(*range(1, 6))]
 STEPS = full(3000, 150)
 FAULTY_STEPS = full(2000, 600)
 RACE_S = full(60, 1.5)

@@ -27,6 +27,7 @@ from tests.system import nfs_wire as rpc
 from tests.system.cluster import LENIENT, RELEASE_MOUNTS, full, run, until
 from tests.system.libnfs import DENIED, GRANTED, Client, Locker
 from tests.system.nfs_wire import MOUNT, NFS, NFSACL, NLM, NO_ATTRIBUTES, Wire, pack, word
+from tests.unit.seeds import rare
 
 ANN, BOB, NOBODY = 4001, 4002, 65_534
 STALE, BLOCKED = 70, 3
@@ -447,7 +448,7 @@ def work(here, uid, done, rounds):
 
 @pytest.mark.parametrize(
     "failure",
-    ["cut_power", *(pytest.param(f, marks=pytest.mark.acceptance) for f in ("kill", "stop"))],
+    ["cut_power", *rare("kill", "stop")],
 )
 def test_failover_under_load_loses_no_request_and_no_lock(rig, ann, here, wire, failure):
     ann.put("/held", b"x")

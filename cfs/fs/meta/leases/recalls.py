@@ -111,28 +111,22 @@ class Recalls:
         await trio.sleep(AWAKE_S)
         return self._stopped_s == before
 
-    async def clear(self, session: int, inos: Iterable[int]) -> bool:
-        """Recall all other client sessions' leases on `inos`; return whether there were any."""
+    async def clear(self, session: int, inos: Iterable[int]) -> None:
+        """Recall all other client sessions' leases on `inos`."""
         state = self._group.state
         # The caller's own replicated WRITE lease already excludes all other leases.
         open_to_others = [i for i in inos if read.write_lease(state, i) != session]
         if open_to_others:
             if self._table.unasserted:
                 await self._barrier(session)
-            return await self.recall(open_to_others, but=session, keep=Lease.NONE)
-        return False
+            await self.recall(open_to_others, but=session, keep=Lease.NONE)
 
-    async def recall(self, inos: Iterable[int], *, but: int, keep: int) -> bool:
-        """Recall other clients' leases on the given inodes; return whether there were any.
+    async def recall(self, inos: Iterable[int], *, but: int, keep: int) -> None:
+        """Recall other clients' leases on the given inodes.
 
         The leases are downgraded to `keep`. `but` is the session that needs them, or 0.
         """
-        recalled = False
-        while True:
-            holders = self._holders(inos, but, readers=not keep)
-            if not holders:
-                return recalled
-            recalled = True
+        while holders := self._holders(inos, but, readers=not keep):
             if len(holders) == 1:
                 ((session, held),) = holders.items()
                 await self._recall_session(session, held, keep, but)

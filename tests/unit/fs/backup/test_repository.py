@@ -30,6 +30,7 @@ from tests.model.shard_world import World, check
 from tests.unit.core.meta.test_meta_files import commit, file, segment
 from tests.unit.core.meta.test_meta_transactions import remote_directory
 from tests.unit.fs.backup.rig import KEYRING, Rig, in_trio
+from tests.unit.seeds import rare
 
 
 @pytest.fixture(autouse=True)
@@ -58,9 +59,7 @@ async def test_the_tree_behaves_like_a_sorted_map():
         assert await version.get(bytes([byte]) for byte in range(256)) == model
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(n, marks=pytest.mark.acceptance) for n in range(3, 60))]
-)
+@pytest.mark.parametrize("seed", [*range(3), *rare(*range(3, 60))])
 @in_trio
 async def test_backups_survive_interruptions_prunes_and_lost_snapshots(seed):
     rig = Rig(seed)

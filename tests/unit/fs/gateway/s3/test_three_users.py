@@ -202,7 +202,7 @@ class History:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(full(20, 1)))
+@pytest.mark.parametrize("seed", range(full(40, 1)))
 def test_s3_allows_nothing_that_the_mount_denies(s3, served, bucket, seed) -> None:
     history = History(served, bucket, seed)
     history.root.chmod("", 0o1777 if seed % 2 else 0o777)
