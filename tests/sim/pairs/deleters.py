@@ -246,6 +246,12 @@ DELETERS = {
     "compaction": Deleter(
         (partial(steps.write, count=32),), (_first(_overwrite_most),), event="compacted"
     ),
+    "compaction at the secondary": Deleter(
+        (steps.add_secondary, partial(steps.write, count=32), steps.add_secondary),
+        (_first(_overwrite_most), steps.add_secondary, steps.wait),
+        _secondary_segments,
+        damage=_damage_secondary,
+    ),
     "rechunking": Deleter((_FILE,), (_first(steps.overwrite),), event="rechunked"),
     "re-encoding": Deleter((_FILE,), (_change_profile,)),
     "key retirement": Deleter((_FILE,), (steps.retire_keys,), _keys),

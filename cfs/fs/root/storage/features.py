@@ -269,7 +269,7 @@ class Storage:
             nearly_full=self._nearly_full,
             held=lambda: self._collection_suspended() or bool(runtime.jobs.active("reencode")),
         )
-        return Feature(workers=[Duty(worker, compactor.run, Scope.PRIMARY)])
+        return Feature(workers=[Duty(worker, compactor.run, Scope.EITHER_SITE)])
 
     def _classes(self, data: DataPath) -> Feature:
         return StorageClasses(

@@ -316,6 +316,23 @@ def test_nothing_is_collected_while_restored_data_is_being_relinked(tmp_path: Pa
     run(tmp_path, scenario)
 
 
+def test_garbage_is_freed_in_gaps_that_are_shorter_than_the_grace_period(tmp_path: Path) -> None:
+    """A secondary site with long replication passes and a short period."""
+
+    async def scenario(b: Bench) -> None:
+        b.disks.fill(segment(1))
+        b.shards.shards[0].noted = {segment(1)}
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(b.collector.run)
+            for held, seconds in [(False, GRACE_S / 2), (True, 3 * GRACE_S)] * 10:
+                b.held = held
+                await trio.sleep(seconds)
+            nursery.cancel_scope.cancel()
+        assert b.disks.all() == set()
+
+    run(tmp_path, scenario)
+
+
 def test_orphans_on_storage_are_found(tmp_path: Path) -> None:
     async def scenario(b: Bench) -> None:
         b.disks.fill(segment(1), segment(2))

@@ -85,6 +85,13 @@ GRACE_S = 5.0
 
 A client normally commits within this time of an index lookup; see also `dedupe.RECENT_S`.
 """
+HOLD_WAIT_S = 300.0
+HOLD_POLL_S = 0.2
+"""How long a pass waits for a suspension to end, and how often it looks.
+
+A secondary site suspends collection during each replication pass. The gaps between them can be
+shorter than `GRACE_S`, so a pass that gave up would never free anything there.
+"""
 COMMAND_S = 15.0
 DELETE_S = 30.0
 HELD = "nothing is freed for now; cfs status and cfs admin jobs show why"
@@ -213,10 +220,18 @@ class Collector:
         if candidates:
             await self._withhold(candidates)
         for start in range(0, len(candidates), self._round_size):
+            if not await self._wait_for_release():
+                return
             batch = candidates[start : start + self._round_size]
             await self._collect_batch(await self._garbage(batch))
-            if self._held():
-                return
+
+    async def _wait_for_release(self) -> bool:
+        """Wait a limited time while collection is suspended; return whether it may go on."""
+        with trio.move_on_after(HOLD_WAIT_S):
+            while self._held():
+                self._worker.state = "waiting"
+                await trio.sleep(HOLD_POLL_S)
+        return not self._held()
 
     def _begin_pass(self) -> int:
         """Return the number of segments that the next pass may collect."""

@@ -6,7 +6,8 @@ segments that are at least one third dead. A segment is compacted once it has be
 `STILL_S`, or for `BRIEF_S` if it is nearly dead. Changing segments are not worth the work: one that
 is being overwritten dies anyway, and one that is being written fills up. `relocator` rewrites the
 live chunks and switches the references, and the collector frees the old segments. Idle files that
-use only part of their chunks are passed to `rechunker`.
+use only part of their chunks are passed to `rechunker`. A secondary site leaves those to the
+primary, and compacts its own segments between replication passes.
 
 Limits: idle data occupies at most 1.5 times the space that it needs, and at most two bytes are
 written for each byte freed.
@@ -31,7 +32,10 @@ from cfs.core.api.cluster import Profile
 from cfs.core.api.repack import Source
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.ids import class_of_segment, volume_of_segment
+from cfs.core.meta.chunk_search import MISSING
+from cfs.core.meta.mirror import EVICTED
 from cfs.core.place import classes
+from cfs.core.root import sites
 from cfs.core.root.rates import Rate, default_rate, growth
 from cfs.core.segment.container import SEGMENT_BYTES_MAX, built_length
 from cfs.fs.data.sender import REPLICATE_BYTES_MAX
@@ -256,8 +260,9 @@ class Compactor:
             self._thin_seen = {}
         usages, thin = await self._survey.step()
         for usage in usages:
-            self._track(usage)
-        for file in thin:
+            if not usage.segment.segment_id.startswith((MISSING, EVICTED)):
+                self._track(usage)
+        for file in () if sites.follows(self._replica.state) else thin:
             if file.ino in self._thin_seen or len(self._thin_seen) < CANDIDATES_MAX:
                 self._thin_seen[file.ino] = self._thin_seen.get(file.ino, 0) + file.wasted
         if self._survey.ended:
