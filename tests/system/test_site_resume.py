@@ -121,12 +121,17 @@ def test_the_secondary_follows_a_restored_primary_once_it_is_released(sites, tmp
 
 def test_a_failback_does_not_merge_the_rollback_of_a_restored_primary(sites, tmp_path):
     a, b = sites
-    back_up(a, tmp_path)
+    back_up(b, tmp_path / "b")
+    restore(b, tmp_path / "b")
+    back_up(a, tmp_path / "a")
     write(a, "newer")
     catch_up(a, b)
-    restore(a, tmp_path)
+    restore(a, tmp_path / "a")
     admin(b, "failover", "b", "--accept-loss")
-    assert "--no-merge" in cfs("failback", "--dir", b.state / "admin", check=False).stderr
+    failback = ("failback", "--dir", b.state / "admin")
+    assert "cfs admin release" in cfs(*failback, check=False).stderr
+    admin(b, "admin", "release")
+    assert "--no-merge" in cfs(*failback, check=False).stderr
     admin(b, "failback", "--no-merge")
     admin(a, "admin", "release")
     catch_up(a, b)

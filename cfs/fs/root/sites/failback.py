@@ -32,7 +32,7 @@ from cfs.core.api.site import (
 )
 from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import CfsError, FsError, NotFound, Refused, Unavailable
-from cfs.core.root import snapshots, volumes
+from cfs.core.root import restore_hold, snapshots, volumes
 from cfs.core.root.machine import read_secret
 from cfs.core.root.records import JobState
 from cfs.core.root.sites import SECRET_FOLLOWS, SiteRecord, SiteRole
@@ -293,6 +293,8 @@ class Failback:
     ) -> Site:
         """Merge the old primary's changes, and wait until it has caught up with this site."""
         _require_stopped(remote)
+        name = self._replica.cluster().name
+        restore_hold.require_released(self._replica.state, f"a failback from {name}")
         if site.common:
             context.cursor = mark_of(remote.name, site.term).encode()
         if remote.role == SiteRole.ASIDE:
@@ -309,9 +311,10 @@ class Failback:
                         with suppress(FsError):  # a tenant has protected it
                             await aside.remove_if_empty()
             await self._site_state.change(site, msgspec.structs.replace(site, common=0))
-        context.message = f"waiting for {remote.name} to catch up"
         remote = await link.call(SITE_STATE, GetSite())
         while not remote.moment:
+            reason = "it is full" if remote.full else remote.trouble
+            context.message = f"waiting for {remote.name} to catch up{reason and ': '}{reason}"
             await trio.sleep(POLL_S)
             remote = await link.call(SITE_STATE, GetSite())
         return remote
