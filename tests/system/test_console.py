@@ -17,7 +17,7 @@ import pytest
 from cfs.cli.commands.up import free_port
 from cfs.fs.console.local_tokens import LocalTokens
 from cfs.fs.node import processes
-from tests.system.cluster import FULL, cfs, cfs_json, run, until
+from tests.system.cluster import FULL, LENIENT, cfs, cfs_json, run, until
 from tests.system.conftest import running
 from tests.system.console import Api, chromium, confirm, show, sign_in_link, visit
 from tests.system.databases import check_databases, create_databases, delete_databases
@@ -354,7 +354,7 @@ def test_an_operator_restores_a_file_while_a_viewer_sees_a_node_die(cluster, api
         cluster.kill("storage1")
         killed = time.monotonic()
         viewer.locator(".problems li", has_text="storage1").get_by_text("start it").first.wait_for()
-        assert not FULL or time.monotonic() - killed < 10
+        assert time.monotonic() - killed < 10 * LENIENT
 
 
 @pytest.mark.acceptance

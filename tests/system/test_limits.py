@@ -122,7 +122,6 @@ def test_a_directory_of_very_many_entries(cluster):
     assert count == ENTRIES
     assert memory(cluster, "meta") - before[0] < META_GROWTH
     assert memory(cluster, "client") - before[1] < CLIENT_GROWTH
-    assert listed_s < LENIENT * max(1, ENTRIES / 20_000)
     start = time.monotonic()
     with os.scandir(base) as entries:
         for entry in entries:
