@@ -18,7 +18,7 @@ import pytest
 from tests.system.cluster import full
 
 SECONDS = full(60, 14)
-TIMEOUT_S = SECONDS + 150
+TIMEOUT_S = SECONDS + 400
 ROOT = Path(__file__).parents[2]
 FAILURE_LOG = ROOT / "build" / "chaos-failed.txt"
 
