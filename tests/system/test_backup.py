@@ -16,7 +16,9 @@ from tests.system.test_scrub import findings, scrub
 
 
 def back_up(cluster, dest, *options):
-    """Run a metadata backup and return its summary line."""
+    """Run a metadata backup of everything written so far, and return its summary line."""
+    if cluster.mount.is_mount():
+        cfs("sync", cluster.mount)
     output = cfs("admin", "backup", dest, *options, "--dir", cluster.state / "admin").stdout
     return output.splitlines()[0]
 

@@ -282,6 +282,9 @@ def test_unsuitable_mount_points_are_refused(cluster, tmp_path):
         "mount", "--dir", client, tmp_path / "file", code=1, message="is not a directory"
     )
     assert_refused("mount", "--dir", client, tmp_path, code=1, message="is not empty")
+    state = tmp_path / "state"
+    assert_refused("up", "--state", state, "--mount", tmp_path, code=1, message="is not empty")
+    assert not state.exists()
     empty = tmp_path / "empty"
     empty.mkdir()
     assert_refused("mount", "--dir", client, empty, code=3, message="is in use by process")

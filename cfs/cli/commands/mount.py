@@ -192,7 +192,8 @@ def _startup(wait: str, *, take_over: bool) -> Startup:
     return startup
 
 
-def _check(mountpoint: Path) -> None:
+def check_mountpoint(mountpoint: Path) -> None:
+    """Raise Refused unless this is an empty directory or a dead mount."""
     if is_gone(mountpoint):
         return
     existing = mount_at(mountpoint)
@@ -235,7 +236,7 @@ def _has_recovered(
         await_revival(mountpoint, keeper.OUTAGE_S)
         revived = next(filter(was_revived, daemons(mountpoint)), None)
     if revived is None:
-        _check(mountpoint)
+        check_mountpoint(mountpoint)
     elif revived.arguments != normalized(_arguments(mountpoint, directory, view, binding, metrics)):
         raise Refused(
             f"{mountpoint} has outlived its daemon, and is still mounted with other options; "

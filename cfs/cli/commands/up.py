@@ -376,7 +376,9 @@ def _check_followed(state: Path, invitation: Path) -> None:
 
 
 def _check_mount(state: Path, mountpoint: Path) -> None:
-    """Raise Refused if another cluster uses the mount point, or ours is mounted elsewhere."""
+    """Raise Refused if the mount point is unusable, or this cluster is mounted elsewhere."""
+    if device_of(resolved(mountpoint)) is None and os.path.lexists(mountpoint):
+        mount.check_mountpoint(mountpoint)
     client = Path(os.path.abspath(state / "client"))  # noqa: PTH100 - matches the daemon lookup
     if processes.running(client) is None:
         if device_of(resolved(mountpoint)) is not None and daemons(mountpoint):
