@@ -11,6 +11,9 @@ A crash leaves a prefix of this order:
 * a synchronous operation (`synchronous`) waits for the whole queue, and while it is in flight no
   operation on the same inodes is queued.
 
+So the queue serves one shard at a time. Callers that it cannot take wait in order of arrival, and
+while one waits, the present shard keeps the queue only for the rest of its turn.
+
 A queued operation was validated against state that no other client may change, so it should fail
 only if the session expired. If it does fail, `lane` decides which others fail with it. The caches
 of all inodes involved are dropped, each failed operation is logged by name, and fsync and close
@@ -42,6 +45,8 @@ from cfs.fs.client.shards.lane import Lane, PendingOp
 from cfs.net.log import LOG
 from cfs.net.pacer import Pacer
 
+TURN_S = 0.05
+"""How long one shard's operations are queued ahead of a waiting caller."""
 _UNORDERED = (Acquire, Release, ReserveInos)
 """The metadata operations that may overtake queued ones, because they change nothing visible."""
 
@@ -75,6 +80,8 @@ class Queue:
         self._limits = limits
         self._newest: PendingOp | None = None
         self._lane: Lane | None = None
+        self._turn_ends = 0.0
+        self._line = trio.StrictFIFOLock()
         self.length = 0
         """Number of queued metadata operations."""
         self.lost_count = 0
@@ -86,25 +93,39 @@ class Queue:
         """Return whether an asynchronous metadata change to these inodes may be queued now."""
         if self.length >= self._limits.queue_ops or not self._pacer.admits_operation():
             return False
-        if self.length and lane is not self._lane:
+        if lane is not self._lane:
+            if self.length or self._line.locked():
+                return False
+        elif self._line.locked() and trio.current_time() >= self._turn_ends:
             return False
         return not self.in_flight.bars or not self.in_flight.conflicts(tuple(inos))
 
     async def wait_for_space(self, lane: Lane, deadline: float) -> None:
         """Wait until the metadata write-back queue can take an operation for a given shard.
 
-        It must have space and hold no operations for another shard.
+        It must have space and hold no operations for another shard. Raises DeadlineExceeded.
         """
         if self._pacer.is_limited:
             await self._pacer.wait_operation()
             deadline = self._pacer.extend(deadline, self._limits.timeout_s)
-        while self.length and (self.length >= self._limits.queue_ops or lane is not self._lane):
-            await self._wait(self._newest, deadline)
+        with trio.move_on_at(deadline):
+            async with self._line:
+                most = self._limits.queue_ops
+                while self.length and (self.length >= most or lane is not self._lane):
+                    await self._wait(self._newest, deadline)
+                self._begin_turn(lane)
+            return
+        raise DeadlineExceeded("timed out waiting for earlier queued operations")
+
+    def _begin_turn(self, lane: Lane) -> None:
+        self._lane, self._turn_ends = lane, trio.current_time() + TURN_S
 
     def put(self, lane: Lane, op: Any, inos: tuple[int, ...]) -> None:
         """Queue a metadata operation to send later; the caller updates the cached inodes now."""
         waiting = lane.enqueue(op, chained=True, lazy=True, on_reply=self._on_reply)
-        self._lane, self._newest = lane, waiting
+        if lane is not self._lane:
+            self._begin_turn(lane)
+        self._newest = waiting
         self.length += 1
         self._pacer.count_operation()
         waiting.inos = inos
