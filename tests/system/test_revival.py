@@ -343,7 +343,11 @@ def test_every_daemon_has_a_keeper(mount, opened):
 @pytest.mark.parametrize("command", ["cfs umount", "umount -il", "umount -if"])
 def test_unmounting_right_after_a_crash_leaves_no_process(mount, command):
     mount.kill()
-    run(*command.split(), mount.point)
+    program, *options = command.split()
+    if program == "cfs":
+        cfs(*options, mount.point)
+    else:
+        run(program, *options, mount.point)
     until(lambda: not mount.processes(), seconds=10, what="the processes exit")
     cfs(*mount.arguments)
 
