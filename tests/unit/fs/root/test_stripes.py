@@ -1,7 +1,9 @@
-"""Scrub does not report segments that are written during its walk as faults."""
+"""Scrub verifies each segment once, and does not mistake concurrent changes for faults."""
 
 from __future__ import annotations
 
+import errno
+import stat
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -11,8 +13,10 @@ import trio
 import trio.testing
 
 from cfs.core.api.cluster import NodeState, Role
+from cfs.core.api.meta import ExtentKind
 from cfs.core.api.scrub import Chunk, Stripe, VerifyStripesReply
 from cfs.core.api.store import FragmentInfo, ListFragmentsReply
+from cfs.core.errors import FsError
 from cfs.core.meta import queries
 from cfs.fs.root.storage.checks.stripes import Step, Stripes
 
@@ -175,3 +179,39 @@ def test_all_nodes_verify_in_parallel_and_every_segment_once(monkeypatch, page: 
     assert trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0)) <= 12
     assert sorted(cluster.verified) == cluster.names
     assert sum(paced) == len(cluster.names)
+
+
+class Tree:
+    """A fake shard with many small files in one segment. Two entries vanish after the listing."""
+
+    async def call(self, _group: int, method: str, request: Any, *, timeout_s: float) -> Any:
+        del timeout_s
+        await trio.lowlevel.checkpoint()
+        if request.ino in (2, 3):
+            raise FsError(errno.ENOENT)
+        if method == "meta.getattr":
+            return SimpleNamespace(attr=SimpleNamespace(mode=stat.S_IFDIR))
+        if method == "meta.readdir":
+            kinds = {2: stat.S_IFDIR} | dict.fromkeys(range(3, 104), stat.S_IFREG)
+            entries = [SimpleNamespace(ino=ino, kind=kind) for ino, kind in kinds.items()]
+            return SimpleNamespace(entries=entries, end=True)
+        extent = SimpleNamespace(
+            kind=ExtentKind.CHUNK,
+            segment=SEGMENT,
+            data=2,
+            parity=1,
+            segment_length=5,
+            **msgspec.structs.asdict(CHUNK) | {"at": request.ino},
+        )
+        return SimpleNamespace(attr=SimpleNamespace(size=5), extents=[extent], end=5)
+
+
+def test_a_tree_is_verified_by_segment_and_without_its_removed_entries() -> None:
+    cluster = Cluster({1: 0, 2: 0, 3: 0})
+    cluster.stripes._shards = cast("Any", Tree())
+
+    async def main() -> list[Step]:
+        return [step async for step in cluster.stripes.of_tree(1, repair=False)]
+
+    assert not [step for step in trio.run(main) if step.findings]
+    assert [len(stripe.extents) for stripe in cluster.proved] == [100]

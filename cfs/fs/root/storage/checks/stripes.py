@@ -12,8 +12,10 @@ garbage collector.
 
 from __future__ import annotations
 
+import errno
 import stat
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -37,7 +39,7 @@ from cfs.core.api.methods import (
     RequestT,
 )
 from cfs.core.api.scrub import Chunk, Finding, Stripe
-from cfs.core.errors import FsError, Unavailable
+from cfs.core.errors import FsError
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.core.meta import queries
 from cfs.fs.membership.view import ClusterView
@@ -50,6 +52,7 @@ from cfs.net.tasks import open_tasks, run_all
 PAGE = 500
 REFERRED_PAGE = 32
 BATCH = 8
+TREE_SEGMENTS = 64
 LISTED_MAX = 32_768
 """The rows of one kind that a step requests from all storage nodes together."""
 EXTENTS_MAX = 100_000
@@ -216,27 +219,42 @@ class Stripes:
         state.holders += [(node, i.index) for i in reply.fragments if i.segment == segment]
 
     async def _files(self, ino: int) -> AsyncIterator[dict[bytes, _Segment]]:
-        """Yield the data segments of each file at or below an inode."""
+        """Yield the data segments of the files at or below an inode, in batches.
+
+        Thousands of small files can share a segment, and a batch reads it only once.
+        """
+        segments: dict[bytes, _Segment] = {}
+        extents = 0
+        async for file in self._walk(ino):
+            with _unless_removed():
+                extents += await self._add_file(file, segments)
+            if len(segments) >= TREE_SEGMENTS or extents >= EXTENTS_MAX:
+                yield segments
+                segments, extents = {}, 0
+        yield segments
+
+    async def _walk(self, top: int) -> AsyncIterator[int]:
+        """Yield the regular files at or below an inode."""
 
         async def entries(directory: int, cookie: int) -> meta.ReadDirReply:
             return await self._meta(directory, META_READDIR, cookie=cookie, limit=256, lease=False)
 
-        attr = (await self._meta(ino, META_GETATTR)).attr
-        pending = [ino]
-        if not stat.S_ISDIR(attr.mode):
-            yield await self._file(ino, attr.size)
-            return
+        mode = (await self._meta(top, META_GETATTR)).attr.mode
+        if stat.S_ISREG(mode):
+            yield top
+        pending = [top] if stat.S_ISDIR(mode) else []
         while pending:
-            async for page in pages(partial(entries, pending.pop()), 0, _next_cookie):
-                for entry in page.entries:
-                    if entry.kind == stat.S_IFDIR:
-                        pending.append(entry.ino)
-                    elif entry.kind == stat.S_IFREG:
-                        yield await self._file(entry.ino, 1 << 62)
+            with _unless_removed():
+                async for page in pages(partial(entries, pending.pop()), 0, _next_cookie):
+                    for entry in page.entries:
+                        if entry.kind == stat.S_IFDIR:
+                            pending.append(entry.ino)
+                        elif entry.kind == stat.S_IFREG:
+                            yield entry.ino
 
-    async def _file(self, ino: int, size: int) -> dict[bytes, _Segment]:
-        segments: dict[bytes, _Segment] = {}
-        at = 0
+    async def _add_file(self, ino: int, segments: dict[bytes, _Segment]) -> int:
+        """Add a file's chunks to `segments`, and return the number of its extents."""
+        at, size, count = 0, 1 << 62, 0
         while at < size:
             reply = await self._meta(ino, META_LAYOUT, offset=at, length=LAYOUT_BYTES)
             for extent in reply.extents:
@@ -253,7 +271,8 @@ class Stripes:
                 )
                 state.extents[chunk] = None
             size, at = min(size, reply.attr.size), reply.end
-        return segments
+            count += len(reply.extents)
+        return count
 
     # --- verification
 
@@ -363,12 +382,17 @@ class Stripes:
     async def _meta(self, ino: int, method: Method[Any, ReplyT], **fields: Any) -> ReplyT:
         shard = shard_of(Ino(ino))
         request = method.request(shard=shard, session=0, ino=ino, **fields)
-        try:
-            return await self._shards.call(
-                group_of(shard), method, request, timeout_s=CALL_TIMEOUT_S
-            )
-        except FsError as error:
-            raise Unavailable(f"inode {ino}: {error}") from error
+        return await self._shards.call(group_of(shard), method, request, timeout_s=CALL_TIMEOUT_S)
+
+
+@contextmanager
+def _unless_removed() -> Iterator[None]:
+    """Skip a file or directory that was removed after it was listed."""
+    try:
+        yield
+    except FsError as error:
+        if error.errno not in (errno.ENOENT, errno.ESTALE):
+            raise
 
 
 def _page(nodes: list[int]) -> int:
