@@ -23,7 +23,9 @@ RECORDS = Path("build/acceptance")
 PARTS = {
     "unit": "unit",
     "models": "contract model scenario",
-    "simulator": "sim/* crash/*",
+    "pairs": "sim/pairs",
+    "simulator": "sim/*",
+    "crash": "crash/*",
     "upgrade": "upgrade/*",
     "sites": "system/*site* system/failover system/secondary system/volume_life",
     "gateways": "system/s3* system/nfs* system/smb* system/*_gateways",

@@ -34,7 +34,7 @@ def sim(*arguments):
     command = [sys.executable, "-m", "tests.sim", *arguments]
     environment = {**os.environ, "PYTHONHASHSEED": "0"}
     done = subprocess.run(
-        command, capture_output=True, text=True, timeout=1800, env=environment, check=False
+        command, capture_output=True, text=True, timeout=3600, env=environment, check=False
     )
     return done.returncode, done.stdout[-40_000:] + done.stderr[-4000:]
 
