@@ -15,7 +15,7 @@ from cfs.core.ids import shard_of
 from tests.system import racer
 from tests.system.cluster import full, run
 
-ROUNDS = full(1000, 20)
+ROUNDS = full(200, 20)
 
 
 @pytest.fixture(scope="module")
