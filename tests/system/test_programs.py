@@ -143,6 +143,8 @@ def failing_stressors(directory):
         "--oomable",
     )
     done = run(*args, check=False, timeout=3600, cwd=directory)  # some files stay there
+    for left in directory.glob("tmp-stress-ng-chattr-*"):  # it can leave an immutable file
+        run("chattr", "-R", "-ia", left)
     failed = {}
     for line in (done.stdout + done.stderr).splitlines():
         match = re.search(r"stress-ng: fail: +\[\d+\] ([a-z-]+)[:(]", line)
