@@ -33,7 +33,8 @@ from __future__ import annotations
 
 import errno as _errno
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, ClassVar
 
 
@@ -309,3 +310,13 @@ def cause_of(error: BaseException) -> CfsError | None:
         errors.sort(key=lambda cause: isinstance(cause, Retryable))  # usually side effects
         return errors[0] if len(errors) == len(causes) else None
     return None
+
+
+@contextmanager
+def suppress_errno(*numbers: int) -> Iterator[None]:
+    """Suppress an FsError with one of these errno values, typically from a lost race."""
+    try:
+        yield
+    except FsError as error:
+        if error.errno not in numbers:
+            raise

@@ -22,13 +22,12 @@ import trio
 
 from cfs.core.api.meta import Rmdir
 from cfs.core.api.quota import TREE
-from cfs.core.errors import CfsError, FsError, Refused
+from cfs.core.errors import CfsError, FsError, Refused, suppress_errno
 from cfs.core.ids import ROOT_INO, shard_of
 from cfs.core.meta import read, spreading
 from cfs.core.root import rounds
 from cfs.core.root.records import Phase
 from cfs.fs.client.names import RENAME_EXCHANGE
-from cfs.fs.gateway.s3.objects.routes import suppress_errno
 from cfs.fs.root.namespace.shard_growth import ShardGrowth
 from tests.sim import checks, run
 from tests.sim.cluster import Cluster, Shape

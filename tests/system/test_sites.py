@@ -389,7 +389,8 @@ def test_failback_after_both_sites_wrote_during_a_partition(sites):
     until_same(a, b)
     signal_metas(a, signal.SIGSTOP)
     cfs("failover", "site-b", "--dir", b.state / "admin", "--accept-loss")
-    assert "may have created a volume" in refused("key", "rotate", "--dir", b.state / "admin")
+    error = refused("key", "rotate", "--dir", b.state / "admin")
+    assert "may have created a volume or a key" in error
     (b.mount / "both").write_text("changed by b")
     (b.mount / "gone").write_text("changed by b")
     (b.mount / "moved").rename(b.mount / "moved-by-b")

@@ -314,7 +314,8 @@ class Failback:
         remote = await link.call(SITE_STATE, GetSite())
         while not remote.moment:
             reason = "it is full" if remote.full else remote.trouble
-            context.message = f"waiting for {remote.name} to catch up{reason and ': '}{reason}"
+            waiting = f"waiting for {remote.name} to catch up"
+            context.message = f"{waiting}: {reason}" if reason else waiting
             await trio.sleep(POLL_S)
             remote = await link.call(SITE_STATE, GetSite())
         return remote

@@ -22,7 +22,7 @@ from functools import partial
 import structlog
 
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.errors import CfsError, Refused
+from cfs.core.errors import CfsError, Refused, suppress_errno
 from cfs.core.times import past_ms
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth.access import AccessTable
@@ -37,7 +37,7 @@ from cfs.fs.gateway.s3.objects.metadata import (
     time_of,
 )
 from cfs.fs.gateway.s3.objects.settings import DAY_MS, ExpiryRule, read_settings, write_setting
-from cfs.fs.gateway.s3.objects.tree import Bucket, ObjectFile, Principal, Tree, suppress_errno
+from cfs.fs.gateway.s3.objects.tree import Bucket, ObjectFile, Principal, Tree
 from cfs.fs.gateway.s3.objects.uploads import Uploads
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.squashing import NOBODY

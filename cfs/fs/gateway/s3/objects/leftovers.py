@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Caller
-from cfs.core.errors import FsError
+from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta import access
 from cfs.fs.gateway.s3.objects import folders, keys
-from cfs.fs.gateway.s3.objects.tree import Bucket, DirEntry, Tree, suppress_errno
+from cfs.fs.gateway.s3.objects.tree import Bucket, DirEntry, Tree
 
 
 class Leftover(NamedTuple):

@@ -6,6 +6,7 @@ import errno
 from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
+from cfs.core.errors import suppress_errno
 from cfs.fs.client.description import describe
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects.keys import KEY_BYTES_MAX
@@ -18,7 +19,7 @@ from cfs.fs.gateway.s3.objects.metadata import (
     size_of,
 )
 from cfs.fs.gateway.s3.objects.order import Order
-from cfs.fs.gateway.s3.objects.tree import Bucket, Tree, suppress_errno
+from cfs.fs.gateway.s3.objects.tree import Bucket, Tree
 
 # ruff: noqa: PLC0414 - these names are re-exported
 from cfs.fs.gateway.s3.objects.walk import KEYS_MAX as KEYS_MAX

@@ -23,11 +23,11 @@ from collections.abc import Iterator
 
 import trio
 
+from cfs.core.errors import suppress_errno
 from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.sorted_names import sorted_page
 from cfs.fs.gateway.s3.objects import keys
-from cfs.fs.gateway.s3.objects.routes import suppress_errno
 
 WINDOW_NAMES = 1 << 18
 KEPT_NAMES = 1 << 20

@@ -19,13 +19,13 @@ from dataclasses import replace
 import structlog
 
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.errors import CfsError, FsError
+from cfs.core.errors import CfsError, FsError, suppress_errno
 from cfs.core.meta import access
 from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.areas import Area
 from cfs.fs.gateway.s3.objects.order import Order
-from cfs.fs.gateway.s3.objects.tree import Bucket, DirEntry, Principal, Route, Tree, suppress_errno
+from cfs.fs.gateway.s3.objects.tree import Bucket, DirEntry, Principal, Route, Tree
 from cfs.net.tasks import run_all
 
 CONCURRENCY = 16

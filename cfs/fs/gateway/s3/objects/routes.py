@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.errors import FsError
+from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta import access, acl, protection
 from cfs.fs.client.files import Files
 from cfs.fs.client.inodes.xattr_names import acl_xattr
@@ -292,16 +291,6 @@ async def retry_on_enoent(work: Callable[[], Awaitable[_T]]) -> _T:
         with suppress_errno(errno.ENOENT):
             return await work()
     raise busy()
-
-
-@contextmanager
-def suppress_errno(*numbers: int) -> Iterator[None]:
-    """Suppress an FsError with one of these errno values, typically from a lost race."""
-    try:
-        yield
-    except FsError as error:
-        if error.errno not in numbers:
-            raise
 
 
 def busy() -> S3Error:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.errors import FsError
+from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta import access, protection
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects import folders, keys
@@ -30,7 +30,6 @@ from cfs.fs.gateway.s3.objects.routes import Principal as Principal
 from cfs.fs.gateway.s3.objects.routes import Route as Route
 from cfs.fs.gateway.s3.objects.routes import busy as busy
 from cfs.fs.gateway.s3.objects.routes import retry_on_enoent as retry_on_enoent
-from cfs.fs.gateway.s3.objects.routes import suppress_errno as suppress_errno
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.net.ports import Entropy, WallClock
 

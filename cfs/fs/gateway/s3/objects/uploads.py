@@ -25,7 +25,7 @@ import msgspec
 import trio
 
 from cfs.core.api.meta import Attr, LockKind
-from cfs.core.errors import CfsError, FsError
+from cfs.core.errors import CfsError, FsError, suppress_errno
 from cfs.core.formats import UNREADABLE
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
@@ -42,7 +42,6 @@ from cfs.fs.gateway.s3.objects.tree import (
     Principal,
     Tree,
     retry_on_enoent,
-    suppress_errno,
 )
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.s3.objects.writing import Stored, Writer

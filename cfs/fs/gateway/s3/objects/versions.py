@@ -30,7 +30,7 @@ from functools import partial
 from typing import NamedTuple
 
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.errors import FsError
+from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta import access
 from cfs.fs.client.description import describe
 from cfs.fs.client.files import Files
@@ -60,7 +60,6 @@ from cfs.fs.gateway.s3.objects.tree import (
     Tree,
     busy,
     retry_on_enoent,
-    suppress_errno,
 )
 from cfs.fs.gateway.s3.objects.unfinished import Unfinished
 from cfs.fs.gateway.s3.objects.writing import Writer

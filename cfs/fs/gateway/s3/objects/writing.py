@@ -18,7 +18,7 @@ from typing import NamedTuple
 import trio
 
 from cfs.core.api.meta import Attr
-from cfs.core.errors import CfsError, FsError
+from cfs.core.errors import CfsError, FsError, suppress_errno
 from cfs.core.meta import access, protection
 from cfs.fs.client.files import Files
 from cfs.fs.client.names import RENAME_NOREPLACE
@@ -34,7 +34,6 @@ from cfs.fs.gateway.s3.objects.tree import (
     Tree,
     busy,
     retry_on_enoent,
-    suppress_errno,
 )
 from cfs.fs.gateway.s3.objects.unfinished import Unfinished
 from cfs.fs.gateway.s3.protocol import digests

@@ -14,8 +14,7 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
 
@@ -39,7 +38,7 @@ from cfs.core.api.methods import (
     RequestT,
 )
 from cfs.core.api.scrub import Chunk, Finding, Stripe
-from cfs.core.errors import FsError
+from cfs.core.errors import suppress_errno
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.core.meta import queries
 from cfs.fs.membership.view import ClusterView
@@ -53,6 +52,7 @@ PAGE = 500
 REFERRED_PAGE = 32
 BATCH = 8
 TREE_SEGMENTS = 64
+"""The number of segments that the scrub of a directory gathers before it verifies them."""
 LISTED_MAX = 32_768
 """The rows of one kind that a step requests from all storage nodes together."""
 EXTENTS_MAX = 100_000
@@ -61,6 +61,7 @@ CALL_TIMEOUT_S = 10.0
 VERIFY_TIMEOUT_S = 120.0
 RECHECK_S = 2.0
 LAYOUT_BYTES = 64 << 20
+_REMOVED = (errno.ENOENT, errno.ESTALE)
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 
 
@@ -226,7 +227,7 @@ class Stripes:
         segments: dict[bytes, _Segment] = {}
         extents = 0
         async for file in self._walk(ino):
-            with _unless_removed():
+            with suppress_errno(*_REMOVED):
                 extents += await self._add_file(file, segments)
             if len(segments) >= TREE_SEGMENTS or extents >= EXTENTS_MAX:
                 yield segments
@@ -244,7 +245,7 @@ class Stripes:
             yield top
         pending = [top] if stat.S_ISDIR(mode) else []
         while pending:
-            with _unless_removed():
+            with suppress_errno(*_REMOVED):
                 async for page in pages(partial(entries, pending.pop()), 0, _next_cookie):
                     for entry in page.entries:
                         if entry.kind == stat.S_IFDIR:
@@ -383,16 +384,6 @@ class Stripes:
         shard = shard_of(Ino(ino))
         request = method.request(shard=shard, session=0, ino=ino, **fields)
         return await self._shards.call(group_of(shard), method, request, timeout_s=CALL_TIMEOUT_S)
-
-
-@contextmanager
-def _unless_removed() -> Iterator[None]:
-    """Skip a file or directory that was removed after it was listed."""
-    try:
-        yield
-    except FsError as error:
-        if error.errno not in (errno.ENOENT, errno.ESTALE):
-            raise
 
 
 def _page(nodes: list[int]) -> int:
