@@ -267,8 +267,9 @@ def test_json_output_keeps_all_published_fields(cluster, tmp_path):
     runner = CommandRunner(cluster, tmp_path)
     tree = cluster.mount / "tree"
     (tree / "below").mkdir(parents=True)
-    for name in ("large", "second"):  # a throttled scrub waits only after its first file
-        (tree / name).write_bytes(os.urandom(200_000))
+    for name in ("large", "second"):  # a throttled scrub waits only after its first segment
+        (tree / name).write_bytes(os.urandom(1_000_000))
+        cfs("sync", tree)
     for name in ("one", "two", "three"):
         (tree / name).write_text(name)
     runner.run_all(SETUP)
