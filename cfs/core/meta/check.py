@@ -14,8 +14,7 @@ from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.ids import volume_of_key, volume_of_segment
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import keys, pages, read
-from cfs.core.meta.chunk_search import MISSING
-from cfs.core.meta.mirror import EVICTED
+from cfs.core.meta.mirror import ABSENT
 from cfs.core.meta.records import ENTRIES, INODE, Inode
 
 ROWS_MAX = 512
@@ -212,7 +211,7 @@ def _tiles(
 def _check_volume(volume: int, tile: Extent) -> str:
     if volume_of_key(tile.key_version) != volume:
         return f"its extent at {tile.offset} has a key of another volume"
-    is_stored = tile.kind is ExtentKind.CHUNK and not tile.segment.startswith((MISSING, EVICTED))
+    is_stored = tile.kind is ExtentKind.CHUNK and not tile.segment.startswith(ABSENT)
     if is_stored and volume_of_segment(tile.segment) != volume:
         return f"its extent at {tile.offset} lies in a segment of another volume"
     return ""

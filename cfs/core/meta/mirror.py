@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from cfs.core.errors import Refused
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import collection, keys, local_snapshots
+from cfs.core.meta.chunk_search import MISSING
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.mirror_commands import (
     ApplyStaged,
@@ -45,6 +46,8 @@ EVICTED = b"\xff" * 8
 
 No such segment exists.
 """
+ABSENT = (MISSING, EVICTED)
+"""The prefixes of all segment ids that stand for data that a secondary site does not have."""
 _PAGE, _STATE = ord("e"), ord("m")
 _PAGES = (b"e", b"he")
 _OWN = ("hlc", "locks", "file_locks", "condemned", "deleted", "round_closed", "changes")

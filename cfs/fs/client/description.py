@@ -14,7 +14,7 @@ from typing import NamedTuple
 from cfs.core.api.layout import Layouts, LayoutsReply
 from cfs.core.api.meta import Attr, Lease
 from cfs.core.api.methods import META_LAYOUTS
-from cfs.core.errors import FsError
+from cfs.core.errors import suppress_errno
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.files import Files
 from cfs.net.tasks import run_all
@@ -50,12 +50,9 @@ async def describe(files: Files, inos: Iterable[int], name: bytes) -> dict[int, 
         singles.extend(ino for ino in wanted if ino not in batch)
 
     async def fetch_single(ino: int) -> None:
-        try:
+        with suppress_errno(errno.ENOENT):
             attr = await files.getattr(ino)
             results[ino] = FileDescription(attr, await files.find_xattr(ino, name))
-        except FsError as error:
-            if error.errno != errno.ENOENT:
-                raise
 
     requests = [
         (shard, wanted[at : at + FILES_MAX])

@@ -10,7 +10,7 @@ import errno
 import stat
 
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.errors import FsError
+from cfs.core.errors import suppress_errno
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
 
@@ -48,8 +48,5 @@ async def drop_capabilities(files: Files, attr: Attr) -> None:
     """Remove the `security.capability` attribute of a file, if it has one."""
     if stat.S_ISDIR(attr.mode) or access.CAPABILITY not in await files.listxattr(attr.ino):
         return
-    try:
+    with suppress_errno(errno.ENODATA):
         await files.removexattr(attr.ino, access.CAPABILITY)
-    except FsError as error:
-        if error.errno != errno.ENODATA:
-            raise

@@ -11,7 +11,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.meta import Attr
-from cfs.core.errors import FsError
+from cfs.core.errors import suppress_errno
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta.spreading import OFF, SPREAD_XATTR, Budget, is_hub
 from cfs.fs.client.inodes.cache import Cache
@@ -36,11 +36,8 @@ class SpreadCheck:
     async def fetch(self, parent: int, deadline: float) -> None:
         """Cache a directory's spreading setting."""
         if SPREAD_XATTR in await self._xattrs.of(parent, deadline):
-            try:
+            with suppress_errno(errno.ENODATA):
                 await self._xattrs.value(parent, SPREAD_XATTR, deadline)
-            except FsError as error:
-                if error.errno != errno.ENODATA:
-                    raise
 
     def needs_leader(self, parent: Inode) -> bool:
         """Return whether a mkdir in a delegated directory must be sent to the shard leader."""

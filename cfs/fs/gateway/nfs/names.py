@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.api.volumes import DIRECTORY as VOLUMES_DIRECTORY
-from cfs.core.errors import FsError
+from cfs.core.errors import FsError, suppress_errno
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import access
 from cfs.core.meta.entries import DOTS
@@ -165,11 +165,8 @@ class Names:
         The request's receipt holds the verifier; the file's times do not.
         """
         arguments = parent, name, stat.S_IFREG, NewAttributes()
-        try:
+        with suppress_errno(errno.ENOENT):
             return await self._make(call.fingerprint(with_xid=False), *arguments)
-        except FsError as error:
-            if error.errno != errno.ENOENT:
-                raise
         # Linux reuses a verifier within one clock tick, and the first file is already gone.
         return await self._make(call.fingerprint(), *arguments)
 

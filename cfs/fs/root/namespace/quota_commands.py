@@ -24,7 +24,7 @@ from cfs.core.api.quota import (
     RequestQuotaReply,
 )
 from cfs.core.api.volumes import Scope
-from cfs.core.errors import CfsError, FsError, Malformed, Refused
+from cfs.core.errors import CfsError, FsError, Malformed, Refused, suppress_errno
 from cfs.core.ids import ALL_VOLUMES, ROOT_INO, Ino, shard_of
 from cfs.core.meta import totals
 from cfs.core.meta.visibility import INO_END
@@ -199,12 +199,9 @@ class QuotaCommands:
         for record in sorted(candidates, key=lambda r: (r.domain.id != first, -r.version)):
             if record.phase == QuotaPhase.CLEARING:
                 continue
-            try:
+            with suppress_errno(errno.ENOENT):
                 if (await self._paths.attributes(record.domain.id)).nlink:
                     continue
-            except FsError as error:
-                if error.errno != errno.ENOENT:
-                    raise
             return record
         return None
 

@@ -28,7 +28,7 @@ from cfs.core.api.methods import META_PURGE, META_TRASH
 from cfs.core.api.quota import TREE, VOLUME
 from cfs.core.api.trash import ListTrash, PurgeTrash
 from cfs.core.api.volumes import DEFAULT_NAME, DIRECTORY, Phase, Volume
-from cfs.core.errors import FsError, Malformed, NotFound, Refused
+from cfs.core.errors import Malformed, NotFound, Refused, suppress_errno
 from cfs.core.ids import ROOT_INO, ShardId, group_of
 from cfs.core.kv import Reader
 from cfs.core.meta.protection import is_locked
@@ -149,7 +149,7 @@ class VolumeRemoval:
         waiting = [(root, volume.path.encode())] if root else []
         while waiting:
             directory, path = waiting.pop()
-            try:
+            with suppress_errno(errno.ENOENT):  # the directory was removed meanwhile
                 async with aclosing(files.pages(directory)) as pages:
                     async for page in pages:
                         context.total += len(page)
@@ -158,9 +158,6 @@ class VolumeRemoval:
                                 waiting.append((entry.ino, _below(path, entry.name)))
                             elif entry.attr and is_locked(entry.attr.protection, now_ns):
                                 raise _locked(volume, _below(path, entry.name))
-            except FsError as error:
-                if error.errno != errno.ENOENT:  # the directory was removed meanwhile
-                    raise
 
     async def _close(self, volume: Volume) -> None:
         async with self._runtime.vault.changing:  # no export or key can be added meanwhile

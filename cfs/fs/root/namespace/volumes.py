@@ -16,7 +16,7 @@ from cfs.core.api import admin, meta
 from cfs.core.api.methods import ROOT_VOLUMES
 from cfs.core.api.quota import UNLIMITED, VOLUME, Domain
 from cfs.core.api.volumes import DEFAULT_NAME, DIRECTORY, Phase, Volume, Volumes, check_name
-from cfs.core.errors import FsError, Malformed, NotFound, Refused
+from cfs.core.errors import Malformed, NotFound, Refused, suppress_errno
 from cfs.core.ids import ALL_VOLUMES, ROOT_INO, first_key_version
 from cfs.core.place import classes
 from cfs.core.root import commands, quotas, records, volumes
@@ -184,11 +184,8 @@ async def _directory_of_volumes(files: Files) -> int:
 
 async def _directory(files: Files, parent: int, name: bytes, mode: int, volume: int) -> meta.Attr:
     """Create a directory in another volume than its parent's, or return the existing entry."""
-    try:
+    with suppress_errno(errno.ENOENT):
         return await files.lookup(parent, name)
-    except FsError as error:
-        if error.errno != errno.ENOENT:
-            raise
     return await files.make_volume_root(parent, name, stat.S_IFDIR | mode, volume)
 
 

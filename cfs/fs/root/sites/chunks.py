@@ -36,7 +36,7 @@ from cfs.core.errors import Corrupt
 from cfs.core.ids import DEFAULT_VOLUME, in_volume, volume_of_key
 from cfs.core.meta import keys, pages
 from cfs.core.meta.chunk_search import MISSING, ref_of
-from cfs.core.meta.mirror import EVICTED
+from cfs.core.meta.mirror import ABSENT
 from cfs.core.meta.records import since_of
 from cfs.core.segment.container import SEGMENT_BYTES_MAX, built_length
 from cfs.fs.data.budget import Budget
@@ -286,9 +286,7 @@ class Chunks:
         return [ref for ref in refs if ref.segment not in sound]
 
     def _fits(self, ref: ChunkRef, extent: Extent) -> bool:
-        exists = (
-            not ref.segment.startswith((MISSING, EVICTED)) and ref.segment not in self._condemned
-        )
+        exists = not ref.segment.startswith(ABSENT) and ref.segment not in self._condemned
         return exists and (ref.raw, ref.key_version) == (extent.raw, extent.key_version)
 
     async def _transfer(self, known: _Known, extents: Iterable[Extent]) -> None:

@@ -27,7 +27,7 @@ import structlog
 
 from cfs.core.api.locking import OFFSET_MAX, LockKind
 from cfs.core.api.meta import Attr
-from cfs.core.errors import FsError
+from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta.entries import DOTS
 from cfs.fs.client import bucket_settings
 from cfs.fs.client.entry_copier import EntryCopier
@@ -372,7 +372,7 @@ class Installer:
     async def _undo(self, steps: list[Step]) -> None:
         """Roll back failback's file replacements, except where the new file has been modified."""
         for step in reversed(steps):
-            try:
+            with suppress_errno(*REFUSALS):
                 if step.permissions is not None:
                     await self._shift(step.ino, *reversed(step.permissions))
                     continue
@@ -380,9 +380,6 @@ class Installer:
                 waiting = out is not None and out.ino == step.built
                 if not waiting and await self._fingerprint(step, step.name) == step.after:
                     await self._exchange(step, incoming=out is not None, outgoing=bool(step.built))
-            except FsError as error:
-                if error.errno not in REFUSALS:
-                    raise
 
     # --- cleaning up
 

@@ -32,7 +32,7 @@ import msgspec
 from cfs.core.api.meta import Attr
 from cfs.core.api.snapshots import FAILBACK_PREFIX
 from cfs.core.api.volumes import Volume
-from cfs.core.errors import FsError, Refused
+from cfs.core.errors import Refused, suppress_errno
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.root.sites import copying
@@ -291,11 +291,8 @@ class SetAside:
         await self._files.sync()
 
     async def _drop(self, parent: int, name: bytes) -> None:
-        try:
+        with suppress_errno(errno.EPERM):  # a copy that a user has protected stays
             await copying.remove(self._files, parent, name)
-        except FsError as error:
-            if error.errno != errno.EPERM:  # a copy that a user has protected stays
-                raise
 
     def _note(self, entry: Entry) -> bytes:
         if entry.change == SETTING:

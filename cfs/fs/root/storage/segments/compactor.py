@@ -32,8 +32,7 @@ from cfs.core.api.cluster import Profile
 from cfs.core.api.repack import Source
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.ids import class_of_segment, volume_of_segment
-from cfs.core.meta.chunk_search import MISSING
-from cfs.core.meta.mirror import EVICTED
+from cfs.core.meta.mirror import ABSENT
 from cfs.core.place import classes
 from cfs.core.root import sites
 from cfs.core.root.rates import Rate, default_rate, growth
@@ -260,7 +259,7 @@ class Compactor:
             self._thin_seen = {}
         usages, thin = await self._survey.step()
         for usage in usages:
-            if not usage.segment.segment_id.startswith((MISSING, EVICTED)):
+            if not usage.segment.segment_id.startswith(ABSENT):
                 self._track(usage)
         for file in () if sites.follows(self._replica.state) else thin:
             if file.ino in self._thin_seen or len(self._thin_seen) < CANDIDATES_MAX:
