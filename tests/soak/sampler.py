@@ -23,6 +23,8 @@ COUNTERS = (
     "cfs_tier_transferred_bytes_total",
 )
 """The metrics that show that a background feature acts."""
+FAILING_S_MAX = 600
+"""No fault lasts this long, so a worker that still fails has not recovered."""
 
 
 class Sampler:
@@ -34,6 +36,7 @@ class Sampler:
     def __init__(self, soak: Soak, cluster: Deployment, every_s: float) -> None:
         self._soak, self._cluster, self._every_s = soak, cluster, every_s
         self._counters: dict[tuple[str, str], float] = {}
+        self._failing: set[tuple[str, str]] = set()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="sampler", daemon=True)
         soak.acted.update(dict.fromkeys((*COUNTERS, "metrics scrapes"), 0))
@@ -112,7 +115,14 @@ class Sampler:
             for line in lines:
                 if line.startswith(COUNTERS):
                     self._count(name, *line.rsplit(" ", 1))
+                elif line.startswith("cfs_worker_failing_seconds"):
+                    self._check_worker(name, *line.rsplit(" ", 1))
             yield name, len(lines)
+
+    def _check_worker(self, member: str, series: str, text: str) -> None:
+        if float(text) > FAILING_S_MAX and (member, series) not in self._failing:
+            self._failing.add((member, series))
+            self._soak.violation(f"a worker of {member} does not recover: {series} is {text}")
 
     def _count(self, member: str, series: str, text: str) -> None:
         value, before = float(text), self._counters.get((member, series), 0.0)

@@ -45,6 +45,7 @@ class LoadReporter:
         self._view = view
         self._leader = leader
         self._stored = stored
+        self._worker = Worker("volume-load")
         self._reported: Mapping[int, int] | None = None
         """The stored bytes that the root leader has, unless that is in doubt."""
         self._reported_at = -math.inf
@@ -67,7 +68,7 @@ class LoadReporter:
         await run_periodically(
             self._step,
             lambda: period_s(len(self._view.map.nodes)),
-            worker=Worker("volume-load"),
+            worker=self._worker,
             failure_event="volume_load_not_reported",
         )
 
@@ -82,6 +83,8 @@ class LoadReporter:
             done.set()
 
     def _is_due(self) -> bool:
+        if self._worker.last_error:  # only a success ends the failure
+            return True
         if self._stored is None or not self._view.map.volume_epoch:
             return False
         return (

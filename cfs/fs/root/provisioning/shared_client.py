@@ -62,6 +62,10 @@ class SharedClient:
     async def run(self) -> None:
         """Keep the client open while it is in use, until cancelled."""
         while True:
+            with trio.move_on_after(IDLE_S):
+                await self._wanted.wait()
+            if not self._wanted.is_set():
+                self.worker.last_error = ""  # it no longer affects any request
             await self._wanted.wait()
             try:
                 await self._serve()

@@ -260,6 +260,7 @@ class Source:
         while self._shards_open and self._is_primary(current.term):
             remote: site.Site = await link.call(SITE_STATE, site.GetSite(), timeout_s=WATCH_S)
             self._site_state.observed.peer = remote
+            self.worker.last_error = ""
             if remote.role == SiteRole.WRITES and remote.term > current.term:
                 await self._stop(current.term, remote)
                 return

@@ -168,6 +168,7 @@ class Tiering:
                     if not tier_id and self._nodes.stub_count():
                         tasks.start_soon(self._rebuild_stale_stubs)
                     await self._settings.changed.wait()
+                self.worker.last_error = ""
             tasks.cancel_scope.cancel()
 
     async def _work(

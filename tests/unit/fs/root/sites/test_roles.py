@@ -357,6 +357,22 @@ def test_a_request_in_flight_does_not_bring_a_forgotten_site_back(delay) -> None
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
+def test_the_watch_for_split_brain_forgets_an_outage_that_has_ended() -> None:
+    async def main() -> None:
+        a, _ = await pair(Faults())
+        a.call = AsyncMock(side_effect=Unavailable("the link is down"))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(a.source.watch)
+            await trio.sleep(30)
+            assert a.source.worker.status("a").failing_s
+            del a.call
+            await trio.sleep(30)
+            assert not a.source.worker.last_error
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
 def test_a_restored_primary_neither_replicates_nor_hands_over() -> None:
     async def main() -> None:
         a, b = await pair(Faults())
