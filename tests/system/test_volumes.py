@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import re
 import shutil
 import sqlite3
 
@@ -114,6 +115,11 @@ def test_sqlite_commits_reach_another_mount(mounts):
     other = sqlite3.connect(mounts["all"] / "red" / "db")
     assert other.execute("select count(*) from t").fetchone() == (20,)
     other.close()
+
+
+def test_the_list_of_quotas_names_the_volumes(cluster, mounts):
+    table = admin(cluster, "quota", "list", "--all").stdout
+    assert sorted(re.findall(r"volume (\w+)", table)) == ["blue", "red"]
 
 
 def test_the_quota_counts_data_attributes_and_links(cluster, mounts):

@@ -212,9 +212,11 @@ def _group_number(name: str) -> int:
 
 
 def _display_name(row: admin.QuotaRow) -> str:
-    if row.kind == "tree":
-        return row.name or f"tree {row.id}"
-    return f"{row.kind} {user_name(row.id) if row.kind == 'user' else group_name(row.id)}"
+    if row.kind == "user":
+        return f"user {user_name(row.id)}"
+    if row.kind == "group":
+        return f"group {group_name(row.id)}"
+    return row.name or f"{row.kind} {row.id}"
 
 
 def describe_limits(row: admin.QuotaRow | None) -> str:

@@ -28,7 +28,7 @@ from cfs.core.errors import CfsError, FsError, Malformed, Refused, suppress_errn
 from cfs.core.ids import ALL_VOLUMES, ROOT_INO, Ino, shard_of
 from cfs.core.meta import totals
 from cfs.core.meta.visibility import INO_END
-from cfs.core.root import quotas
+from cfs.core.root import quotas, volumes
 from cfs.core.root.quotas import ForgetQuota, QuotaPhase, QuotaRecord
 from cfs.core.root.records import JobState
 from cfs.fs.membership.view import ClusterView
@@ -252,11 +252,16 @@ class QuotaCommands:
         used = await self._worker.used(list(records)) if records else {}
         if request.everybody:
             used |= await self._all_usage()
+            used.pop(Domain(VOLUME, ALL_VOLUMES), None)  # only the directory that holds the volumes
         trees = {d.id: records[d].name for d in used if d in records and d.kind == TREE}
         paths = await self._paths.paths_of(trees)
+        names = {
+            Domain(VOLUME, volume.number): f"volume {volume.name}"
+            for volume in volumes.read_all(self._replica.state)
+        }
         return admin.Quotas(
             quotas=tuple(
-                _row(domain, used[domain], records.get(domain), paths)
+                _row(domain, used[domain], records.get(domain), paths, names.get(domain))
                 for domain in sorted(used, key=lambda d: (d.kind, d.id))
             )
         )
@@ -372,13 +377,17 @@ def _reported_limit(hard: int, soft: int) -> int:
 
 
 def _row(
-    domain: Domain, used: tuple[int, int, int], record: QuotaRecord | None, paths: dict[int, str]
+    domain: Domain,
+    used: tuple[int, int, int],
+    record: QuotaRecord | None,
+    paths: dict[int, str],
+    name: str | None,
 ) -> admin.QuotaRow:
     row = admin.QuotaRow(
         kind=NAMES[domain.kind], id=domain.id, bytes=used[0], inodes=used[1], promised=used[2]
     )
     if record is None:
-        return row
+        return msgspec.structs.replace(row, name=name)
     name, gone = record.name, False
     if domain.kind == TREE:
         gone = not paths[domain.id].startswith("/")
