@@ -18,6 +18,7 @@ from cfs.core.api.root import Status
 from cfs.core.errors import CfsError
 from cfs.core.ids import volume_of_key
 from cfs.core.kv import Reader
+from cfs.core.place import classes
 from cfs.core.place.domains import SEPARATOR
 from cfs.core.place.replicas import REPLICAS_MAX
 from cfs.core.root import records
@@ -146,6 +147,15 @@ def _domains(facts: Facts) -> Verdict:
             f"profile {profile} needs {cluster_map.profile.total} failure domains, and has {count}",
             "add storage nodes on other machines: cfs node token --role storage",
         )
+    for each in classes.all_classes(cluster_map):
+        count_of_class = len(classes.domains_for(_nodes(facts), each, *NodeState))
+        if count_of_class <= (copies := each.profile.parity + 1):
+            return Verdict(
+                Result.FAIL,
+                f"one failure blocks the writes of the class {each.name or 'default'}: they need "
+                f"{copies} failure domains, and it has {count_of_class}",
+                "add storage nodes on another machine, or use a profile with less parity",
+            )
     machines: dict[str, set[int]] = defaultdict(set)
     racks: dict[str, set[int]] = defaultdict(set)
     for node in _nodes(facts):

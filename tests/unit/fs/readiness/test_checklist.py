@@ -183,6 +183,11 @@ def test_an_expired_certificate_is_reported_until_it_is_revoked():
     assert findings(later) == {}
 
 
+def test_three_copies_on_three_machines_are_named_as_the_reason():
+    verdict = evaluate(cluster(profile=Profile(1, 2)), skipped=("keys", "backup"))["domains"]
+    assert (verdict.result, "need 3 failure domains" in verdict.detail) == ("fail", True)
+
+
 def test_a_drill_selects_whole_domains_and_knows_which_may_fail():
     status = cluster(domains=("r1/a", "r1/ab", "r2/c")).status
     expected = {"": {0, 3}, "r1/a": {0, 3}, "r2": {2, 5}, "n4": {4}, "r1": {0, 1, 3, 4}}
