@@ -174,11 +174,6 @@ class Failover:
 
     async def _release_except(self, kept: Sequence[str]) -> None:
         lost = [address for address in self.held if address not in kept]
-        if lost:
-            # Without its address this machine cannot tell the clients, so the successor must. The
-            # last heartbeat lacks those that have connected since.
-            with suppress(OSError):
-                self._dropped = (interfaces.connections(lost) + self._dropped)[:CLIENTS_MAX]
         for service in self._services:
             for address in lost:
                 await service.address_lost(address)
@@ -186,6 +181,11 @@ class Failover:
             with suppress(OSError):  # it expires with its lease
                 interfaces.remove(self.held.pop(address).interface, address)
             LOG.info("service_address_lost", address=address)
+        if lost:
+            # Without its address this machine cannot tell the clients, so the successor must. They
+            # are listed only now, because the kernel accepts connections until the address is gone.
+            with suppress(OSError):
+                self._dropped = (interfaces.connections(lost) + self._dropped)[:CLIENTS_MAX]
 
 
 def _usable(addresses: Sequence[str]) -> dict[str, int]:

@@ -26,18 +26,21 @@ class Nfs:
 
 
 @pytest.mark.parametrize("reason", ["maintenance", "stop", "cut off", "new leader"])
-def test_a_client_that_connects_after_the_last_heartbeat_is_reset(monkeypatch, reason):
+def test_a_client_that_connects_at_the_last_moment_is_reset(monkeypatch, reason):
     established, tickled = [], []
 
     async def in_this_thread(function, *arguments):
         return function(*arguments)
 
+    def take_connections(_addresses):
+        return [established.pop() for _ in list(established)]
+
     monkeypatch.setattr(trio.to_thread, "run_sync", in_this_thread)
     monkeypatch.setattr(failover, "_usable", lambda addresses: dict.fromkeys(addresses, 1))
     monkeypatch.setattr(interfaces, "lease", lambda *_: None)
     monkeypatch.setattr(interfaces, "announce", lambda *_: None)
-    monkeypatch.setattr(interfaces, "remove", lambda *_: established.clear())
-    monkeypatch.setattr(interfaces, "connections", lambda _: list(established))
+    monkeypatch.setattr(interfaces, "remove", lambda *_: established.append(LATE))
+    monkeypatch.setattr(interfaces, "connections", take_connections)
     monkeypatch.setattr(interfaces, "tickle", tickled.extend)
 
     async def main():
@@ -48,10 +51,7 @@ def test_a_client_that_connects_after_the_last_heartbeat_is_reset(monkeypatch, r
             async def send(heartbeat):
                 if name in unheard:
                     raise CfsError("no answer")
-                orders = leader.heartbeat(trio.current_time(), name, heartbeat, [ADDRESS])
-                if heartbeat.held and not orders.granted:
-                    established.append(LATE)
-                return orders
+                return leader.heartbeat(trio.current_time(), name, heartbeat, [ADDRESS])
 
             return failover.Failover([Nfs()], send, version="")
 
@@ -64,10 +64,8 @@ def test_a_client_that_connects_after_the_last_heartbeat_is_reset(monkeypatch, r
             if reason == "maintenance":
                 leader.avoided = frozenset("a")
             elif reason == "stop":
-                established.append(LATE)
                 stopped.set()
             else:
-                established.append(LATE)
                 unheard = "a" if reason == "cut off" else "ab"
                 await trio.sleep(20)
                 unheard = ""
