@@ -222,13 +222,18 @@ class StorageClasses:
         )
 
     async def _survey(self, ask: tree.Queries) -> tree.Census:
-        """Walk the entire file system."""
+        """Walk the entire file system. Assignments during the walk override its findings."""
+        before = dict(self._commands.assigned)
         census = await tree.walk(
             ask,
             self._replica.cluster,
             [Frame(ROOT_INO, "")],
             read_only=bool(self._runtime.view.map.follows),
         )
+        after = self._commands.assigned
+        for ino in before.keys() - after.keys():
+            census.assigned.pop(ino, None)
+        census.assigned.update(after.items() - before.items())
         self._commands.census, self._commands.assigned = census, dict(census.assigned)
         return census
 
