@@ -12,6 +12,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.system import kernel_io
 from tests.system.cluster import full, run, until
 from tests.system.overlay import overlay
 from tests.unit.seeds import rare
@@ -148,6 +149,20 @@ def test_appends_with_a_flag_that_was_set_later_stay_whole(views):
         written = sorted(line for lines in pool.map(append, (0, 1)) for line in lines)
     for view in views:
         assert sorted((view / "log").read_bytes().splitlines(keepends=True)) == written
+
+
+@pytest.mark.parametrize("flags", [0, os.RWF_DSYNC])
+def test_the_parts_of_a_large_asynchronous_append_keep_their_order(views, flags):
+    blocks = [os.urandom((1 + count % 2) * 2**20 + 4096) for count in range(full(20, 6))]
+    fd = os.open(views[0] / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_DIRECT, 0o644)
+    try:
+        for block in blocks:
+            assert kernel_io.aio("write", fd, bytearray(block), 0, flags) == len(block)
+            (views[1] / "log").stat()  # the next append must wait for its lease
+    finally:
+        os.close(fd)
+    with (views[1] / "log").open("rb") as file:
+        assert [file.read(len(block)) == block for block in blocks] == [True] * len(blocks)
 
 
 def test_a_failed_direct_write_does_not_cut_off_another_mounts_data(views):

@@ -17,6 +17,8 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+from collections.abc import Coroutine
+from typing import Any
 
 import trio
 
@@ -70,6 +72,8 @@ class Contents(Handlers):
         self.strip = attributes.strip
         self.receive_buffer = self.files.client.receive_buffer
         self.releasing: dict[int, list[trio.Event]] = {}
+        self._appending: dict[int, trio.Event] = {}
+        """The end of each inode's latest append that has to wait."""
 
     def _opened(self, fh: int, ino: int, flags: int, thread: int) -> bytes:
         self.files.handle(fh).opener = thread
@@ -246,10 +250,12 @@ class Contents(Handlers):
         if len(data) != size:
             raise FsError(errno.EINVAL)
         ino = request.node
-        how &= self.open_flags
         placed = flags & WRITE_CACHE != 0
+        appends = how & os.O_APPEND and not placed
+        how &= self.open_flags
         ids = flags & WRITE_KILL_SUIDGID != 0 or self.permissions.callers.squash
-        if not may_have_privileges(self.files, ino, ids=ids):
+        is_behind = appends and ino in self._appending
+        if not is_behind and not may_have_privileges(self.files, ino, ids=ids):
             written = self.files.try_write(
                 fh, offset, data, self.receive_buffer, placed=placed, flags=how
             )
@@ -261,7 +267,29 @@ class Contents(Handlers):
                     return self._reply_when_visible(ino, fh, reply)
                 return reply
         held = self.receive_buffer.keep(size) or bytes(data)
-        return self._write(ino, fh, offset, held, placed=placed, ids=ids, origin=request, how=how)
+        write = self._write(ino, fh, offset, held, placed=placed, ids=ids, origin=request, how=how)
+        if not appends:
+            return write
+        earlier, self._appending[ino] = self._appending.get(ino), trio.Event()
+        return self._append_after(earlier, ino, write, self._appending[ino])
+
+    async def _append_after(
+        self,
+        earlier: trio.Event | None,
+        ino: int,
+        write: Coroutine[Any, Any, bytes],
+        ended: trio.Event,
+    ) -> bytes:
+        """Keep appends in order: the kernel sends all parts of an asynchronous one at once."""
+        try:
+            if earlier is not None:
+                await earlier.wait()
+            return await write
+        finally:
+            write.close()
+            ended.set()
+            if self._appending.get(ino) is ended:
+                del self._appending[ino]
 
     def _wrote(self, ino: int, fh: int, end: int, how: int, *, placed: bool) -> bool:
         """Record a write's effect on the page cache; return whether zero padding hides its data.
