@@ -280,7 +280,7 @@ class Contents(Handlers):
         write: Coroutine[Any, Any, bytes],
         ended: trio.Event,
     ) -> bytes:
-        """Keep appends in order: the kernel sends all parts of an asynchronous one at once."""
+        """Keep appends in order: the kernel may send all parts of a direct one at once."""
         try:
             if earlier is not None:
                 await earlier.wait()
