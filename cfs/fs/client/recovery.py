@@ -120,13 +120,14 @@ def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
     for file in now.files.values():
         if file.ino < SNAPSHOT_BIT:
             now.numbering.setdefault(shard_of(Ino(file.ino)), 1)
+    opened = {file.ino for file in now.files.values()}  # the shard may lack their last unlocks
     return msgspec.structs.replace(
         state,
         numbering=now.numbering,
         opened=now.opened,
         files=tuple(now.open_files()),
         directories=tuple(now.directories.items()),
-        locks=tuple(lock for lock in now.locks.values() if lock.ranges or lock.unsure),
+        locks=tuple(x for x in now.locks.values() if x.ranges or x.unsure or x.ino in opened),
         blankets=tuple(now.blankets),
         next_handle=now.next_handle,
         next_ticket=state.next_ticket + TICKETS_MAX,

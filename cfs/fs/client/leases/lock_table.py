@@ -219,16 +219,16 @@ class LockTable:
                 if waiting.op.kind != _NONE:
                     self._give_up(ino)
 
-        waiting: list[PendingOp] = []
+        ops: list[Lock] = []
         for (flock, owner), record in list(self.of(ino).items()):
             if record.reported == record.ranges:
                 continue
             unlock_all = Lock(ino=ino, owner=owner, kind=_NONE, flock=flock, held=True)
-            ops = restoring(unlock_all, record.ranges)
-            waiting += [lane.enqueue(op, on_reply=on_reply) for op in ops]
+            ops += restoring(unlock_all, record.ranges)
             record.reported = record.ranges
             self.tidy(ino, (flock, owner), record)
-        return waiting
+        ops.sort(key=lambda op: op.kind != _NONE)  # one owner may have what another has released
+        return [lane.enqueue(op, on_reply=on_reply) for op in ops]
 
     async def settle(self, ino: int, deadline: float) -> None:
         """Report a file's local locks to the shard and wait, before its lease is released.
