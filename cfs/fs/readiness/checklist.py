@@ -152,8 +152,8 @@ def _domains(facts: Facts) -> Verdict:
         if count_of_class <= (copies := each.profile.parity + 1):
             return Verdict(
                 Result.FAIL,
-                f"one failure blocks the writes of the class {each.name or 'default'}: they need "
-                f"{copies} failure domains, and it has {count_of_class}",
+                f"one failure blocks the writes of the class {classes.shown(each.name)}: they "
+                f"need {copies} failure domains, and it has {count_of_class}",
                 "add storage nodes on another machine, or use a profile with less parity",
             )
     machines: dict[str, set[int]] = defaultdict(set)
