@@ -120,14 +120,15 @@ def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
     for file in now.files.values():
         if file.ino < SNAPSHOT_BIT:
             now.numbering.setdefault(shard_of(Ino(file.ino)), 1)
-    opened = {file.ino for file in now.files.values()}  # the shard may lack their last unlocks
+    # The shard may lack the last unlocks of these files.
+    recent = {file.ino for file in now.files.values()} | now.blankets
     return msgspec.structs.replace(
         state,
         numbering=now.numbering,
         opened=now.opened,
         files=tuple(now.open_files()),
         directories=tuple(now.directories.items()),
-        locks=tuple(x for x in now.locks.values() if x.ranges or x.unsure or x.ino in opened),
+        locks=tuple(x for x in now.locks.values() if x.ranges or x.unsure or x.ino in recent),
         blankets=tuple(now.blankets),
         next_handle=now.next_handle,
         next_ticket=state.next_ticket + TICKETS_MAX,

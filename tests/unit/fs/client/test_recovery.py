@@ -12,11 +12,15 @@ import msgspec
 import pytest
 import trio
 
+from cfs.core import levels
+from cfs.core.api.meta import LockKind
 from cfs.core.errors import FsError
 from cfs.core.levels import Newer
+from cfs.core.meta import file_locks
 from cfs.fs.client import recovery, recovery_log
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
+from cfs.fs.client.leases.lock_table import USES_MIN
 from cfs.fs.client.recovery_log import Event, RecoveryLog
 from tests.unit.fs.client.world import World, run
 
@@ -136,3 +140,51 @@ def test_checkpoints_bound_the_memory(memory: int) -> None:
         if log.checkpoint_is_due:
             log.checkpoint(b"state")
     assert os.fstat(memory).st_blocks * 512 <= 4 * recovery_log.EVENT_BYTES_MIN
+
+
+@pytest.mark.parametrize(
+    ("last_call", "owners"), [("close", []), ("unlock", []), ("lock by another owner", [1])]
+)
+def test_a_successor_releases_a_lock_that_only_the_shard_still_records(
+    memory: int, last_call: str, owners: list[int]
+) -> None:
+    def holders(world: World, ino: int) -> list[int]:
+        held = file_locks.holders(world.shared.state, ino, flock=False)
+        return [lock.owner for lock in held if lock.start == 0]
+
+    async def until_killed(world: World) -> tuple[int, ClientState]:
+        old = await world.client("a")
+        old.client.recovery_log.start(memory, msgspec.msgpack.encode(old.state()))
+        fh, attr = await old.create_file(1, b"f", 0o644, os.O_RDWR)
+        await old.fsync(fh)
+
+        async def lock(owner: int, kind: LockKind, start: int = 0) -> None:
+            await old.setlk(attr.ino, owner, start, start + 9, kind, 7, wait=False, fh=fh)
+
+        if owners:
+            await lock(1, LockKind.READ, start=20)  # this owner's locks are reported first
+        for _ in range(USES_MIN + 1):
+            await lock(2, LockKind.WRITE)
+        assert old.client.locks.is_local(attr.ino)
+        assert 2 in holders(world, attr.ino)
+        await lock(2, LockKind.NONE)
+        if last_call == "close":
+            await old.release(fh)
+        elif last_call == "lock by another owner":
+            await lock(1, LockKind.WRITE)
+        return attr.ino, replayed(memory)
+
+    async def scenario(world: World) -> None:
+        world.map = msgspec.structs.replace(world.map, level=levels.STALLS)
+        lasting = world.nursery
+        async with trio.open_nursery() as world.nursery:
+            ino, state = await until_killed(world)
+            world.nursery.cancel_scope.cancel()
+        world.nursery = lasting
+        new = await world.client("a", session=state.session)
+        new.take_over(state)
+        await new.recover()
+        assert holders(world, ino) == owners
+        assert new.client.locks.locked() == [ino for _ in owners]
+
+    run(scenario)
