@@ -84,6 +84,11 @@ class Volume(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         """The path of the volume's root, for members that reach all volumes."""
         return path_of(self.name)
 
+    @property
+    def quota_name(self) -> str:
+        """The name of the volume's quota in lists and messages."""
+        return f"volume {self.name}"
+
 
 class Volumes(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """All volumes except the default one, as of `ClusterMap.volume_epoch`."""

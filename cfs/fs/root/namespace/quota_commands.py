@@ -256,7 +256,7 @@ class QuotaCommands:
         trees = {d.id: records[d].name for d in used if d in records and d.kind == TREE}
         paths = await self._paths.paths_of(trees)
         names = {
-            Domain(VOLUME, volume.number): f"volume {volume.name}"
+            Domain(VOLUME, volume.number): volume.quota_name
             for volume in volumes.read_all(self._replica.state)
         }
         return admin.Quotas(

@@ -119,7 +119,7 @@ class VolumeCommands:
         quota = admin.QuotaSet(
             kind=VOLUME,
             id=volume.number,
-            name=f"volume {volume.name}",
+            name=volume.quota_name,
             bytes=request.bytes,
             inodes=request.inodes,
         )
