@@ -184,11 +184,12 @@ class Writeback:
                         file, deadline, synced=synced, hold_tail=hold_tail, follow=follow
                     )
                     if file.inode.modes & Lease.WRITE:
-                        return
+                        break
             except NoSpace:
                 if not synced or trio.current_time() + RETRY_S > deadline:
                     raise
                 await trio.sleep(RETRY_S)  # accepted data must be stored: wait for GC
+        self._ownership.settle(file)
 
     async def _acquire(self, file: File, deadline: float) -> None:
         """Reacquire a file's WRITE lease to flush it; drop its dirty data if the file is gone."""
@@ -568,6 +569,7 @@ class Writeback:
             return
         if not file.unclean:
             self._ownership.mark_clean(file)
+            self._ownership.settle(file)
             return
         large = file.dirty.size >= self._limits.flush_at
         old = now - file.dirty_since >= self._limits.flush_age_s
@@ -589,8 +591,8 @@ class Writeback:
                 )
             except CfsError as error:
                 LOG.debug("flush_put_off", ino=file.ino, error=str(error))
+                self._ownership.settle(file)  # its data may have been discarded
             self._flushing.discard(file)
-            self._ownership.settle(file)
         self._flushers -= 1
 
 

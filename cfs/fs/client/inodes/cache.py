@@ -398,8 +398,7 @@ class Cache:
         del self._inodes[inode.ino]
         if modes & Lease.WRITE:
             self._leases.release(inode.ino)
-        if modes & Lease.READ:
-            self._session.release_later(inode.ino)
+        self._session.release_later(inode.ino)  # the shard still records READ after `forget`
 
 
 def _defer(inode: Inode, attr: Attr) -> None:

@@ -709,7 +709,7 @@ def test_reading_own_writes_needs_no_layout_request():
         top = (await files.mkdir(ROOT_INO, b"d", 0o755)).ino
         created = {}
         for number in range(20):
-            data = bytes([number]) * (50 * number if number % 2 else 17_000)
+            data = bytes([number]) * (50 * number if number % 2 else 70_000)
             handle, attr = await files.create_file(top, b"f%d" % number, 0o644, os.O_RDWR)
             await files.write(handle, 0, data)
             await files.release(handle)
