@@ -41,6 +41,8 @@ RANGES_IN_FLIGHT = 16
 """Maximum concurrent range reads, which limits ciphertext in flight to 16 MiB."""
 WARMUP_RANGES = 8
 """Concurrent range reads of all warmups together, in addition to those of readers."""
+ENTRY_BYTES = 200
+"""The memory of a cached chunk beside its plaintext, which dominates for tiny files."""
 _OFFLOAD_BYTES = 256 << 10
 """Decrypting up to this much (one maximal chunk, 0.15 ms) is cheaper than using a thread."""
 _OFFLOAD_BYTES_FEW_CORES = 4 << 20
@@ -190,13 +192,13 @@ class Fetcher:
 
     def keep(self, key: bytes, plain: bytes) -> None:
         """Add a chunk's plaintext to the cache, under its `chunk_key`."""
-        if key in self._cache or len(plain) > self._cache_bytes_max:
+        if key in self._cache or len(plain) + ENTRY_BYTES > self._cache_bytes_max:
             return
         self._cache[key] = plain
-        self.cache_bytes += len(plain)
+        self.cache_bytes += len(plain) + ENTRY_BYTES
         while self.cache_bytes > self._cache_bytes_max:
             _, oldest = self._cache.popitem(last=False)
-            self.cache_bytes -= len(oldest)
+            self.cache_bytes -= len(oldest) + ENTRY_BYTES
 
     def _wanted_frames(self, used: Sequence[Extent], offset: int, length: int) -> range | None:
         """Return the frames that a small read needs, or None if it should use whole chunks.

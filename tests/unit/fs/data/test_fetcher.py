@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import tracemalloc
 
 import msgspec
 import pytest
@@ -13,6 +14,7 @@ from storage_twin import Cluster, noise, run
 from cfs.core.api.cluster import Profile
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.errors import Corrupt, NotFound, Unavailable
+from cfs.fs.data.fetcher import ENTRY_BYTES
 from cfs.fs.data.uploader import Run
 
 DATA = noise(1_500_000)
@@ -259,6 +261,19 @@ def test_cache_stays_within_its_size_limit() -> None:
         await fetcher.prefetch(extents)
         assert 0 < fetcher.cache_bytes <= 400_000
         assert await fetcher.read(extents, 0, len(DATA)) == DATA
-        assert fetcher.cache_bytes == sum(map(len, fetcher._cache.values())) <= 400_000
+        cached = [len(plain) + ENTRY_BYTES for plain in fetcher._cache.values()]
+        assert fetcher.cache_bytes == sum(cached) <= 400_000
 
     run(main)
+
+
+def test_tiny_chunks_take_no_more_memory_than_the_limit() -> None:
+    fetcher = Cluster(3, Profile(2, 1)).fetcher(cache_bytes=400_000)
+    tracemalloc.start()
+    try:
+        for number in range(20_000):
+            fetcher.keep(number.to_bytes(32), number.to_bytes(10))
+        used, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert used < 1.5 * 400_000
