@@ -64,11 +64,11 @@ def add_storage(cluster, name):
 
 
 def wait_for_jobs(cluster, kind):
-    until(
-        lambda: jobs(cluster, kind) and all(job["state"] == "done" for job in jobs(cluster)),
-        seconds=WAIT_S,
-        what=lambda: jobs(cluster),
-    )
+    def are_done():
+        """The hold of a restore lasts until `cfs admin release`."""
+        return all(job["state"] == "done" or job["kind"] == "restore-hold" for job in jobs(cluster))
+
+    until(lambda: jobs(cluster, kind) and are_done(), seconds=WAIT_S, what=lambda: jobs(cluster))
 
 
 def listed(cluster, key):
