@@ -12,6 +12,7 @@ import pytest
 
 from cfs.core.ids import shard_of
 from cfs.core.meta.spreading import HUB_SUBDIRECTORIES
+from cfs.core.root import restore_hold
 from cfs.fs.gateway.s3.objects.order import INDEXED_NAMES
 from cfs.fs.node import processes
 from tests.buckets.faulty import faulty_bucket
@@ -66,7 +67,8 @@ def add_storage(cluster, name):
 def wait_for_jobs(cluster, kind):
     def are_done():
         """The hold of a restore lasts until `cfs admin release`."""
-        return all(job["state"] == "done" or job["kind"] == "restore-hold" for job in jobs(cluster))
+        others = [job for job in jobs(cluster) if job["kind"] != restore_hold.KIND]
+        return all(job["state"] == "done" for job in others)
 
     until(lambda: jobs(cluster, kind) and are_done(), seconds=WAIT_S, what=lambda: jobs(cluster))
 
