@@ -24,7 +24,8 @@ A file that lacks pages in use is refused. An environment that its last user did
 examined as well (`examine`): damage in a page of LMDB's own can end a process. A large one is in
 use before that has ended; when it finds damage, every call raises Corrupt from then on.
 
-All calls may come from any thread; writes exclude one another.
+All calls may come from any thread; writes exclude one another. A scan or view reads under a lock of
+its own, so that one that waits for the disk does not hold up other readers.
 """
 
 from __future__ import annotations
@@ -57,10 +58,7 @@ _READERS_MAX = 1024
 _BATCH_PAIRS_FIRST = 8
 """The size of a scan's first batch; small, because many scans want only a few key-value pairs."""
 _BATCH_PAIRS = 256
-"""The key-value pairs that a scan reads per batch, which bounds how long it delays a resize.
-
-A batch is read under the lock, before the scan yields.
-"""
+"""The key-value pairs that a scan reads per batch, which bounds how long it delays a resize."""
 _BATCH_BYTES = 1 << 18
 _WRITE_BYTES_MAX = 1 << 20
 """The free space above which a failed LMDB write is not attributed to a full disk."""
@@ -161,7 +159,7 @@ class LmdbStore:
 
         The scan is a consistent snapshot unless the LMDB map grows.
         """
-        return self._scan(start, end, reverse=reverse, expire=False)
+        return self._scan(start, end, reverse=reverse)
 
     def view(self) -> View:
         """Open a point-in-time view. Close it soon, because it prevents page reuse."""
@@ -274,7 +272,18 @@ class LmdbStore:
             self._reader.abort()
             self._reader = None
         self._stale = True
-        for cursor in self._open:
+        while self._open:
+            self._open.pop().abort()
+
+    def _begin(self) -> _Cursor:
+        with self._lock:
+            cursor = _Cursor(self._env.begin())
+            self._open.add(cursor)
+        return cursor
+
+    def _end(self, cursor: _Cursor) -> None:
+        with self._lock:
+            self._open.discard(cursor)
             cursor.abort()
 
     def _refresh(self) -> None:
@@ -285,22 +294,23 @@ class LmdbStore:
         self._reader = self._env.begin()
 
     def _scan(
-        self, start: bytes, end: bytes, *, reverse: bool, expire: bool, txn: _Cursor | None = None
+        self, start: bytes, end: bytes, *, reverse: bool, view: _Cursor | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        cursor = txn or _Cursor(self._env)
-        with self._lock:
-            self._open.add(cursor)
+        cursor = view or self._begin()
         count = _BATCH_PAIRS_FIRST
         try:
             while True:
                 if self._damage:
                     raise self._damaged(self._damage)
-                with self._lock:
-                    if cursor.txn is None:
-                        if expire:
-                            raise Unavailable(f"{self._file} grew under a view: open another")
-                        cursor.begin()
-                    pairs, more = _batch(cursor.txn, start, end, count, reverse=reverse)
+                with cursor.lock:
+                    txn = cursor.txn
+                    batch = None if txn is None else _batch(txn, start, end, count, reverse=reverse)
+                if batch is None:
+                    if view:
+                        raise Unavailable(f"{self._file} grew under a view: open another")
+                    cursor = self._begin()
+                    continue
+                pairs, more = batch
                 count = min(4 * count, _BATCH_PAIRS)
                 for key, stored in pairs:
                     yield key, _check(self._file, key, stored)
@@ -314,10 +324,8 @@ class LmdbStore:
             self._suspect = True
             raise
         finally:
-            if txn is None:
-                with self._lock:
-                    self._open.discard(cursor)
-                    cursor.abort()
+            if not view:
+                self._end(cursor)
 
 
 class View:
@@ -328,15 +336,12 @@ class View:
 
     def __init__(self, store: LmdbStore) -> None:
         self._store = store
-        self._cursor = _Cursor(store._env)  # noqa: SLF001 - the other half of this module
-        with store._lock:  # noqa: SLF001
-            self._cursor.begin()
-            store._open.add(self._cursor)  # noqa: SLF001
+        self._cursor = store._begin()  # noqa: SLF001 - the other half of this module
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value stored under `key`, or None."""
         store = self._store
-        with store._lock:  # noqa: SLF001
+        with self._cursor.lock:
             if self._cursor.txn is None:
                 raise Unavailable(f"{store._file} grew under a view: open another")  # noqa: SLF001
             stored: bytes | None = self._cursor.txn.get(key)
@@ -346,36 +351,30 @@ class View:
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the key-value pairs with `start <= key < end`, in forward or reverse order."""
-        return self._store._scan(  # noqa: SLF001
-            start, end, reverse=reverse, expire=True, txn=self._cursor
-        )
+        return self._store._scan(start, end, reverse=reverse, view=self._cursor)  # noqa: SLF001
 
     def close(self) -> None:
         """Close this point-in-time view of the store, releasing its LMDB read transaction."""
-        with self._store._lock:  # noqa: SLF001
-            self._store._open.discard(self._cursor)  # noqa: SLF001
-            self._cursor.abort()
+        self._store._end(self._cursor)  # noqa: SLF001
 
 
 class _Cursor:
     """An LMDB read transaction that the store tracks so that it can abort it.
 
-    `txn` is None once aborted.
+    `txn` is None once aborted. Hold `lock` to use it, and never take the store's lock meanwhile.
     """
 
-    __slots__ = ("_env", "txn")
+    __slots__ = ("lock", "txn")
 
-    def __init__(self, env: Any) -> None:
-        self._env = env
-        self.txn: Any = None
-
-    def begin(self) -> None:
-        self.txn = self._env.begin()
+    def __init__(self, txn: Any) -> None:
+        self.lock = threading.Lock()
+        self.txn = txn
 
     def abort(self) -> None:
-        if self.txn is not None:
-            self.txn.abort()
-            self.txn = None
+        with self.lock:
+            if self.txn is not None:
+                self.txn.abort()
+                self.txn = None
 
 
 def largest_map_bytes() -> int:

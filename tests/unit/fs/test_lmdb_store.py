@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import threading
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import lmdb
 import pytest
 
 from cfs.core.errors import Corrupt, NoSpace, Unavailable
+from cfs.fs.kv import lmdb_store
 from cfs.fs.kv.lmdb_store import LmdbStore
 
 
@@ -72,6 +75,31 @@ def test_view_stays_at_its_instant(tmp_path: Path) -> None:
     assert view.get(b"0000") == b"old"
     view.close()
     assert store.get(b"0000") == b"new"
+    store.close()
+
+
+def test_a_view_that_waits_for_the_disk_holds_up_only_a_resize(tmp_path, monkeypatch) -> None:
+    store = LmdbStore(tmp_path, sync=False, map_bytes=1 << 16)
+    store.write([(b"a", b"1"), (b"b", b"2")], sync=False)
+    reading, answered, batch = threading.Event(), threading.Event(), lmdb_store._batch
+
+    def slow_batch(txn, start, *arguments, **options):
+        if start == b"b":
+            reading.set()
+            assert answered.wait(10)
+        return batch(txn, start, *arguments, **options)
+
+    monkeypatch.setattr(lmdb_store, "_batch", slow_batch)
+    with ThreadPoolExecutor() as threads:
+        slow = threads.submit(list, store.view().scan(b"b", b"c"))
+        assert reading.wait(10)
+        assert store.get(b"a") == b"1"
+        assert list(store.scan(b"a", b"b")) == [(b"a", b"1")]
+        resize = threads.submit(store.write, [(b"big", bytes(1 << 21))], sync=False)
+        assert wait([resize], timeout=0.1).not_done
+        answered.set()
+        assert slow.result() == [(b"b", b"2")]
+        resize.result()
     store.close()
 
 

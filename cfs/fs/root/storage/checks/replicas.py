@@ -25,7 +25,8 @@ from cfs.net.tasks import open_tasks
 _LOG = structlog.get_logger()
 
 CALL_TIMEOUT_S = 300.0
-"""Timeout for getting a digest of a metadata replica, which may read its entire state."""
+RECOUNT_TIMEOUT_S = 4 * 3600.0
+"""The timeout for a replica to read its entire state. A lost connection ends the call sooner."""
 POLL_S = 0.2
 POLLS_MAX = 25
 REBUILT_S = 120.0
@@ -81,10 +82,11 @@ class Replicas:
     ) -> dict[int, DigestReply]:
         replies: dict[int, DigestReply] = {}
         request = DigestOf(group=group.group, recount=recount, log=log, repair_log=repair_log)
+        timeout_s = RECOUNT_TIMEOUT_S if recount else CALL_TIMEOUT_S
 
         async def fetch(node: int) -> None:
             try:
-                replies[node] = await self._call_digest(node, request, CALL_TIMEOUT_S)
+                replies[node] = await self._call_digest(node, request, timeout_s)
             except CfsError as error:
                 _LOG.info("digest_unknown", group=group.group, node=node, error=str(error))
 
