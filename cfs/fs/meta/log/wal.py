@@ -13,10 +13,10 @@ Decides when records are durable and when segments may be removed. `wal_format` 
   Only complete batches count. A torn tail is truncated and reported in `torn`. Every replica is
   then durably marked `doubtful` until the host clears it, because a truncated record may have been
   acknowledged. Damage followed by valid later batches raises Corrupt and changes nothing.
-* Once a segment reaches `segment_bytes`, the next batch opens a new one. That batch starts with
-  every group's state, mark and journals, so older segments matter only for entries. Above
-  `SEGMENTS_MAX` the oldest is removed: idle groups' live entries in it are copied into the same
-  batch, and the file is deleted once that batch is durable.
+* Once a segment reaches `segment_bytes` or `SEGMENT_RECORDS`, the next batch opens a new one. That
+  batch starts with every group's state, mark and journals, so older segments matter only for
+  entries. Above `SEGMENTS_MAX` the oldest is removed: idle groups' live entries in it are copied
+  into the same batch, and the file is deleted once that batch is durable.
 * The last segment has a reserve of allocated blocks. While the disk is low on space no new segment
   is opened, because it might not get a reserve; `reserve_spent` signals that the host should
   `renew`.
@@ -52,6 +52,12 @@ __all__ = ["LogFailed", "LogFull", "Replayed", "Wal"]
 TORN_MARKER = "torn"
 """An empty file that remembers a truncated tail until the log itself records the doubt."""
 SEGMENT_BYTES = 64 << 20
+SEGMENT_RECORDS = 40_000
+"""Limits the time to read a segment, which depends on its records more than on its bytes.
+
+A start and a deep scrub read all segments, and writes wait while the oldest is read for its
+removal. A lightly loaded node would fill `SEGMENT_BYTES` with 600,000 records.
+"""
 SEGMENTS_MAX = 3
 """The number of write-ahead log segments to keep, which limits disk use and replay time."""
 COPY_BYTES_MAX = 16 << 20
@@ -123,6 +129,8 @@ class Wal:
         """
         self._opened_with = 0
         """The size of the last write-ahead log segment after its first batch."""
+        self._records = 0
+        """The number of records in the last segment after its first batch, which has no limit."""
         self._low = False
         self._batch = 1
         self._failed = False
@@ -148,8 +156,8 @@ class Wal:
 
         Does not block. Encoding here keeps the committing thread's use of the GIL short.
         """
-        is_due = self._offset >= self._segment_bytes and not self._low
-        if self._file is None or self._offset == 0 or is_due:
+        is_full = self._offset >= self._segment_bytes or self._records >= SEGMENT_RECORDS
+        if self._file is None or self._offset == 0 or (is_full and not self._low):
             return Prepared(records, None)
         return Prepared(records, self._encode(records, self._offset))
 
@@ -283,6 +291,7 @@ class Wal:
         self._offset += size
         self._sizes[self._sequence] = self._offset
         self._batch += 1
+        self._records += len(records)
         for record in records:
             self._track(record, self._sequence)
         self._refill()
@@ -299,7 +308,7 @@ class Wal:
         records = [*checkpoint, *records]
         parts = self._encode(records, SEGMENT_HEADER_BYTES)
         self._put([segment_header(self._sequence), *parts], records)
-        self._opened_with = self._offset
+        self._opened_with, self._records = self._offset, 0
         if obsolete:
             for sequence in obsolete:
                 self._directory.remove(_name(sequence))
@@ -394,6 +403,7 @@ class Wal:
         for sequence in sequences:
             with self._reading(sequence, stored=sequence == sequences[-1]) as segment:
                 for batch in segment.batches():
+                    self._records = self._records + len(batch) if segment.batch_count else 0
                     for record in batch:
                         replay_record(replays, record)
                         self._track(record, sequence)

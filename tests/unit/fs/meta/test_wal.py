@@ -252,6 +252,31 @@ def test_segments_are_reclaimed_and_idle_groups_pin_nothing() -> None:
     assert indexes(final.replayed[7]) == [(1, 5), (2, 5), (3, 6), (4, 6)]
 
 
+@pytest.mark.parametrize("restart_every", [7, 1000])
+def test_small_records_do_not_accumulate(monkeypatch: pytest.MonkeyPatch, restart_every) -> None:
+    monkeypatch.setattr("cfs.fs.meta.log.wal.SEGMENT_RECORDS", 40)
+    directory = MemoryDirectory()
+    wal = Wal(directory)
+    wal.write([mark(1, 0, 0), mark(7, 0, 0), entries(7, 1, 3, 5)])
+    for index in range(1, 300):
+        wal.write([entries(1, index, index), mark(1, max(0, index - 3))])
+        if index % restart_every == 0:
+            wal = Wal(directory)
+    records = sum(raw(directory, name).count(wal_format._MAGIC_BYTES) for name in directory.names())
+    assert 2 * 40 <= records <= SEGMENTS_MAX * 50
+    assert indexes(Wal(directory).replayed[7]) == [(1, 5), (2, 5), (3, 5)]
+
+
+def test_a_long_first_batch_does_not_fill_its_segment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cfs.fs.meta.log.wal.SEGMENT_RECORDS", 40)
+    directory = MemoryDirectory()
+    wal = Wal(directory)
+    wal.write([mark(group, 0, 0) for group in range(50)])
+    wal.write([entries(1, 1, 1)])
+    Wal(directory).write([entries(1, 2, 2)])
+    assert directory.names() == [FIRST]
+
+
 def test_no_segment_is_in_memory_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     longest = 0
     read = MemoryFile.pread
