@@ -137,7 +137,8 @@ class Handover:
                 )
                 for ino in client.locks.locked()
                 for (flock, owner), locks in client.locks.of(ino).items()
-            ),
+            )
+            + tuple(LockState(ino, *key, (), (), False) for ino, key in client.locks.releasing()),
             blankets=tuple(client.locks.blanketed()),
             opened=client.session.openings(),
             next_handle=self._handles.next,

@@ -96,6 +96,8 @@ class LockTable:
         self._blankets: dict[int, _Blanket] = {}
         self._handing_back: dict[int, PendingOp] = {}
         """The last operation of each file's unanswered report, for which a recall must wait."""
+        self._reporting: set[PendingOp] = set()
+        """The unanswered operations of all reports."""
 
     def start(self, nursery: trio.Nursery) -> None:
         """Set the nursery for the timers of blanket locks."""
@@ -121,6 +123,11 @@ class LockTable:
     def blanketed(self) -> set[int]:
         """Return the files on which the shards may have a blanket lock of this client."""
         return {*self._blankets, *self._handing_back}
+
+    def releasing(self) -> set[tuple[int, Owner]]:
+        """Return the files and owners that have no locks left, which the shard may not know yet."""
+        owners = {(r.op.ino, (r.op.flock, r.op.owner)) for r in self._reporting}
+        return {(ino, key) for ino, key in owners if key not in self.of(ino)}
 
     def inherit_blanket(self, ino: int) -> None:
         """Take note of a blanket lock that a killed process may have left, for `settle` to end."""
@@ -214,6 +221,7 @@ class LockTable:
         expiries = self.expiries[shard]
 
         def on_reply(waiting: PendingOp) -> None:
+            self._reporting.discard(waiting)
             if waiting.failure is not None and expiries == self.expiries[shard]:
                 LOG.warning("locks_not_taken_over", ino=ino, error=str(waiting.failure))
                 if waiting.op.kind != _NONE:
@@ -228,7 +236,9 @@ class LockTable:
             record.reported = record.ranges
             self.tidy(ino, (flock, owner), record)
         ops.sort(key=lambda op: op.kind != _NONE)  # one owner may have what another has released
-        return [lane.enqueue(op, on_reply=on_reply) for op in ops]
+        queued = [lane.enqueue(op, on_reply=on_reply) for op in ops]
+        self._reporting.update(queued)
+        return queued
 
     async def settle(self, ino: int, deadline: float) -> None:
         """Report a file's local locks to the shard and wait, before its lease is released.

@@ -7,6 +7,7 @@ import errno
 import os
 import random
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -22,6 +23,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
 from cfs.fs.client.leases.lock_table import USES_MIN
 from cfs.fs.client.recovery_log import Event, RecoveryLog
+from cfs.fs.client.shards.lane import PendingOp
 from tests.unit.fs.client.world import World, run
 
 
@@ -143,7 +145,8 @@ def test_checkpoints_bound_the_memory(memory: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("last_call", "owners"), [("close", []), ("unlock", []), ("lock by another owner", [1])]
+    ("last_call", "owners"),
+    [("close", []), ("unlock", []), ("lock by another owner", [1]), ("checkpoint", [])],
 )
 def test_a_successor_releases_a_lock_that_only_the_shard_still_records(
     memory: int, last_call: str, owners: list[int]
@@ -172,6 +175,9 @@ def test_a_successor_releases_a_lock_that_only_the_shard_still_records(
             await old.release(fh)
         elif last_call == "lock by another owner":
             await lock(1, LockKind.WRITE)
+        elif last_call == "checkpoint":  # the unlock is reported, but never arrives
+            old.client.locks.report(attr.ino, Mock(enqueue=PendingOp))
+            old.client.recovery_log.checkpoint(msgspec.msgpack.encode(old.state()))
         return attr.ino, replayed(memory)
 
     async def scenario(world: World) -> None:
