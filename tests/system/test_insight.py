@@ -96,7 +96,12 @@ def test_status_and_explain_agree_on_fault_tolerance(cluster):
 
         seen = {}
         until(reported, seconds=10 * LENIENT, what=lambda: (health, seen["status"]["problems"]))
-        assert explain(cluster, path)["survives"] == storage
+        # This asks the nodes, and the root may reconnect to one later than it hears from it.
+        until(
+            lambda: explain(cluster, path)["survives"] == storage,
+            seconds=10,
+            what=lambda: explain(cluster, path),
+        )
 
     expect_status("ok", 1, 1)
     offline = ("storage3", "meta3")
