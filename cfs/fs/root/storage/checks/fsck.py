@@ -180,6 +180,8 @@ class FsckJob:
                 _count(page.rows, suspects, tallies, scan)
                 scan.faults += await self._check_entries(page.rows, suspects)
                 del scan.faults[SUSPECTS_MAX:]
+                if context is not None:
+                    context.message = f"names ({scan.names} read)"
         if context is not None:
             context.message = "inodes"
         ancestry = Ancestry(self._parents)
