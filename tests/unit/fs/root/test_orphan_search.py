@@ -147,6 +147,27 @@ def test_the_rate_grows_with_the_nodes(nodes):
     assert {6: 25_000, 60: 60_000}[nodes] < rate <= limit
 
 
+def test_routine_searches_pause_in_proportion_to_the_references(monkeypatch):
+    monkeypatch.setattr(orphan_search, "ROUTINE_REFERENCES_PER_S", 1)
+    cluster = Cluster(1)
+    for sequence in range(10):
+        cluster.write(make_segment_id(1, sequence), files=10)
+    cluster.write(make_segment_id(2, 0), files=0)
+
+    async def scenario():
+        searches = []
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster.search.run)
+            for at in range(0, 200, 15):
+                cluster.search.request(urgent=at == 150)
+                await trio.sleep(15)
+                searches += [at for _ in cluster.search.take(1)]
+            nursery.cancel_scope.cancel()
+        return searches
+
+    assert run(scenario) == [0, 105, 150]
+
+
 def test_a_widely_shared_segment_costs_a_shard_few_reads():
     kv = MemoryStore()
     for ino in range(1000):

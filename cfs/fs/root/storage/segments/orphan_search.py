@@ -40,6 +40,8 @@ NODE_FRAGMENTS_PER_S = 5000
 """The rate at which each storage node compares its fragments."""
 REFERENCES_PER_S = 50_000
 """The rate at which all shards together list references; they may share one core with clients."""
+ROUTINE_REFERENCES_PER_S = 5000
+"""The same rate, averaged over routine searches and their pauses. An idle cluster pays it too."""
 CALLS_PER_S = 200
 """The rate of requests to all storage nodes, which bounds the root leader's load."""
 WINDOW_BLOCKS = 1024
@@ -65,7 +67,7 @@ class OrphanSearch:
         self._requested = trio.Event()
         self._rest_until = 0.0
         self._found: dict[bytes, None] = {}
-        self._scanned = 0
+        self._scanned = self._references = 0
         self._skipped: set[int] = set()
 
     def request(self, *, urgent: bool) -> None:
@@ -98,7 +100,8 @@ class OrphanSearch:
                     self._requested = trio.Event()
                     began = trio.current_time()
                     await self.search()
-                    self._rest_until = 2 * trio.current_time() - began
+                    period_s = self._references / ROUTINE_REFERENCES_PER_S
+                    self._rest_until = began + max(period_s, 2 * (trio.current_time() - began))
         finally:
             self._found.clear()
 
@@ -116,6 +119,7 @@ class OrphanSearch:
                 serving = [node.node_id for node in storage if node.state == NodeState.IN]
                 await run_all(partial(self._search_node, window, calls), serving)
                 if not window.end:
+                    self._references = windows.keys_read
                     return
         finally:
             worker.state = "idle"
@@ -178,6 +182,7 @@ class _Windows:
         self._cursors = dict.fromkeys(range(shard_count), b"")
         self._blocks: SortedDict[bytes, int] = SortedDict()
         self._start = b""
+        self.keys_read = 0
 
     async def next(self) -> FindOrphans:
         """Return the next window; the last has no end. May be repeated after a shard's error."""
@@ -204,6 +209,7 @@ class _Windows:
             self._cursors[shard] = page.resume
         else:
             del self._cursors[shard]
+        self.keys_read += page.keys_read
         await self._pace.spend(page.keys_read)
 
 
