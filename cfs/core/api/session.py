@@ -46,7 +46,10 @@ class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     """The highest sequence number of the session's operations that took effect in this shard."""
     lost: tuple[int, ...] = ()
     opened: int = 0
-    """The timestamp of the session's last opening in the shard; it changes after an expiry."""
+    """The timestamp of the session's last opening in the shard; it changes after an expiry.
+
+    An old node sends 0.
+    """
     trash: bool = False
     """Whether the metadata shard keeps deleted files in the trash.
 

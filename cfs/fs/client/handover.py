@@ -18,7 +18,7 @@ import itertools
 import msgspec
 import trio
 
-from cfs.core.errors import CfsError, DeadlineExceeded, FsError
+from cfs.core.errors import CfsError, DeadlineExceeded, FsError, suppress_errno
 from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
@@ -105,7 +105,8 @@ class Handover:
             await client.access_times.send(min(deadline, trio.current_time() + CLOSE_TIMEOUT_S))
             for file in list(client.ownership.files):
                 if file.opens and not file.pinned:
-                    await client.pin(file.ino, deadline)
+                    with suppress_errno(errno.ENOENT):  # it was unlinked, and the session expired
+                        await client.pin(file.ino, deadline)
             while not client.session.hold():
                 if trio.current_time() > deadline:
                     raise DeadlineExceeded(

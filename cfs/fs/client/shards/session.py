@@ -390,7 +390,7 @@ class Session:
                 reply = await self._router.call(
                     group_of(ShardId(state.shard)), META_SESSION, request, deadline=deadline
                 )
-            if not renewed and state.opened not in {0, reply.opened}:
+            if not renewed and reply.opened and state.opened not in {0, reply.opened}:
                 # With no lease to reassert, the leader has reopened it; but its locks are gone.
                 raise SessionExpired(f"session {self.id} had expired on shard {state.shard}")
             state.opened = reply.opened

@@ -6,12 +6,15 @@ import errno
 import os
 
 import pytest
+import trio
+from msgspec.structs import replace
 
+from cfs.core.api.meta import OpenSessionReply
 from cfs.core.errors import FsError
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
 from cfs.fs.client.limits import Limits
-from tests.unit.fs.client.world import Peer, Pool, SlowKernel, View, World, run
+from tests.unit.fs.client.world import Peer, Pool, SlowKernel, View, World, reclaim_at_once, run
 
 
 async def take(world: World, handed: ClientState) -> Files:
@@ -92,3 +95,43 @@ def test_suspended_session_sends_no_mutations() -> None:
 
 async def listed(files: Files) -> list:
     return await files.readdir(await files.opendir(1), 0)
+
+
+def test_an_open_file_that_was_lost_with_the_session_does_not_prevent_a_handover(monkeypatch):
+    reclaim_at_once(monkeypatch)
+
+    async def scenario(world: World) -> None:
+        old, other = await world.client("a"), await world.client("b")
+        fh, _ = await old.create_file(1, b"f", 0o644, os.O_RDWR)
+        await old.sync()
+        await world.services[1].shard_leader(0).revocations.expire(old.client.session.id)
+        await other.unlink(1, b"f")
+        await other.sync()
+        await trio.sleep(30)
+        new = await take(world, await old.hand_over(old.client.deadline()))
+        with pytest.raises(FsError):
+            await new.read(fh, 0, 1)
+        await new.release(fh)
+        await new.write_file("/g", b"x", sync=True)
+
+    run(scenario, seeds=1)
+
+
+def test_locks_survive_when_a_node_of_release_0_1_becomes_the_leader() -> None:
+    async def scenario(world: World) -> None:
+        files, serve = await world.client("a", delegate=False), world.serve
+        fh, attr = await files.create_file(1, b"f", 0o644, os.O_RDWR)
+        await files.setlk(attr.ino, 7, 0, 9, 1, 42, wait=False, fh=fh)
+
+        async def serve_without_timestamp(*arguments):
+            reply = await serve(*arguments)
+            return replace(reply, opened=0) if isinstance(reply, OpenSessionReply) else reply
+
+        world.serve = serve_without_timestamp
+        world.lead(2)
+        await trio.sleep(10)
+        await files.write(fh, 0, b"x")
+        await files.fsync(fh)
+        assert not files.client.locks.expiries
+
+    run(scenario, seeds=1)
