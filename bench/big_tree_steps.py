@@ -20,8 +20,8 @@ TITLES = {
     "index": "first `admin top-users`, which builds the index",
     "ranking": "`admin top-dirs`",
     "search": "`admin find --name`, 1 % of the files",
-    "restart": "start with a cold page cache",
-    "recovery": "the same after a crash, with the check of the database",
+    "restart": "start with a cold page cache, and the check of the database",
+    "recovery": "the same after a crash",
     "check": "check of the count and of a sample",
 }
 

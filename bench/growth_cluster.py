@@ -161,7 +161,7 @@ class Cluster:
         )
 
     def settle(self):
-        """Wait for the background work, of which the check after a crash may use little CPU."""
+        """Wait for the background work, of which the check after a start may use little CPU."""
 
         def is_quiet():
             is_checking = (self.state / "meta1" / "state" / examine.PROGRESS).exists()

@@ -216,6 +216,7 @@ class MetaNode:
                 doubt_short_tails=False,
                 reserve_bytes=process.ports.meta_reserve_bytes,
             )
+            # Never closed, so every start checks it, and a damaged replica does not rejoin.
             self.store = process.ports.state_store()
             self.state = State(self.store)
         except (Corrupt, lmdb.Error, *UNREADABLE) as error:
