@@ -196,7 +196,7 @@ def _contains(new, old):
 
 
 def _json_output(cluster, *args):
-    return json.loads(cluster.cfs(*args).stdout)
+    return json.loads(cluster.cfs(*args, timeout=600).stdout)  # old releases read the whole trash
 
 
 def _picture(top):
