@@ -136,7 +136,7 @@ def test_every_request_stays_within_the_callers_view(container):
     for reason, done in (
         ("Read-only", container.run(clone, setup='mount -i -o remount,bind,ro "$PWD"')),
         ("is mounted at", container.run(clone, setup="mount -t tmpfs mask tree/part")),
-        ("may not", container.run(f"{CFS} clone private stolen")),
+        ("Permission denied", container.run(f"{CFS} clone private stolen")),
         ("expired", container.request("handle=bytes(48), name=b'stolen'")),
         ("EINVAL", container.request("handle=handle_of(Path('tree')), name=b'..'")),
         ("same directory", container.request(f"compare={outside.stat().st_ino}")),

@@ -26,6 +26,7 @@ GUIDE = TOP / "docs/install.md"
 FROM_SOURCE = TOP / "docs/install-from-source.md"
 SITES = TOP / "examples/two_sites.md"
 SOURCES = ("cfs", "docs", "examples", "man", "packaging")
+SITE_STATE = "exec 2>&1; cfs site status; cfs status; ls -l /cfs; tail /var/log/cfs-*.log"
 TIMEOUT_S = 120
 UNREACHABLE = re.compile("NewConnectionError|name resolution|ConnectTimeout|ProxyError")
 ENVIRONMENT = {
@@ -46,6 +47,8 @@ for unit in "$@"; do
   command=$(sed -n 's/^ExecStart=//p' "$file")
   setsid sh -c "until $command; do sleep 1; done" </dev/null >"/var/log/$unit.log" 2>&1 &
 done
+# systemd returns only once the mount is ready.
+case "$*" in *cfs-mount*) timeout 60 sh -c 'until mountpoint -q /cfs; do sleep 0.2; done' ;; esac
 """
 BEGIN = f"""
 {RELEASE_MOUNTS}
@@ -229,7 +232,7 @@ def test_two_sites_change_roles(installed, tmp_path):
                 until(
                     lambda: machines["b"].type("cat /cfs/hello", check=False) == "written at a\n",
                     seconds=60,
-                    what=lambda: machines["b"].type("cfs site status", check=False),
+                    what=lambda: machines["b"].type(SITE_STATE, check=False),
                 )
             output = machines[name].type(line, output)
         assert output == "written at a\nwritten at b\n"
