@@ -196,7 +196,8 @@ def _contains(new, old):
 
 
 def _json_output(cluster, *args):
-    return json.loads(cluster.cfs(*args, timeout=600).stdout)  # old releases read the whole trash
+    # Below level 5, `cfs trash list` reads the whole trash.
+    return json.loads(cluster.cfs(*args, timeout=600).stdout)
 
 
 def _picture(top):
