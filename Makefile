@@ -82,10 +82,9 @@ test: setup docs $(VENV)/clients/.installed actionlint
 
 # Every test at full size, including those that `make test` leaves out: hours.
 # It resumes after an interruption. Select parts with: make acceptance PARTS="upgrade sites"
-acceptance: release-tools seaweedfs old-glibc actionlint $(VENV)/clients/.installed
+acceptance: release-tools seaweedfs suites old-glibc actionlint $(VENV)/clients/.installed
 	@sh packaging/packages.sh test
 	@sh packaging/packages.sh guests
-	@sh packaging/packages.sh acceptance
 	@$(if $(filter kubernetes,$(or $(PARTS),kubernetes)),sh tests/kubernetes/install.sh)
 	$(BIN)/python -m tools.acceptance $(PARTS)
 

@@ -7,7 +7,7 @@ VERSION :=
 ARCHITECTURES :=
 release release-tools: ARCHITECTURES := amd64 arm64
 
-.PHONY: dist-tools release-tools actionlint seaweedfs old-glibc dist lintian release publish download verify ci
+.PHONY: dist-tools release-tools actionlint seaweedfs suites old-glibc dist lintian release publish download verify ci
 
 dist-tools: setup docs
 	@sh packaging/packages.sh dist
@@ -25,6 +25,11 @@ actionlint: setup
 # The independent S3 server of the acceptance tests.
 seaweedfs: setup
 	@sh packaging/conda-tool.sh weed 4.18 seaweedfs
+
+# The file system test suites of the acceptance tests. Debian 12 packages neither.
+suites: setup
+	@sh packaging/packages.sh acceptance
+	PATH=/usr/bin:$$PATH cargo install --quiet --locked --root $(VENV) fsx@0.3.2 pjdfstest@0.2.2
 
 # The C and C++ runtimes of RHEL 9, on which an acceptance test runs the single file. Without a
 # conda client that test is skipped.

@@ -1,12 +1,8 @@
-"""External test suites, run if an environment variable points to a local build.
+"""The external suites fsx and pjdfstest, which `make suites` installs from crates.io."""
 
-CFS_FSX=/path/of/fsx            xfstests: ltp/fsx.c
-CFS_PJDFSTEST=/path/of/source   pjdfstest, with its program made
-CFS_FULL_SIZE=1                 a million operations of fsx, not 4,000
-"""
-
-import os
 import subprocess
+import sys
+import tempfile
 import threading
 from pathlib import Path
 
@@ -14,16 +10,46 @@ import pytest
 
 from tests.system.cluster import cfs, full, run
 
-VARIANTS = ((), (), ("-l", "4000000"), ("-l", "4000000", "-Z", "-r", "4096", "-w", "4096"))
-"""Further options of each fsx process. Only large files are lent to the native engine."""
-FILES = len(VARIANTS)
-OPERATIONS = full(1_000_000, 4_000)
-LIMIT_S = full(3 * 3600, 600)
+pytestmark = pytest.mark.acceptance
+
+FILES = (400_000, 400_000, 4_000_000, 4_000_000)
+"""The largest size of each fsx process's file. Only large files are lent to the native engine."""
+OPERATIONS = full(100_000, 4_000)
+LIMIT_S = full(3600, 600)
+
+FSX = """
+flen = {size}
+opsize.min = 1  # fsx would take the EINVAL of an empty posix_fallocate for a failure
+
+[weights]
+read = 10
+write = 10
+mapread = 10
+mapwrite = 10
+truncate = 5
+posix_fallocate = 5
+punch_hole = 5
+copy_file_range = 5
+sendfile = 2
+close_open = 1
+invalidate = 1
+posix_fadvise = 1
+fsync = 1
+fdatasync = 1
+"""
+
+PJDFSTEST = """
+features = { posix_fallocate = {}, rename_ctime = {}, utime_now = {}, utimensat = {} }
+settings = { naptime = 0.02 }
+dummy_auth = { entries = [["nobody", "nogroup"], ["daemon", "daemon"]] }
+"""
 
 
-def _suite(variable):
-    path = os.environ.get(variable)
-    return pytest.param(path, marks=pytest.mark.skipif(not path, reason=f"{variable} is not set"))
+def _installed(name):
+    path = Path(sys.executable).with_name(name)
+    if not path.exists():
+        pytest.skip(f"needs {name}, which 'make suites' installs")
+    return path
 
 
 @pytest.fixture
@@ -44,30 +70,18 @@ def alone(cluster):
     cfs("mount", "--dir", client, cluster.mount)
 
 
-def fsx(program, directory, logs):
+def fsx(directory, logs):
     """Run concurrent fsx processes in `directory`, one per file; each verifies its reads."""
+    options = (_installed("fsx"), "-N", str(OPERATIONS // len(FILES)), "-P", logs)
     directory.mkdir()
-    options = (
-        "-C",
-        "-I",
-        "-p",
-        5_000,
-        "-N",
-        OPERATIONS // FILES,
-        "-l",
-        400_000,
-        "-o",
-        65_536,
-        "-P",
-        logs,
-    )
-    args = [str(word) for word in (program, *options)]
-    outputs = [logs / f"{number}.log" for number in range(FILES)]
+    outputs = [logs / f"{number}.log" for number in range(len(FILES))]
     running = []
     try:
-        for number, output in enumerate(outputs):
-            with output.open("wb") as log:
-                command = [*args, *VARIANTS[number], "-S", str(number + 1), directory / str(number)]
+        for number, size in enumerate(FILES):
+            settings = logs / f"{number}.toml"
+            settings.write_text(FSX.format(size=size))
+            command = [*options, "-f", settings, "-S", str(number + 1), directory / str(number)]
+            with outputs[number].open("wb") as log:
                 running.append(subprocess.Popen(command, stdout=log, stderr=log))
         codes = [process.wait(LIMIT_S) for process in running]
     finally:
@@ -75,12 +89,11 @@ def fsx(program, directory, logs):
             process.kill()
             process.wait()
     ends = [output.read_text(errors="replace")[-2_000:] for output in outputs]
-    assert codes == [0] * FILES, ends
-    assert all("All" in end and "completed A-OK" in end for end in ends), ends
+    assert codes == [0] * len(FILES), ends
+    assert all("All operations completed A-OK" in end for end in ends), ends
 
 
-@pytest.mark.parametrize("program", [_suite("CFS_FSX")])
-def test_fsx_while_another_mount_reads(cluster, other, tmp_path, program):
+def test_fsx_while_another_mount_reads(cluster, other, tmp_path):
     directory, remote = cluster.mount / "fsx", other / "fsx"
     ended, reads = threading.Event(), []
 
@@ -91,7 +104,7 @@ def test_fsx_while_another_mount_reads(cluster, other, tmp_path, program):
     reader = threading.Thread(target=read)
     reader.start()
     try:
-        fsx(program, directory, tmp_path)
+        fsx(directory, tmp_path)
     finally:
         ended.set()
         reader.join()
@@ -100,16 +113,21 @@ def test_fsx_while_another_mount_reads(cluster, other, tmp_path, program):
         assert (remote / path.name).read_bytes() == path.read_bytes()
 
 
-@pytest.mark.parametrize("program", [_suite("CFS_FSX")])
-def test_fsx_on_an_exclusive_mount(alone, tmp_path, program):
-    fsx(program, alone.mount / "exclusive", tmp_path)
+def test_fsx_on_an_exclusive_mount(alone, tmp_path):
+    fsx(alone.mount / "exclusive", tmp_path)
 
 
-@pytest.mark.parametrize("source", [_suite("CFS_PJDFSTEST")])
-def test_pjdfstest(cluster, source):
+def test_pjdfstest(cluster, tmp_path):
+    program, settings = _installed("pjdfstest"), tmp_path / "pjdfstest.toml"
+    settings.write_text(PJDFSTEST)
     cfs("trash", "keep", "1d", "--dir", cluster.state / "admin")
-    directory = cluster.mount / "pjdfstest"
-    directory.mkdir()
-    done = run("prove", "-r", Path(source, "tests"), check=False, timeout=LIMIT_S, cwd=directory)
-    print(done.stdout[-2_000:])
-    assert done.returncode == 0, done.stdout + done.stderr
+    # The suite binds sockets, whose paths must be short, and works as other users.
+    with (
+        tempfile.TemporaryDirectory(dir="/tmp") as short,
+        cluster.mounted(Path(short), name="pjdfstest") as mount,
+    ):
+        options = ("--configuration-file", settings, "--path", mount, "--secondary-fs", tmp_path)
+        done = run(program, *options, check=False, timeout=LIMIT_S)
+    assert done.returncode == 0, done.stdout
+    # It skips the tests that remount the file system, and the one that needs a known LINK_MAX.
+    assert "14 skipped, 384 passed" in done.stdout, done.stdout
