@@ -88,9 +88,9 @@ class Kubernetes:
 
     def wait(self, condition, *words):
         """Wait for objects with `kubectl wait`; on failure, show the cluster's warnings."""
-        limit = f"--timeout={WAIT_S}s"
-        created = [] if condition in {"create", "delete"} or len(words) > 1 else ["--for=create"]
-        words = ("wait", *created, f"--for={condition}", limit, *words)
+        if condition not in {"create", "delete"} and len(words) == 1:
+            self.wait("create", *words)  # kubectl applies only the last of several --for options
+        words = ("wait", f"--for={condition}", f"--timeout={WAIT_S}s", *words)
         done = self.kubectl(*words, check=False, timeout=2 * WAIT_S)
         assert not done.returncode, done.stderr + self.warnings()
 

@@ -334,7 +334,7 @@ def driver_memory(kubernetes, node):
     return total
 
 
-def test_200_claims_cost_a_node_under_100_mb(kubernetes):
+def test_200_claims_cost_a_node_little_more_memory_than_one(kubernetes):
     start(kubernetes, claim("single"), pod("single", "one", {"/data": "single"}))
     with_one = driver_memory(kubernetes, "one")
     groups = {f"many-{p}": [f"c{p}-{number}" for number in range(50)] for p in range(4)}
@@ -346,7 +346,8 @@ def test_200_claims_cost_a_node_under_100_mb(kubernetes):
     assert len(re.findall(r"/pods/.* fuse.cfs ", table)) == 201
     with_all = driver_memory(kubernetes, "one")
     print(f"the driver's pods hold {with_one / 1e6:.1f} MB, and {with_all / 1e6:.1f} MB with 200")
-    assert with_all < 100e6
+    assert with_one < 100e6
+    assert with_all - with_one < 12e6
 
 
 def test_the_driver_can_read_no_secret(kubernetes):
