@@ -132,9 +132,10 @@ def test_the_primary_passes_the_go_live_checks(sites):
     (saved,) = sites.keys.glob("site-a/*.key")
     a1.write("/root/saved.key", saved.read_bytes())
     wait_for_health(a1)
-    print(
-        a1.output(f"cfs admin preflight --strict --backup '{BACKUPS}' --master-key /root/saved.key")
-    )
+    preflight = "cfs admin preflight --master-key /root/saved.key"
+    assert "holds only metadata" in a1.output(f"{preflight} --backup '{BACKUPS}'")
+    a1.run("cfs backup create /var/backups/files")
+    print(a1.output(f"{preflight} --strict --backup /var/backups/files"))
     output = a1.output("cfs admin drill node a3 --yes")
     print(output)
     assert "a3, a3-disk" in output
