@@ -200,8 +200,10 @@ def serve_burst(
     grant: object,
     key: VolumeKey,
     quorum: Sequence[tuple[JournalLink, bytes]],
+    mark: tuple[int, int, int, int] | None,
 ) -> BurstOutcome:
     """Serve the request `first`, then those from /dev/fuse, within a `cfs.fs.client.bursts.Grant`.
 
-    Each link comes with the reply that acknowledges a record. Raises OSError if it cannot start.
+    Each link comes with the reply that acknowledges a record. `mark` is a
+    `cfs.fs.client.recovery_log.Mark`. Raises OSError if the burst cannot start.
     """

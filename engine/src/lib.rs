@@ -24,7 +24,7 @@ mod standby;
 use pyo3::prelude::*;
 
 /// Must equal `cfs.net.native.INTERFACE`.
-const INTERFACE: u32 = 5;
+const INTERFACE: u32 = 6;
 
 #[pymodule]
 fn cfs_engine(module: &Bound<'_, PyModule>) -> PyResult<()> {

@@ -18,7 +18,9 @@ from cfs.core.api.journal import JournalId, RecordKept
 from cfs.core.api.meta import Commit, Extent, ExtentKind
 from cfs.core.data import digest
 from cfs.core.errors import Unavailable
+from cfs.fs.client import recovery_log
 from cfs.fs.client.bursts import Grant
+from cfs.fs.client.recovery_log import Event
 from cfs.fs.gateway.fuse.kernel.message import HEADER, WRITE_OUT, success_reply
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.net import hello
@@ -70,7 +72,8 @@ FSYNC, SYNCED = request(Opcode.FSYNC, struct.pack("=Q8x", FH)), success_reply(1,
 class Burst:
     """Runs one burst against a leader and a follower, of which the follower may misbehave."""
 
-    def __init__(self, requests, follower=lambda: ACKS[1], **grant):
+    def __init__(self, requests, follower=lambda: ACKS[1], mark=None, **grant):
+        self.mark = mark
         self.authority = Authority.create(CLUSTER, now_s=int(time.time()))
         self.records, self.replies = ([], []), []
         self.answers = (lambda: ACKS[0], follower)
@@ -116,7 +119,7 @@ class Burst:
                 (await self.link(nursery, n), msgspec.msgpack.encode(ACKS[n])) for n in (0, 1)
             ]
             self.outcome = await trio.to_thread.run_sync(
-                cfs_engine.serve_burst, device.fileno(), first, grant, Engine.key, quorum
+                cfs_engine.serve_burst, device.fileno(), first, grant, Engine.key, quorum, self.mark
             )
             nursery.cancel_scope.cancel()
 
@@ -222,3 +225,23 @@ def test_the_first_request_outside_the_grant_is_returned(requests, grant):
     assert len(burst.replies) == len(requests) - 1
     assert burst.outcome.unanswered == requests[-1]
     assert (burst.outcome.accepted, burst.outcome.error) == (False, None)
+
+
+@pytest.mark.parametrize(
+    ("requests", "acknowledgement", "event"),
+    [
+        ([write(100, b"a"), FSYNC], ACKS[1], Event.CLEAN),
+        ([write(100, b"a", how=os.O_DSYNC)], ACKS[1], Event.CLEAN),
+        ([write(100, b"a"), FSYNC, write(101, b"b")], ACKS[1], Event.DIRTY),
+        ([write(100, b"a"), FSYNC], RecordKept(term=6), Event.DIRTY),
+    ],
+)
+def test_the_recovery_log_shows_unsynced_data_without_python(requests, acknowledgement, event):
+    descriptor, log = recovery_log.create(), recovery_log.RecoveryLog()
+    try:
+        log.start(descriptor, b"")
+        Burst(requests, lambda: acknowledgement, log.lend(INO))
+        _checkpoint, record = recovery_log.read(descriptor)
+    finally:
+        os.close(descriptor)
+    assert (record.event, record.subject) == (event, INO)

@@ -336,7 +336,7 @@ async def a_burst_that_ends_in_doubt_is_committed(scene: Scene) -> None:
         with mock.patch("cfs_engine.serve_burst", return_value=outcome) as engine:
             assert bursts.serve(-1, fh, b"") is outcome
             assert bursts.serve(-1, fh, b"") is None
-        _, _, grant, _, quorum = engine.call_args.args
+        _, _, grant, _, quorum, _ = engine.call_args.args
         assert (grant.number, grant.size, len(quorum)) == (len(PAGES) - 1, len(CONTENTS), 2)
         assert (journal.durable_count, journal.whole) == (len(PAGES), False)
         await files.fsync(fh)

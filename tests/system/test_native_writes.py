@@ -3,6 +3,7 @@
 import contextlib
 import os
 import random
+import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -145,6 +146,20 @@ def test_a_page_that_several_descriptors_rewrite_keeps_every_record(cluster, pyt
 
         until(commit, seconds=120, what="no bursts")
         assert (python_mount / "wal").read_bytes() == expected
+
+
+@pytest.mark.usefixtures("python_mount")
+def test_a_daemon_that_is_killed_right_after_an_fsync_has_lost_nothing(cluster):
+    with (cluster.mount / "synced").open("w+b", buffering=0) as file:
+        for _ in range(3):
+            pid = cluster.pid("client")
+            for number in range(100):
+                file.write(record(number))
+                os.fsync(file)
+            os.kill(pid, signal.SIGKILL)
+            os.fsync(file)
+        file.seek(0)
+        assert file.read() == b"".join(map(record, range(100))) * 3
 
 
 @pytest.mark.parametrize("flags", [0, os.O_APPEND | os.O_SYNC])

@@ -123,9 +123,9 @@ class Bursts:
         grant = self._grant(fh, handle, journal)
         key = self._cipher().native[grant.key_version]
         quorum = [(self._links[n], msgspec.msgpack.encode(a)) for n, a in journal.quorum.items()]
-        self._client.recovery_log.dirtied(handle.file.ino)
+        mark = self._client.recovery_log.lend(handle.file.ino)
         try:
-            outcome = cfs_engine.serve_burst(device, first, grant, key, quorum)
+            outcome = cfs_engine.serve_burst(device, first, grant, key, quorum, mark)
         except OSError as error:
             self._fail(str(error))
             return None

@@ -89,6 +89,15 @@ class Record(NamedTuple):
     body: bytes
 
 
+class Mark(NamedTuple):
+    """The event byte of one record, which the native engine switches between two values."""
+
+    descriptor: int
+    offset: int
+    dirty: int = Event.DIRTY
+    clean: int = Event.CLEAN
+
+
 def create() -> int:
     """Return the descriptor of a new, empty recovery log. Raises OSError."""
     descriptor = memory_file(b"cfs-recovery-log")
@@ -121,13 +130,17 @@ class RecoveryLog:
 
     def __init__(self) -> None:
         self._memory: mmap.mmap | None = None
+        self._descriptor = -1
         self._at = self._due_at = 0
         self._dirty: set[int] = set()
         self._queued: set[int] = set()
 
     def start(self, descriptor: int, checkpoint: bytes) -> None:
-        """Record into a new log or a dead process's, before any change. Raises OSError."""
-        self._memory = mmap.mmap(descriptor, _BYTES)
+        """Record into a new log or a dead process's, before any change. Raises OSError.
+
+        The descriptor must stay open.
+        """
+        self._memory, self._descriptor = mmap.mmap(descriptor, _BYTES), descriptor
         self.checkpoint(checkpoint)
         self._memory[_VERSION_AT] = _FORMAT.version
 
@@ -177,6 +190,17 @@ class RecoveryLog:
         if ino not in self._dirty and self._memory is not None:
             self._dirty.add(ino)
             self.put(Event.DIRTY, ino)
+
+    def lend(self, ino: int) -> Mark | None:
+        """Record a file as dirty, and return the mark with which a burst corrects that record.
+
+        The caller must report the file as `cleaned` if the burst leaves the mark clean.
+        """
+        if self._memory is None:
+            return None
+        self._dirty.add(ino)
+        self.put(Event.DIRTY, ino)
+        return Mark(self._descriptor, self._at - 1)
 
     def cleaned(self, ino: int) -> None:
         """Record that a file's data is durable, or no longer needed."""

@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use pyo3::prelude::{FromPyObject, IntoPyObject, pyclass};
@@ -42,6 +43,14 @@ pub struct Grant {
     timeout_s: f64,
 }
 
+/// `cfs.fs.client.recovery_log.Mark`: tells a killed daemon's successor whether data was lost.
+pub struct Mark {
+    pub log: File,
+    pub offset: u64,
+    pub dirty: u8,
+    pub clean: u8,
+}
+
 /// Contiguous writes, and the time of the last one.
 #[derive(Clone, IntoPyObject)]
 pub struct Run {
@@ -73,6 +82,7 @@ struct Burst<'a> {
     grant: &'a Grant,
     keys: &'a Keys,
     quorum: Quorum<'a>,
+    mark: Option<Mark>,
     began: Instant,
     size: u64,
     outcome: Outcome,
@@ -85,6 +95,7 @@ pub fn run<'a>(
     grant: &'a Grant,
     keys: &'a Keys,
     quorum: Quorum<'a>,
+    mark: Option<Mark>,
     first: &[u8],
 ) -> Outcome {
     let pending = grant.dirty.as_ref().map(|&(offset, ref data, time_ns)| Run {
@@ -93,7 +104,7 @@ pub fn run<'a>(
         time_ns,
     });
     let (began, outcome) = (Instant::now(), Outcome { pending, ..Outcome::default() });
-    let mut burst = Burst { device, grant, keys, quorum, began, size: grant.size, outcome };
+    let mut burst = Burst { device, grant, keys, quorum, mark, began, size: grant.size, outcome };
     let mut unanswered = first.to_vec();
     let result = contain(|| {
         while burst.serve(&unanswered)? {
@@ -117,6 +128,7 @@ impl Burst<'_> {
         match request.operation {
             Operation::Write { offset, data, appends, synced } => {
                 let offset = if appends { self.size } else { offset };
+                self.set_mark(|mark| mark.dirty)?;
                 if (appends && !self.grant.may_append) || !self.buffer(offset, data) {
                     return Ok(false);
                 }
@@ -176,7 +188,11 @@ impl Burst<'_> {
         }
         self.outcome.in_doubt = false;
         self.outcome.durable.extend(self.outcome.pending.take());
-        Ok(())
+        self.set_mark(|mark| mark.clean)
+    }
+
+    fn set_mark(&self, value: fn(&Mark) -> u8) -> io::Result<()> {
+        self.mark.as_ref().map_or(Ok(()), |mark| mark.log.write_all_at(&[value(mark)], mark.offset))
     }
 
     /// Read the next request and return its length, or 0 to end the burst.

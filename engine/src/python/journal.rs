@@ -12,7 +12,7 @@ use pyo3::prelude::*;
 
 use super::{Trust, duplicate};
 use crate::cipher::VolumeKey;
-use crate::journal::burst::{self, Grant, Outcome};
+use crate::journal::burst::{self, Grant, Mark, Outcome};
 use crate::journal::link::Link;
 use crate::journal::request::HEAD_BYTES;
 use crate::net::stream::Endpoint;
@@ -52,10 +52,19 @@ pub fn serve_burst(
     grant: Grant,
     key: &VolumeKey,
     mut quorum: Vec<(PyRefMut<'_, JournalLink>, Vec<u8>)>,
+    mark: Option<(RawFd, u64, u8, u8)>,
 ) -> PyResult<Outcome> {
     let device = File::from(duplicate(device)?);
+    let mark = match mark {
+        Some((log, offset, dirty, clean)) => {
+            Some(Mark { log: File::from(duplicate(log)?), offset, dirty, clean })
+        }
+        None => None,
+    };
     let quorum = quorum.iter_mut().map(|(link, reply)| (link.0.get_mut(), &reply[..])).collect();
     Ok(py.detach(|| {
-        INBOX.with_borrow_mut(|inbox| burst::run(&device, inbox, &grant, &key.0, quorum, first))
+        INBOX.with_borrow_mut(|inbox| {
+            burst::run(&device, inbox, &grant, &key.0, quorum, mark, first)
+        })
     }))
 }
