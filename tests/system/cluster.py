@@ -138,6 +138,16 @@ class Cluster:
             lines += [f"\n{log}:", *log.read_text(errors="replace").splitlines()[-8:]]
         return "\n".join(lines)
 
+    def warnings(self, count=30):
+        """Return the newest warnings and errors in the logs of all nodes and mounts."""
+        lines = sorted(
+            f"{line} node={log.parents[1].name}"
+            for log in self.state.glob("*/log/*.log")
+            for line in log.read_text(errors="replace").splitlines()
+            if " level=warning " in line or " level=error " in line
+        )
+        return "\n".join(lines[-count:])
+
     def down(self):
         """Kill every process and detach every mount; other tests cover graceful shutdown."""
         self.kill_all()

@@ -48,6 +48,16 @@ def pytest_collection_modifyitems(items):
     items.sort(key=lambda item: _position(item.module.__name__))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Add the cluster's warnings to a failure, because its logs are deleted with it."""
+    report = yield
+    instance = item.funcargs.get("cluster") if report.failed else None
+    if isinstance(instance, Cluster):
+        report.sections.append(("Last warnings of the cluster", instance.warnings()))
+    return report
+
+
 def _position(module):
     """Return a test module's place in the run order on the shared test cluster, or -1."""
     name = module.removeprefix("tests.system.test_")

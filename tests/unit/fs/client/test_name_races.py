@@ -47,6 +47,8 @@ class Race:
     rng: random.Random
     slowest_s: float
     directories: list[int] = field(default_factory=list)
+    nested: list[int] = field(default_factory=list)
+    """Directories that the programs made. A kernel uses them after their move or removal."""
     appended: list[bytes] = field(default_factory=list)
     counted: int = 0
 
@@ -54,7 +56,9 @@ class Race:
         return self.rng.choice((0, 0, 0, 0.001, 0.005, self.slowest_s)) * self.rng.random()
 
     def place(self) -> tuple[int, bytes]:
-        return self.rng.choice(self.directories), self.rng.choice(NAMES)
+        is_nested = self.nested and self.rng.random() < 0.4
+        parents = self.nested[-3:] if is_nested else self.directories
+        return self.rng.choice(parents), self.rng.choice(NAMES)
 
 
 class Program:
@@ -129,6 +133,7 @@ class Program:
 
     async def mkdir(self) -> None:
         attr = await self.files.mkdir(*self.race.place(), 0o755)
+        self.race.nested.append(attr.ino)
         if self.rng.random() < 0.2:
             await self.files.mknod(attr.ino, b"inner", 0o644)
 
