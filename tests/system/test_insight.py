@@ -48,6 +48,10 @@ def store_on_all(cluster, path):
     return until(coded, seconds=20 * LENIENT, what="the file is erasure-coded over all nodes")
 
 
+def test_up_writes_no_configuration_that_its_processes_warn_about(cluster):
+    assert "key_not_applied" not in cluster.warnings()
+
+
 def test_a_file_is_explained(cluster):
     path = cluster.mount / "explained"
     report = store_on_all(cluster, path)

@@ -487,7 +487,7 @@ def _join(state: Path, role: str, name: str) -> None:
         role=role,
         host=HOST if listens else "",
         port=free_port(_ports(state)) if listens else 0,
-        domain=name,
+        domain=name if listens else "",
         disks=(),
         log_file=LOG_FILE,
     )
