@@ -88,10 +88,7 @@ def assert_an_older_gateway_blocks_the_finish(cluster, previous):
 
 def test_a_new_feature_level_has_a_new_version(previous, new):
     """Canary upgrades and package managers see an upgrade only in a higher version."""
-    if (levels.newest(), new.version) == (7, "0.2.0"):  # the last level that shares that number
-        assert previous.version == new.version
-    else:
-        assert is_older(previous.version, new.version), "raise the version in pyproject.toml"
+    assert is_older(previous.version, new.version), "raise the version in pyproject.toml"
 
 
 def test_a_rolling_upgrade_and_growth_keep_everything(clusters, level, previous, new, tmp_path):
