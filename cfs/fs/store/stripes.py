@@ -151,13 +151,18 @@ class StripeVerifier:
         return {(0, index): fragment for index, fragment in enumerate(fragments)}
 
     def _locations(self, stripe: Stripe, profile: Profile) -> list[Location]:
-        """Return the distinct locations where a stripe's fragments are or should be."""
+        """Return the distinct locations where a stripe's fragments are or should be.
+
+        The holders omit nodes that were offline during the listing. A copy can be on any member.
+        """
         locations = dict.fromkeys(stripe.holders)
-        if profile.data > 1:
+        for index in sorted(set(range(profile.total)) - {held for _, held in stripe.holders}):
             members = self._peers.members(stripe.segment)
-            for index, node in enumerate(members[: profile.total]):
-                if not any(held == index for _, held in locations):
-                    locations[node, index] = None
+            if profile.data > 1:
+                nodes = list(members[index : index + 1])
+            else:
+                nodes = [n for n in members if all(n != holder for holder, _ in stripe.holders)]
+            locations |= dict.fromkeys((node, index) for node in nodes)
         return list(locations)
 
     async def _report_loss(

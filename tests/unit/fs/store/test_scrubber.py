@@ -1,4 +1,4 @@
-"""Tests what a storage node does about a fragment that cannot be repaired."""
+"""Tests what a storage node does about a fragment that is missing or cannot be repaired."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ import trio
 from trio.testing import MockClock
 
 from cfs.core.api.scrub import Stripe
+from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt, NotFound, Unavailable
+from cfs.core.segment import container
 from cfs.fs.store.scrubber import UNREPAIRED_S, Scrubber
 from cfs.fs.store.stripes import StripeVerifier
 from tests.unit.fs.store.rig import Rig, make_put, segment_of, store
@@ -117,3 +119,41 @@ def test_a_deep_scrub_removes_a_lost_segment_from_the_dedupe_index(error, lost, 
     result = trio.run(lambda: verifier.verify(stripe, repair=repair))
     assert len(result.findings) == lost
     assert peers.forgotten == [SEGMENT] * (lost and repair)
+
+
+class Copies(Peers):
+    """Three members, of which the first holds copy 0 of a segment, and the second may hold 1."""
+
+    segment, _ = container.build([EncryptedChunk(bytes(32), 1, 9, b"blob")])
+
+    def __init__(self, second):
+        self.second, self.written = second, []
+
+    def members(self, _segment):
+        return 1, 2, 3
+
+    def serving(self):
+        return [1, 3] if self.second == "offline" else [1, 2, 3]
+
+    async def get(self, node, _segment, index):
+        if node == 2 and self.second == "offline":
+            raise Unavailable("connection refused")
+        if (node, index) == (1, 0) or (node, index, self.second) == (2, 1, "returned"):
+            return self.segment
+        raise NotFound("no such fragment")
+
+    async def put(self, node, request, _payload):
+        self.written.append((node, request.index))
+
+
+@pytest.mark.parametrize(
+    ("second", "written"), [("offline", []), ("returned", []), ("emptied", [(2, 1)])]
+)
+def test_a_copy_is_not_missing_because_its_node_missed_the_listing(second, written):
+    peers = Copies(second)
+    stripe = Stripe(
+        segment=SEGMENT, data=1, parity=1, segment_length=len(peers.segment), holders=((1, 0),)
+    )
+    verifier = StripeVerifier(peers=peers, threads=Threads())
+    result = trio.run(lambda: verifier.verify(stripe, repair=True))
+    assert (peers.written, len(result.findings)) == (written, len(written))
