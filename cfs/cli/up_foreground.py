@@ -18,33 +18,32 @@ from cfs.fs.node import processes
 POLL_S = 0.5
 GRACE_S = 10.0
 """How long a node may be absent, so that a killed mount daemon's keeper can replace it."""
-_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-
-
-class _Signalled(BaseException):
-    """A signal asks the cluster to stop."""
+_LIKE_CTRL_C = (signal.SIGTERM, signal.SIGHUP)
 
 
 def run(state: Path, start: Callable[[], None], stop: Callable[[], None]) -> None:
     """Start the cluster, and stop it at a signal or when it fails. Raises ProcessError."""
-    for number in _SIGNALS:
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell may have made it ignored
+    for number in _LIKE_CTRL_C:
         signal.signal(number, _interrupt)
     try:
-        with suppress(_Signalled):
-            start()
-            _watch(state)
+        start()
+        _watch(state)
+    except* KeyboardInterrupt:
+        pass
     finally:
-        _ignore_signals()
+        _ignore(signal.SIGINT, *_LIKE_CTRL_C)
         stop()
 
 
 def _interrupt(_number: int, _frame: FrameType | None) -> None:
-    _ignore_signals()
-    raise _Signalled
+    """Turn a signal into SIGINT, the only one that can interrupt a trio program safely."""
+    _ignore(*_LIKE_CTRL_C)
+    signal.raise_signal(signal.SIGINT)
 
 
-def _ignore_signals() -> None:
-    for number in _SIGNALS:  # children would inherit SIG_IGN
+def _ignore(*numbers: int) -> None:
+    for number in numbers:  # children would inherit SIG_IGN
         signal.signal(number, lambda *_: None)
 
 

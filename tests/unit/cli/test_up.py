@@ -1,4 +1,6 @@
 import socket
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -92,3 +94,30 @@ def test_a_run_without_counts_keeps_the_planned_nodes(tmp_path):
     assert planned == [("meta", "meta1"), ("storage", "storage1"), ("storage", "storage2")]
     assert up._plan(tmp_path, 0, 0) == planned
     assert up._plan(tmp_path, 0, 3) == [*planned, ("storage", "storage3")]
+
+
+SIGNALLED = """
+import os, pathlib, signal, sys, threading, trio
+from cfs.cli import up_foreground
+
+def send():
+    os.kill(os.getpid(), getattr(signal, sys.argv[1]))
+
+async def task():
+    send() if sys.argv[2] == "running" else threading.Timer(0.05, send).start()
+    await trio.sleep(30)
+
+async def start():
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(task)
+
+up_foreground.run(pathlib.Path(), lambda: trio.run(start), lambda: (send(), print("stopped")))
+"""
+
+
+@pytest.mark.parametrize("when", ["running", "waiting"])
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
+def test_a_signal_during_the_start_stops_a_foreground_cluster_cleanly(name, when):
+    command = [sys.executable, "-c", SIGNALLED, name, when]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "stopped\n", "")
