@@ -185,6 +185,9 @@ class Server:
                 time.sleep(0.2)
             else:
                 raise AssertionError(f"{self.disk} stays busy")
+            # A copy of the mount in another mount namespace would keep the dead file system alive.
+            self.disk.rmdir()
+            self.disk.mkdir()
             self._attach()
 
     def fill(self, *, leave: int) -> None:
