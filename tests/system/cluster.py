@@ -144,7 +144,7 @@ class Cluster:
             f"{line} node={log.parents[1].name}"
             for log in self.state.glob("*/log/*.log")
             for line in log.read_text(errors="replace").splitlines()
-            if " level=warning " in line or " level=error " in line
+            if any(f" level={level} " in line for level in ("warning", "error", "critical"))
         )
         return "\n".join(lines[-count:])
 
