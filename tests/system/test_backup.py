@@ -54,8 +54,11 @@ def test_all_metadata_nodes_are_lost_and_restored(cluster, tmp_path):
     cluster.settle(seconds=20 * LENIENT)
     second = back_up(cluster, tmp_path / "bk")
     assert new_pieces(second) <= new_pieces(first)
-    # out of a dozen: the root group's, and those of shards still doing background cleanup
-    assert new_pieces(back_up(cluster, tmp_path / "bk")) <= 4
+    until(  # out of a dozen or more; shards keep changing until their background cleanup ends
+        lambda: new_pieces(back_up(cluster, tmp_path / "bk")) <= 4,
+        seconds=60 * LENIENT,
+        what="a backup of the idle cluster reuses the earlier pieces",
+    )
     # every segment is written again, and the old ones are freed, as compaction does with some
     admin(cluster, "profile", "set", "1+2", timeout=120)
     metas = cluster.nodes("meta")
