@@ -97,6 +97,22 @@ def test_a_changed_directory_is_listed_without_another_scan(monkeypatch):
     run(scenario, seeds=1)
 
 
+def test_sorted_listings_of_empty_directories_count_against_the_cache(monkeypatch):
+    monkeypatch.setattr(order, "KEPT_NAMES", 80)
+
+    async def scenario(world):
+        gateway = await world.client("a")
+        windows, listed = order.Order(gateway), []
+        inos = [(await gateway.make_directories(f"/{number}")).ino for number in range(30)]
+        for ino in inos:
+            listed.append((await windows.names(ino, b"", continued=False))[0])
+        for ino, old in zip(inos[-10:], listed[-10:], strict=True):
+            assert (await windows.names(ino, b"", continued=False))[0] is old
+        assert (await windows.names(inos[-11], b"", continued=False))[0] is not listed[-11]
+
+    run(scenario, seeds=1)
+
+
 def test_concurrent_callers_create_the_same_parents():
     async def scenario(world):
         files = await world.client("a", delegate=False)

@@ -32,6 +32,8 @@ from cfs.fs.gateway.s3.objects import keys
 WINDOW_NAMES = 1 << 18
 KEPT_NAMES = 1 << 20
 """Maximum number of cached names in all directories: about 110 MB at 30 bytes each."""
+OVERHEAD_NAMES = 8
+"""The memory of a cached directory itself, counted in names, so that empty ones are evicted too."""
 SMALL_NAMES = 4096
 """Directories up to this many entries are cheap enough to rescan after any change."""
 INDEXED_NAMES = 2048
@@ -66,6 +68,11 @@ class Window:
         self.read_at = trio.current_time()
         self.expires_at = self.read_at + lifetime_s
 
+    @property
+    def weight(self) -> int:
+        """The share of `KEPT_NAMES` that this part of a listing takes."""
+        return len(self.names) + OVERHEAD_NAMES
+
     def covers(self, first: bytes) -> bool:
         """Return whether this cached part of a sorted directory listing covers a start name."""
         return first >= self.first and (self.whole or first <= self.names[-1])
@@ -77,7 +84,7 @@ class Order:
     def __init__(self, files: Files) -> None:
         self._files = files
         self._windows: OrderedDict[int, Window] = OrderedDict()
-        self._count = 0
+        self._weight = 0
         self._reading: dict[int, trio.Lock] = {}
 
     async def names(
@@ -149,11 +156,11 @@ class Order:
 
     def _keep(self, ino: int, window: Window) -> None:
         old = self._windows.pop(ino, None)
-        self._count += len(window.names) - (len(old.names) if old is not None else 0)
+        self._weight += window.weight - (old.weight if old is not None else 0)
         self._windows[ino] = window
-        while self._count > KEPT_NAMES:
+        while self._weight > KEPT_NAMES:
             _, oldest = self._windows.popitem(last=False)
-            self._count -= len(oldest.names)
+            self._weight -= oldest.weight
 
 
 def _plain(page: list[Listed]) -> Iterator[tuple[bytes, int]]:
