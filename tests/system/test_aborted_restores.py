@@ -11,7 +11,7 @@ import pytest
 
 from tests.system.cluster import cfs, full, make_accessible, until
 from tests.system.random_trees import damage, describe, grow
-from tests.system.redundancy import jobs, start
+from tests.system.redundancy import jobs, start, state_of
 from tests.system.test_snapshots import admin, take
 
 pytestmark = pytest.mark.acceptance
@@ -43,6 +43,7 @@ def test_an_abort_puts_a_random_tree_back(cluster, seed):
     if not seed:
         cluster.kill("meta1")
         start(cluster, "meta1")
+        until(lambda: state_of(cluster, "meta1"), seconds=60, what="meta1 answers")
     assert f"before-restore-{number}" in names_of_snapshots(cluster)
     cfs("admin", "job", "abort", number, *admin(cluster), timeout=120)
     assert jobs(cluster, "abort")[-1]["result"]["restored"]
