@@ -102,10 +102,9 @@ def test_sorted_listings_of_empty_directories_count_against_the_cache(monkeypatc
 
     async def scenario(world):
         gateway = await world.client("a")
-        windows, listed = order.Order(gateway), []
+        windows = order.Order(gateway)
         inos = [(await gateway.make_directories(f"/{number}")).ino for number in range(30)]
-        for ino in inos:
-            listed.append((await windows.names(ino, b"", continued=False))[0])
+        listed = [(await windows.names(ino, b"", continued=False))[0] for ino in inos]
         for ino, old in zip(inos[-10:], listed[-10:], strict=True):
             assert (await windows.names(ino, b"", continued=False))[0] is old
         assert (await windows.names(inos[-11], b"", continued=False))[0] is not listed[-11]
