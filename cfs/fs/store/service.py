@@ -144,6 +144,8 @@ class StorageService:
             reserve_bytes=reserve_bytes,
         )
         self._committers: list[Committer] = []
+        self._closing: list[Committer] = []
+        """The removed disk that is still open. It is reported, or it would count as missing."""
         self._writers = Writers(is_writer or _is_no_writer)
         self.space = VolumeSpace(lambda: self._committers)
         self._draining_until = math.inf
@@ -207,7 +209,7 @@ class StorageService:
 
     def stat(self) -> StoreStat:
         """Return the node's statistics, at the cost of a few system calls per disk."""
-        return stat_of(self._committers, self._opener.failed.values())
+        return stat_of([*self._closing, *self._committers], self._opener.failed.values())
 
     def location(self, segment: bytes, index: int) -> tuple[str, int, int] | None:
         """Return the file, offset and length of a fragment's payload, or None if unavailable."""
@@ -247,12 +249,13 @@ class StorageService:
 
     async def remove_disk(self, disk_id: bytes) -> None:
         """Take an empty disk out of service without yielding, then close it permanently."""
-        for committer in self._committers:
-            if committer.disk.disk_id == disk_id:
-                committer.stop()
+        self._closing = [c for c in self._committers if c.disk.disk_id == disk_id]
+        for committer in self._closing:
+            committer.stop()
         self._committers = [c for c in self._committers if c.disk.disk_id != disk_id]
         with trio.CancelScope(shield=True):
             await trio.sleep(READERS_S)
+            self._closing = []
             await self._opener.remove(disk_id)
             self.on_removed()
 

@@ -24,7 +24,7 @@ from cfs.core.segment.stub import Stub
 from cfs.fs.root.storage.disk_drain import check_room
 from cfs.fs.store.drainer import Drainer
 from cfs.fs.store.jobs import Delete, swap_of
-from cfs.fs.store.service import DRAINING_S, POLL_S
+from cfs.fs.store.service import DRAINING_S, POLL_S, READERS_S
 
 from .rig import Rig, make_put, segment_of, store
 from .test_ledger import Node1
@@ -225,6 +225,23 @@ def test_a_drain_without_room_fails_and_the_disk_returns_to_service():
             await node.assert_whole()
             await trio.sleep(DRAINING_S + POLL_S + 1)
             await node.fill(range(25, 30))
+
+    run(main)
+
+
+def test_an_emptied_disk_is_reported_until_it_is_closed():
+    """The root leader takes a disk for missing from the first report that lacks it."""
+
+    async def main():
+        async with in_memory(World(), [Rig(), Rig()]) as node, trio.open_nursery() as nursery:
+            disk_id = node.source.disk.disk_id
+            nursery.start_soon(node.drain)
+            await trio.sleep(READERS_S / 2)
+            assert node.source not in node.service.committers()
+            assert disk_id in node.service.stat().usable_disks
+            await trio.sleep(READERS_S)
+            assert node.last.removed
+            assert disk_id not in node.service.stat().usable_disks
 
     run(main)
 
