@@ -57,8 +57,9 @@ def open_files(cluster):
 
 def test_a_disk_is_drained_and_exchanged_while_nodes_die(tmp_path):
     with running(tmp_path, "--shards", 1, "--groups", 8) as cluster:
-        old, _ = add_disks(cluster, 1)
         with under_load(cluster, large_bytes=48 << 20) as load:
+            # Each restart of the job moves a fragment at once, so the disk needs all of them.
+            old, _ = add_disks(cluster, 1)
             assert "has no disk" in drain(cluster, "/nowhere", check=False).stderr
             only = SystemPorts(cluster.state / "storage2").disks()[0].path
             assert "only working disk" in drain(cluster, only, node="storage2", check=False).stderr
@@ -103,6 +104,7 @@ def test_the_console_drains_a_disk_and_starts_maintenance(tmp_path):
                 redundancy.admin(cluster, "set", "move_rate", "100M")
                 confirm(page, row.get_by_role("button", name="Empty"))
                 row.wait_for(state="detached")
+                wait_for_health(cluster)
                 card = page.locator(".cards > *", has_text="storage2")
                 confirm(page, card.get_by_role("button", name="Maintenance"))
                 card.get_by_text("Can be stopped").wait_for()
