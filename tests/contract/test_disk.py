@@ -127,6 +127,14 @@ def test_usage_is_sane(directory):
     assert 0 < free <= total
 
 
+def test_blocks_reserved_for_root_are_neither_used_nor_capacity(tmp_path, monkeypatch):
+    """Of 1,000 blocks, 100 are used and 600 reserved, so `df` shows 25 %."""
+    info = os.statvfs_result((BLOCK, BLOCK, 1000, 900, 300, 0, 0, 0, 0, 255))
+    with contextlib.closing(RealDirectory(tmp_path)) as directory:
+        monkeypatch.setattr(os, "fstatvfs", lambda _: info)
+        assert directory.usage() == (400 * BLOCK, 300 * BLOCK)
+
+
 def test_closing_twice_is_harmless(directory):
     file = directory.open("log", create=True)
     file.close()

@@ -256,9 +256,13 @@ class RealDirectory:
         return media.detect(os.fstat(self._descriptor).st_dev)
 
     def usage(self) -> tuple[int, int]:
-        """Return the file system's total bytes and the bytes available to non-root users."""
+        """Return the file system's total and available bytes for users other than root.
+
+        Blocks that only root may use are neither, as in the percentage that `df` shows.
+        """
         info = os.fstatvfs(self._descriptor)
-        return info.f_blocks * info.f_frsize, info.f_bavail * info.f_frsize
+        used = info.f_blocks - info.f_bfree
+        return (used + info.f_bavail) * info.f_frsize, info.f_bavail * info.f_frsize
 
     def close(self) -> None:
         """Close and unlock the directory; idempotent."""
