@@ -88,6 +88,21 @@ def test_a_disk_is_drained_and_exchanged_while_nodes_die(tmp_path):
         assert len(audited(cluster, "disk_drain")) == 3
 
 
+def test_a_drained_disk_never_counts_as_missing(tmp_path):
+    with running(tmp_path, "--shards", 1, "--groups", 8, "--meta", 1) as cluster:
+        for disk in (paths := add_disks(cluster, 4))[1:]:
+            drain(cluster, disk, "--detach")
+
+            def is_done():
+                assert "lacks" not in str(cluster.status()["problems"])
+                return redundancy.jobs(cluster)[-1]["state"] == "done"
+
+            until(is_done, seconds=WAIT_S, what=lambda: redundancy.jobs(cluster))
+            assert disk not in disks(cluster)
+        assert list(disks(cluster)) == paths[:1]
+        assert "lacks" not in str(cluster.status()["problems"])
+
+
 def test_the_console_drains_a_disk_and_starts_maintenance(tmp_path):
     with running(tmp_path, "--shards", 1, "--groups", 8, "--meta", 1) as cluster:
         old, _ = add_disks(cluster, 1)
@@ -104,7 +119,6 @@ def test_the_console_drains_a_disk_and_starts_maintenance(tmp_path):
                 redundancy.admin(cluster, "set", "move_rate", "100M")
                 confirm(page, row.get_by_role("button", name="Empty"))
                 row.wait_for(state="detached")
-                wait_for_health(cluster)
                 card = page.locator(".cards > *", has_text="storage2")
                 confirm(page, card.get_by_role("button", name="Maintenance"))
                 card.get_by_text("Can be stopped").wait_for()

@@ -20,6 +20,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from hashlib import blake2b
 from typing import Any
 
+import msgspec
 import trio
 
 from cfs.core import levels
@@ -39,6 +40,7 @@ from cfs.core.api.scrub import ForgetEntries
 from cfs.core.api.store import (
     CHUNKS_MAX,
     DeleteSegments,
+    DiskStat,
     FindChunks,
     FindChunksReply,
     FragmentInfo,
@@ -144,8 +146,8 @@ class StorageService:
             reserve_bytes=reserve_bytes,
         )
         self._committers: list[Committer] = []
-        self._closing: list[Committer] = []
-        """The removed disk that is still open. It is reported, or it would count as missing."""
+        self._removed: tuple[DiskStat, ...] = ()
+        """A disk that is reported until its drain ends, or it would count as missing."""
         self._writers = Writers(is_writer or _is_no_writer)
         self.space = VolumeSpace(lambda: self._committers)
         self._draining_until = math.inf
@@ -209,7 +211,8 @@ class StorageService:
 
     def stat(self) -> StoreStat:
         """Return the node's statistics, at the cost of a few system calls per disk."""
-        return stat_of([*self._closing, *self._committers], self._opener.failed.values())
+        stat = stat_of(self._committers, self._opener.failed.values())
+        return msgspec.structs.replace(stat, disks=self._removed + stat.disks)
 
     def location(self, segment: bytes, index: int) -> tuple[str, int, int] | None:
         """Return the file, offset and length of a fragment's payload, or None if unavailable."""
@@ -233,6 +236,7 @@ class StorageService:
         """Keep new fragments off one disk for `DRAINING_S`, or off none."""
         for committer in self._committers:
             committer.draining = committer is source
+        self._removed = ()
         self._draining_until = trio.current_time() + DRAINING_S if source else math.inf
         self._committers = sorted(self._committers, key=_order)
 
@@ -249,13 +253,13 @@ class StorageService:
 
     async def remove_disk(self, disk_id: bytes) -> None:
         """Take an empty disk out of service without yielding, then close it permanently."""
-        self._closing = [c for c in self._committers if c.disk.disk_id == disk_id]
-        for committer in self._closing:
-            committer.stop()
+        self._removed = tuple(disk for disk in self.stat().disks if disk.disk_id == disk_id)
+        for committer in self._committers:
+            if committer.disk.disk_id == disk_id:
+                committer.stop()
         self._committers = [c for c in self._committers if c.disk.disk_id != disk_id]
         with trio.CancelScope(shield=True):
             await trio.sleep(READERS_S)
-            self._closing = []
             await self._opener.remove(disk_id)
             self.on_removed()
 

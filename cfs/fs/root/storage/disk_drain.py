@@ -131,17 +131,26 @@ class DiskDrains:
         return {"node": node.name, "disk": job.spec["disk"], "bytes": context.done}
 
     async def _strike(self, node: Node, disk_id: bytes) -> None:
-        """Remove a disk from its node's record, once no heartbeat would add it again."""
-        with trio.move_on_after(HEARTBEAT_WAIT_S) as waiting:
-            while disk_id in self._report_of(node).usable_disks:  # noqa: ASYNC110 - no event
-                await trio.sleep(POLL_S)
-        if waiting.cancelled_caught:
-            raise Unavailable(f"{node.name} still reports the disk")
+        """Remove a disk from its node's record, and only then from the node's heartbeats.
+
+        A heartbeat from before the drain would add it to the record again.
+        """
+        await self._wait_while(node, lambda disk: disk.disk_id == disk_id and not disk.draining)
         record = find_node(self._replica, node.node_id)
         disks = tuple(disk for disk in record.disks if disk != disk_id)
         await self._replica.propose(
             commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=record.mended_ms)
         )
+        await self._call(node, DrainDisk(disk_id=b"", stop=True))
+        await self._wait_while(node, lambda disk: disk.disk_id == disk_id)
+
+    async def _wait_while(self, node: Node, matches: Callable[[DiskStat], bool]) -> None:
+        """Wait for a heartbeat that has no matching disk. Raises Unavailable."""
+        with trio.move_on_after(HEARTBEAT_WAIT_S) as waiting:
+            while any(map(matches, self._report_of(node).disks)):  # noqa: ASYNC110 - no event
+                await trio.sleep(POLL_S)
+        if waiting.cancelled_caught:
+            raise Unavailable(f"{node.name} still reports the disk")
 
     async def _call(self, node: Node, request: DrainDisk) -> DrainedDisk:
         reply, _ = await self._calls.call(

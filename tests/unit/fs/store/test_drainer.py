@@ -24,7 +24,7 @@ from cfs.core.segment.stub import Stub
 from cfs.fs.root.storage.disk_drain import check_room
 from cfs.fs.store.drainer import Drainer
 from cfs.fs.store.jobs import Delete, swap_of
-from cfs.fs.store.service import DRAINING_S, POLL_S, READERS_S
+from cfs.fs.store.service import DRAINING_S, POLL_S
 
 from .rig import Rig, make_put, segment_of, store
 from .test_ledger import Node1
@@ -133,6 +133,7 @@ def test_everything_moves_and_stays_visible_while_clients_write_and_delete():
                 nursery.start_soon(node.drain)
                 for _ in range(40):
                     await node.assert_whole(range(2, 40))
+            await node.call("drain_disk", DrainDisk(disk_id=b"", stop=True))
             stat = node.service.stat()
             assert (len(stat.disks), stat.fragments, stat.lost_ms) == (2, 38, 77)
             found = await node.call("find", FindChunks(chunk_ids=[c.chunk_id for c in chunks]))
@@ -229,18 +230,18 @@ def test_a_drain_without_room_fails_and_the_disk_returns_to_service():
     run(main)
 
 
-def test_an_emptied_disk_is_reported_until_it_is_closed():
+def test_an_emptied_disk_is_reported_until_its_drain_ends():
     """The root leader takes a disk for missing from the first report that lacks it."""
 
     async def main():
-        async with in_memory(World(), [Rig(), Rig()]) as node, trio.open_nursery() as nursery:
+        async with in_memory(World(), [Rig(), Rig()]) as node:
             disk_id = node.source.disk.disk_id
-            nursery.start_soon(node.drain)
-            await trio.sleep(READERS_S / 2)
-            assert node.source not in node.service.committers()
-            assert disk_id in node.service.stat().usable_disks
-            await trio.sleep(READERS_S)
-            assert node.last.removed
+            for _ in range(2):  # a new leader repeats the last step
+                await node.drain()
+                assert node.source not in node.service.committers()
+                assert [d.disk_id for d in node.service.stat().disks if d.draining] == [disk_id]
+                assert disk_id in node.service.stat().usable_disks
+            await node.call("drain_disk", DrainDisk(disk_id=b"", stop=True))
             assert disk_id not in node.service.stat().usable_disks
 
     run(main)

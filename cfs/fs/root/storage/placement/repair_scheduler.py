@@ -148,7 +148,8 @@ class RepairScheduler:
     async def _check_disks(self, record: NodeRecord) -> None:
         """Track a storage node's disks, and start a repair if it has lost data.
 
-        New disks are recorded. A missing disk is repaired after the grace period.
+        New disks are recorded, except during their drain, which ends by removing the record. A
+        missing disk is repaired after the grace period.
         """
         node = record.node
         now = trio.current_time()
@@ -156,7 +157,8 @@ class RepairScheduler:
         if stats is None or node.state not in (NodeState.IN, NodeState.DRAINING):
             self._missing.pop(node.node_id, None)
             return
-        disks = stats.usable_disks
+        struck = {d.disk_id for d in stats.disks if d.draining}.difference(record.disks)
+        disks = tuple(disk for disk in stats.usable_disks if disk not in struck)
         if all(d in disks for d in record.disks):
             self._missing.pop(node.node_id, None)
             if len(disks) > len(record.disks):
