@@ -5,13 +5,11 @@ import hashlib
 import json
 import os
 import random
-import subprocess
-import sys
 import threading
 
 from cfs.cli.commands.up import free_port
+from cfs.fs.node import processes
 from tests.system.cluster import cfs, until
-from tests.system.nodes import runs
 
 
 def admin(cluster, *args, **options):
@@ -38,13 +36,12 @@ def state_of(cluster, name):
 
 
 def start(cluster, name, role=""):
-    """Start a stopped node and wait for its process to appear."""
+    """Start a stopped or just killed node, and wait for its new process to appear."""
     directory = cluster.state / name
     role = role or name.rstrip("0123456789")
-    args = [sys.executable, "-m", "cfs.cli.main", "serve", role, "--dir", str(directory)]
-    with (directory / "log" / "output.log").open("ab") as log:
-        subprocess.Popen(args, stdout=log, stderr=log, start_new_session=True)
-    until(lambda: runs(cluster, name), seconds=180, what=f"{name} runs")
+    until(lambda: not processes.running(directory), seconds=60, what=f"{name} exits")
+    words = ["serve", role, "--dir", str(directory)]
+    processes.start(words, directory, directory / "log/output.log", timeout_s=180)
 
 
 def add(cluster, name, *, role="storage", domain="", wait=True):
@@ -66,7 +63,6 @@ def add(cluster, name, *, role="storage", domain="", wait=True):
         "--domain",
         domain,
     )
-    (directory / "log").mkdir(exist_ok=True)
     start(cluster, name, role)
     if wait:
         until(lambda: state_of(cluster, name) == "in", seconds=180, what=f"{name} is in")

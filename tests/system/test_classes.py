@@ -14,7 +14,7 @@ import boto3
 import pytest
 
 from tests.system import redundancy
-from tests.system.cluster import cfs, run, until
+from tests.system.cluster import LENIENT, cfs, run, until
 from tests.system.conftest import running
 from tests.system.console import chromium, show, sign_in_link, visit
 from tests.system.nodes import configure, stop
@@ -342,9 +342,10 @@ def test_ansible_sets_classes_and_a_second_run_changes_nothing(tmp_path):
         words = ("-i", tmp_path / "hosts.json", "-e", json.dumps(variables), tmp_path / "play.json")
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         options = {"env": {**os.environ, "PATH": path}, "stdin": subprocess.DEVNULL}
-        assert "changed=4" in run("ansible-playbook", *words, timeout=WAIT_S, **options).stdout
+        options["timeout"] = WAIT_S * LENIENT
+        assert "changed=4" in run("ansible-playbook", *words, **options).stdout
         arrives(cluster, cluster.mount / "deployed/file", "hot 2+1")
-        assert "changed=0" in run("ansible-playbook", *words, timeout=WAIT_S, **options).stdout
+        assert "changed=0" in run("ansible-playbook", *words, **options).stdout
         assert "descends to cold after 30d" in command(cluster, "status").stdout
 
 

@@ -22,7 +22,7 @@ from fsspec.tests import abstract
 
 import cfs
 from cfs.core.errors import CfsError, Refused
-from tests.system.cluster import make_accessible, run, until
+from tests.system.cluster import LENIENT, make_accessible, run, until
 
 TOP = Path(__file__).parents[2]
 OPTIONS = ("--meta", 1, "--storage", 3, "--shards", 2)
@@ -208,7 +208,8 @@ def test_zarr_xarray_and_dask(cluster, tmp_path):
     script = tmp_path / "arrays.py"  # worker processes import it again
     script.write_text(f"import sys; sys.path.append({str(analysis)!r})\n{program}")
     environment = {**os.environ, "CFS_DIR": str(cluster.state)}
-    assert run(sys.executable, script, cluster.mount, env=environment).stdout.endswith("done\n")
+    done = run(sys.executable, script, cluster.mount, env=environment, timeout=120 * LENIENT)
+    assert done.stdout.endswith("done\n")
 
 
 def test_a_file_collected_on_the_client_thread_is_flushed(client, cluster):

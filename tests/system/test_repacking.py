@@ -80,6 +80,7 @@ def test_re_encoding_and_compaction_survive_crashes_under_load(cluster):
     for name in ("storage1", "meta1"):
         cluster.kill(name)
         start(cluster, name)
+    until(lambda: state_of(cluster, "meta1"), seconds=60, what="meta1 answers")
     admin(cluster, "set", "move_rate", "auto")
     load.end()
     until(

@@ -13,6 +13,7 @@ import itertools
 import json
 
 from cfs.fs.node import processes
+from tests.system import redundancy
 from tests.system.cluster import cfs, until
 from tests.system.nodes import assert_same, write_tree
 from tests.system.redundancy import Load, admin
@@ -37,9 +38,7 @@ def kill(cluster, *names):
 def start(cluster, *names):
     """Start stopped nodes, whose names are their roles and a number."""
     for name in names:
-        directory, role = cluster.state / name, name.rstrip("0123456789")
-        output = directory / "log/output.log"
-        processes.start(["serve", role, "--dir", str(directory)], directory, output)
+        redundancy.start(cluster, name)
 
 
 def audited(cluster, action):
