@@ -30,7 +30,11 @@ PARTS = {
     "sites": "system/*site* system/failover system/secondary system/volume_life",
     "gateways": "system/s3* system/nfs* system/smb* system/*_gateways",
     "backups": "system/*backup* system/restores system/snapshot* system/*trash system/tier",
-    "programs": "system/containers system/databases system/programs system/suites system/workloads",
+    "programs": "system/containers system/databases system/programs system/data_interface",
+    "suites": "system/suites",
+    "workloads": "system/workloads",
+    "sharing": "system/locks system/races system/two_mounts",
+    "limits": "system/limits system/memory",
     "faults": "system/chaos system/crash system/damaged_meta system/full_disk system/lost_data "
     "system/prefix system/repair system/revival system/scrub system/stalls",
     "packages": "system/arm64 system/image system/old_glibc system/release",
@@ -38,7 +42,9 @@ PARTS = {
     "system-2": "system/*",
     "kubernetes": "kubernetes/*",
     "readme": "guests/readme",
-    "guest-gateways": "guests/gateway* guests/smb* guests/rdma",
+    "guest-gateways": "guests/gateway* guests/rdma",
+    "guest-smb": "guests/domain guests/smb*",
+    "guest-upgrades": "guests/canary guests/rollback",
     "guests": "guests/*",
 }
 """The directories or modules of each part. A module belongs to the first part that matches it."""
