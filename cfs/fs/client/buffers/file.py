@@ -374,10 +374,10 @@ class File:
         return change
 
     def discard(self) -> int:
-        """Discard all dirty data; return the change in memory use."""
+        """Discard the dirty data that is not being flushed; return the change in memory use."""
         before = self.dirty.cost
         self.dirty = Dirty()
-        self.size = self.base_size
+        self.size = max(self.base_size, self.flushing.end if self.flushing else 0)
         return -before
 
     def is_dirty(self, offset: int, length: int) -> bool:

@@ -654,6 +654,30 @@ def test_file_moved_to_the_trash_keeps_its_dirty_data(size: int) -> None:
     run(scenario)
 
 
+def test_file_moved_to_the_trash_keeps_its_size_while_its_commit_is_in_flight() -> None:
+    """A process that has looked the name up opens the file before the unlink is answered."""
+
+    async def scenario(world: World) -> None:
+        await world.groups[1].propose(encode_batch(Batch(1, (SetTrash(keep_s=60),))))
+        files, data = await world.client("a"), b"x" * 20_000
+        top = await files.make_directories("/top")
+        await trio.sleep(5)  # the client learns of the trash with its next renewal
+        await files.write_file("/top/first", b"")  # the second change takes the delegation
+        fh, attr = await files.create_file(top.ino, b"file", 0o644, os.O_RDWR)
+        await files.write(fh, 0, data)
+        await files.release(fh)
+        assert files.try_unlink(top.ino, b"file")
+        fh = await files.open(attr.ino, os.O_RDWR | os.O_APPEND)
+        assert bytes(await files.read(fh, 0, 30_000)) == data
+        await files.link(attr.ino, top.ino, b"restored")
+        await files.write(fh, 0, b"appended")
+        await files.release(fh)
+        await files.sync()
+        assert await (await world.client("b")).read_file("/top/restored") == data + b"appended"
+
+    run(scenario)
+
+
 def test_setting_times_on_an_unlinked_file_loses_no_later_operations() -> None:
     """Setting the times of an unlinked file loses no later operations.
 
