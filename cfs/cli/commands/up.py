@@ -203,14 +203,13 @@ def _start_cluster(
             raise problem
         typer.echo(f"! {problem}", err=True)
     new = [(role, name) for role, name in wanted if not (state / name / FILE_NAME).exists()]
-    if new:
+    joining = new if (state / "client" / FILE_NAME).exists() else [*new, ("client", "client")]
+    if joining:
         _until_answering(state)
-    for role, node_name in new:
+    for role, node_name in joining:  # before the new processes keep the machine busy
         _join(state, role, node_name)
     for problem in _start_all(state, new, addresses).values():
         raise problem
-    if not (state / "client" / FILE_NAME).exists():
-        _join(state, "client", "client")
     _until_ready(state, new)
     if (state / UNOWNED_FILE).exists():
         trio.run(_own_root, state / "admin")
