@@ -42,6 +42,7 @@ TABLE = {
     5: "growth: more placement groups, shards and metadata processes; trash and listing indexes",
     6: "recovery holds, locks that outlive a stall, and the other features in docs/upgrade.md",
     7: "volumes, storage classes, maintenance, and the other features in docs/upgrade.md",
+    8: "the protections against stalls and unnoticed losses that docs/upgrade.md lists",
 }
 OFFICE = 7
 """From this level, one gateway runs Samba, with `fruit`, and NFS lock owners have an address."""

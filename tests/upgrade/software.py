@@ -19,7 +19,7 @@ from tests.system.warm import Warm
 
 OLDEST = "b74563b"
 """The oldest commit whose clusters every later version must be able to upgrade."""
-PREVIOUS = {5: "ad30bd1f", 6: "fb1796fc"}
+PREVIOUS = {5: "ad30bd1f", 6: "fb1796fc", 7: "0d6da52f"}
 """The last commit at each recent feature level, beside whose nodes this version must run."""
 ROOT = Path(__file__).parents[2]
 

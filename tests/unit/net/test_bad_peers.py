@@ -70,7 +70,10 @@ CASES = {
         bytes(encode(Kind.HELLO, hello.Hello(protocol_min=8, protocol_max=9))),
         "protocol",
     ),
-    "future format": (bytes(encode(Kind.HELLO, hello.Hello(format_min=8, format_max=9))), "format"),
+    "future format": (
+        bytes(encode(Kind.HELLO, hello.Hello(format_min=98, format_max=99))),
+        "format",
+    ),
     "unknown kind": (HELLO + with_field(request(), 4, b"\x63"), "kind"),
     "unknown flag": (HELLO + with_field(request(), 5, b"\x01"), "kind"),
     "unknown method": (HELLO + request(method=999), "method"),
