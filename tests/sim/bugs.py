@@ -40,8 +40,8 @@ from cfs.fs.client.buffers.writeback import Writeback
 from cfs.fs.client.client import Client
 from cfs.fs.client.files import Files
 from cfs.fs.client.leases import lock_table
-from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.recall import Recalls as ClientRecalls
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.states import Leases as ClientLeases
 from cfs.fs.client.loans import Loan
 from cfs.fs.client.shards.session import Session
@@ -299,7 +299,7 @@ def turn_outlives_recall() -> None:
 
 @bug("a grant on its way survives the recall of its WRITE lease", "slow_link", file=9, **TURNS)
 def grant_survives_recall() -> None:
-    Fences.passes_grant = lambda *_: True  # type: ignore[method-assign]
+    Replies.passes_grant = lambda *_: True  # type: ignore[method-assign]
 
 
 @bug(

@@ -79,7 +79,7 @@ class Annexes:
         """
         check_not_snapshot(parent)
         client, op = self._client, MakeAnnex(parent=parent)
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             at, result = await client.session.mutate(
                 shard_of(Ino(parent)), op, deadline=client.deadline()
             )

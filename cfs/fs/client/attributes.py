@@ -102,7 +102,7 @@ class Attributes:
         follow = PiggybackedSetAttr(op)
         if file is not None and file.unclean:
             # Take the token now: the flush may send the operation.
-            with client.fences.request() as token:
+            with client.replies.request() as token:
                 await client.queue.drained(client.deadline())
                 await client.writeback.flush(file, client.deadline(), follow=follow)
                 if follow.begun:
@@ -148,7 +148,7 @@ class Attributes:
         client = self.client
         deadline = client.deadline()
         shard = client.inodes[op.ino].shard
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             await client.queue.drained(deadline)
             if held and file is not None:
                 follow = PiggybackedSetAttr(op)
@@ -399,13 +399,13 @@ class Attributes:
         if client.local.try_xattr(op):
             return
         inode = client.inodes[op.ino]
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             try:
                 _, result = await client.session.mutate(inode.shard, op, deadline=client.deadline())
             finally:
                 inode.xattr_names = None
                 inode.xattrs = {}
-                client.fences.close_ino(op.ino)
+                client.replies.close_ino(op.ino)
             for attr in result.attrs:
                 client.cache.store_change(attr, token)
 

@@ -39,12 +39,12 @@ from cfs.fs.client.inodes.intents import Intents
 from cfs.fs.client.inodes.kept_layouts import KeptLayouts
 from cfs.fs.client.inodes.xattr_names import XattrNames
 from cfs.fs.client.leases.delegation import Delegations
-from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.idle_leases import IdleLeases
 from cfs.fs.client.leases.in_flight import Touched
 from cfs.fs.client.leases.local_changes import LocalChanges
 from cfs.fs.client.leases.lock_table import LockTable
 from cfs.fs.client.leases.queue import Queue
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.leases.turns import Turns
 from cfs.fs.client.limits import Limits
@@ -113,30 +113,30 @@ class Client:
         self.read_waits = Waits()
         self.kernel: Kernel = NoKernel()
         self.inodes = Inodes(self.limits.inodes)
-        self.fences = Fences()
+        self.replies = Replies()
         self.router = Router(pool, view, self.limits)
         self.pacer = pacer or Pacer()
         self.queue = Queue(self.inodes, self.limits, self.recovery_log, self.pacer)
-        self.session = Session(self.router, self.fences, self, self.queue, self.limits, self.pacer)
-        self.leases = Leases(self.inodes, self.session, self.fences, self.limits)
+        self.session = Session(self.router, self.replies, self, self.queue, self.limits, self.pacer)
+        self.leases = Leases(self.inodes, self.session, self.replies, self.limits)
         self.leases.let_go = self._prepare_release
         self.buffer = Buffer(self.limits.dirty)
         self.space = Space(self.router, self.buffer, self.limits, uploader.spare)
         self.volume_space = VolumeSpace(self.router, lambda: self.ownership.unclean)
         self.cache = Cache(
-            self.inodes, self.session, self.leases, self.fences, self.limits, self.queue.in_flight
+            self.inodes, self.session, self.leases, self.replies, self.limits, self.queue.in_flight
         )
         self.ownership = Ownership(
             recovery_log=self.recovery_log,
             inodes=self.inodes, leases=self.leases, session=self.session, cache=self.cache,
-            fences=self.fences, buffer=self.buffer, limits=self.limits,
+            replies=self.replies, buffer=self.buffer, limits=self.limits,
         )  # fmt: skip
         self.writeback = Writeback(
             session=self.session,
             leases=self.leases,
             cache=self.cache,
             ownership=self.ownership,
-            fences=self.fences,
+            replies=self.replies,
             buffer=self.buffer,
             receive_buffer=self.receive_buffer,
             space=self.space,
@@ -146,23 +146,23 @@ class Client:
             limits=self.limits,
         )
         self.unlinked = Unlinked(self.cache, self.ownership, self.writeback)
-        self.xattr_names = XattrNames(self.session, self.fences, self.cache)
+        self.xattr_names = XattrNames(self.session, self.replies, self.cache)
         self.delegations = Delegations(
-            session=self.session, leases=self.leases, fences=self.fences, cache=self.cache,
+            session=self.session, leases=self.leases, replies=self.replies, cache=self.cache,
             ownership=self.ownership, limits=self.limits, invalidate_kernel=self._invalidate_kernel,
         )  # fmt: skip
         self.ownership.acquire_batch = self.delegations.entries.acquire_batch
         self.queue.listener = self.delegations
-        self.quotas = Quotas(self.session, self.router, self.fences, self.cache)
+        self.quotas = Quotas(self.session, self.router, self.replies, self.cache)
         self.local = LocalChanges(
-            session=self.session, leases=self.leases, fences=self.fences, cache=self.cache,
+            session=self.session, leases=self.leases, replies=self.replies, cache=self.cache,
             ownership=self.ownership, writeback=self.writeback, queue=self.queue,
             delegations=self.delegations, xattr_names=self.xattr_names, quotas=self.quotas,
             clock=clock, unlinked=self.unlinked,
         )  # fmt: skip
         self.access_times = AccessTimes(self.router, self.inodes, clock)
         self.locks = LockTable(
-            session=self.session, fences=self.fences, ownership=self.ownership, limits=self.limits
+            session=self.session, replies=self.replies, ownership=self.ownership, limits=self.limits
         )
         self.on_expired: list[Callable[[int], None]] = []
         """Callbacks for each shard in which the session, with its leases and locks, expires."""
@@ -301,7 +301,7 @@ class Client:
                 file.pinned = True
         return [Held(ino, int(mode)) for ino, mode in modes.items()]
 
-    def pinned(self, ino: int) -> bool:
+    def is_open(self, ino: int) -> bool:
         """Return whether the inode is open on this client."""
         file = self.inodes.file(ino)
         return file is not None and file.opens > 0
@@ -316,7 +316,7 @@ class Client:
             self.cache.forget(ino)
             self.locks.lease_lost(ino)
             self._invalidate_kernel(ino)
-            if self.pinned(ino):
+            if self.is_open(ino):
                 self.nursery.start_soon(self._pin_again, ino)
         gone = set(inos)
         self.session.data_lane_of(shard).cancel(
@@ -398,12 +398,12 @@ class Client:
         """
         shard = self.inodes[ino].shard
         while True:
-            with self.fences.request() as token:
+            with self.replies.request() as token:
                 request = meta.GetAttr(
                     shard=shard, session=self.session.id, ino=ino, lease=int(Lease.OPEN)
                 )
                 reply = await self.session.read(shard, META_GETATTR, request, deadline=deadline)
-                if reply.lease & Lease.OPEN and self.fences.passes(token, ino):
+                if reply.lease & Lease.OPEN and self.replies.passes(token, ino):
                     self.pinned_now(ino)
                     return
             await trio.sleep(0.01)

@@ -245,7 +245,7 @@ class Contents:
             umask=umask,
             caller=caller,
         )
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             with trio.CancelScope(shield=True):  # cancellation would leak the leases
                 _, result = await client.session.mutate(shard, op, deadline=client.deadline())
             attr = result.attrs[0]
@@ -256,7 +256,7 @@ class Contents:
                 file.take_write(attr)
                 file.store_tiles([], 0, 0)
             file.opens += 1
-            if client.fences.passes(token, attr.ino):
+            if client.replies.passes(token, attr.ino):
                 client.pinned_now(attr.ino)
         try:
             if not file.pinned:

@@ -85,7 +85,7 @@ async def _fetch(
 ) -> dict[int, FileDescription]:
     client = files.client
     results: dict[int, FileDescription] = {}
-    with client.fences.request() as token:
+    with client.replies.request() as token:
         request = Layouts(
             shard=shard, session=client.session.id, inos=tuple(inos), length=0, xattr=name
         )

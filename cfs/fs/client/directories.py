@@ -218,7 +218,7 @@ class Directories:
         shard, changes = shard_of(Ino(ino)), client.cache.file_names.changes
         if plain:
             client.intents.listed(ino)
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             request = meta.ReadDir(
                 shard=shard,
                 session=client.session.id,

@@ -185,7 +185,7 @@ class Names:
         client, cache, intents = self.client, self.client.cache, self.client.intents
         shard, compound = shard_of(Ino(parent)), client.has_compounds
         changes = cache.file_names.changes
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             request = meta.Lookup(
                 shard=shard,
                 session=client.session.id,
@@ -273,7 +273,7 @@ class Names:
         while attr is None:
             shard = shard_of(Ino(ino))
             lease = 0 if client.inodes.recalled(ino) else int(Lease.READ)
-            with client.fences.request() as token:
+            with client.replies.request() as token:
                 request = meta.GetAttr(shard=shard, session=client.session.id, ino=ino, lease=lease)
                 reply: meta.GetAttrReply = await client.session.read(
                     shard, META_GETATTR, request, deadline=client.deadline()
@@ -367,7 +367,7 @@ class Names:
             if file is not None and opened and client.unlinked.needs_pin(file):
                 await self._pin_new(file)
             return created, file
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             at, result = await client.session.mutate(shard, op, deadline=client.deadline())
             if not result.attrs:  # happens only for a directory created in another shard
                 client.abandoned(op)
@@ -561,7 +561,7 @@ class Names:
             return self.view(linked)
         await client.commit(ino)
         shard = shard_of(Ino(parent))
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             at, result = await client.session.mutate(shard, op, deadline=client.deadline())
             if not result.attrs:
                 client.abandoned(op)
@@ -736,7 +736,7 @@ class Names:
         """Send a removal to the shard; return the inode's attributes if the reply has them."""
         client = self.client
         shard = shard_of(Ino(op.parent))
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             at, result = await client.session.mutate(shard, op, deadline=client.deadline())
             if not result.attrs:
                 client.abandoned(op)
@@ -817,7 +817,7 @@ class Names:
     async def _move(self, op: meta.Rename, moved: int) -> tuple[Attr, ...]:
         """Send a rename to the shard; return the replaced inode's attributes, if reported."""
         client, shard = self.client, shard_of(Ino(op.new_parent))
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             at, result = await client.session.mutate(shard, op, deadline=client.deadline())
             if not result.attrs:
                 client.abandoned(op)
@@ -910,7 +910,7 @@ class Names:
             try:
                 yield
             finally:  # a create whose reply is still to be processed then pins its file
-                client.fences.close_shard(shard_of(Ino(parent)))
+                client.replies.close_shard(shard_of(Ino(parent)))
 
     @contextlib.asynccontextmanager
     async def _unlinking(self, parent: int, name: bytes) -> AsyncIterator[int | None]:

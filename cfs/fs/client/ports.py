@@ -151,7 +151,7 @@ class Holder(MutationObserver, Protocol):
         """Return the summary of recently lost changes and locks."""
         ...
 
-    def pinned(self, ino: int) -> bool:
+    def is_open(self, ino: int) -> bool:
         """Return whether the inode is open on this client."""
         ...
 

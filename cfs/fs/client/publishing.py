@@ -26,7 +26,7 @@ from cfs.fs.client.shards.lane import PendingOp
 from cfs.net.tasks import try_start
 
 Renamed = Callable[[meta.Rename, int, int, meta.OpResult, int], None]
-"""Caches a rename, given the moved inode, the applied index, the result and the fence token."""
+"""Caches a rename, given the moved inode, the applied index, the result and the request token."""
 
 
 class _Attempt:
@@ -105,7 +105,7 @@ class Publisher:
 
     async def _run(self, attempt: _Attempt, deadline: float) -> None:
         client, inode = self._client, attempt.file.inode
-        inode.pins += 1
+        inode.refs += 1
         try:
             async with AsyncExitStack() as recalled:
                 is_released = await self._send(attempt, recalled, deadline)
@@ -116,7 +116,7 @@ class Publisher:
             attempt.error = error
         finally:
             attempt.done.set()
-            inode.pins -= 1
+            inode.refs -= 1
             client.ownership.settle(attempt.file)
 
     async def _send(self, attempt: _Attempt, recalled: AsyncExitStack, deadline: float) -> bool:
@@ -125,7 +125,7 @@ class Publisher:
         touched, errors = client.touched(op), file.error_count
         touched = replace(touched, inos=tuple({*touched.inos, file.ino}))
         async with client.queue.synchronous(op, touched, deadline):
-            with client.fences.request() as token:
+            with client.replies.request() as token:
                 client.queue.in_flight.begin(touched)
                 try:
                     await client.before_mutation(touched.inos)

@@ -419,7 +419,7 @@ class Ranges:
         self, file: File, op: meta.Commit | CopyRange, deadline: float
     ) -> tuple[Attr, ...]:
         client = self.client
-        with client.fences.request() as token, trio.CancelScope(shield=True):
+        with client.replies.request() as token, trio.CancelScope(shield=True):
             lane = await client.session.data_lane(file.inode.shard, deadline)
             try:
                 _, result = await lane.result(lane.enqueue(op), deadline=deadline)

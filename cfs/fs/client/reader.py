@@ -188,7 +188,7 @@ class Reader:
         tiles: list[Extent] = []
         at = offset
         while True:
-            with client.fences.request() as token:
+            with client.replies.request() as token:
                 request = meta.Layout(
                     shard=file.inode.shard,
                     session=client.session.id,
@@ -205,7 +205,7 @@ class Reader:
                     await self._pin(file, reply.lease, token)
                 tiles.extend(reply.extents)
                 end = min(reply.end, reply.attr.size)
-                if client.cache.leased(file.inode) and client.fences.passes(token, file.ino):
+                if client.cache.leased(file.inode) and client.replies.passes(token, file.ino):
                     file.take_tiles(list(reply.extents), at, end, reply.attr)
                     if file.loan is not None:
                         file.loan.cover(at, end)  # before another reply replaces the cached range
@@ -219,7 +219,7 @@ class Reader:
 
     async def _pin(self, file: File, lease: int, token: int) -> None:
         client = self.client
-        if lease & Lease.OPEN and client.fences.passes(token, file.ino):
+        if lease & Lease.OPEN and client.replies.passes(token, file.ino):
             client.pinned_now(file.ino)
         else:
             await client.pin(file.ino, client.deadline())

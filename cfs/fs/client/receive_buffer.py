@@ -18,7 +18,7 @@ from cfs.net import pages
 
 SLAB_BYTES = 8 << 20
 ZERO_COPY_BYTES_MIN = 64 << 10
-"""Writes below this size are copied: that is cheap, and they must not pin whole buffers."""
+"""Writes below this size are copied: that is cheap, and they must not hold whole buffers."""
 
 
 @dataclass(frozen=True, slots=True)

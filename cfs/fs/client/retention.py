@@ -146,7 +146,7 @@ class Protections:
         client = self._client
         levels.require(PROTECTION_LEVEL, client.router.level(), feature)
         shard = client.inodes[op.ino].shard
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             _, result = await client.session.mutate(shard, op, deadline=client.deadline())
             client.cache.store_change(result.attrs[0], token)
         return self._names.view(result.attrs[0])

@@ -25,7 +25,7 @@ from cfs.fs.client.buffers.losses import Losses
 from cfs.fs.client.buffers.split_append import SplitAppends
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inode, Inodes
-from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.recovery_log import RecoveryLog
@@ -52,7 +52,7 @@ class Ownership:
         leases: Leases,
         session: Session,
         cache: Cache,
-        fences: Fences,
+        replies: Replies,
         buffer: Buffer,
         limits: Limits,
         recovery_log: RecoveryLog,
@@ -68,7 +68,7 @@ class Ownership:
         self._leases = leases
         self._session = session
         self._cache = cache
-        self._fences = fences
+        self._replies = replies
         self._buffer = buffer
         self._limits = limits
         self._settled = 0
@@ -85,7 +85,7 @@ class Ownership:
         inode = self.inodes[ino]
         file = inode.file
         if file is None:
-            inode.pins += 1
+            inode.refs += 1
             file = inode.file = File(inode)
             self.files[file] = None
             self.begun(file)
@@ -128,7 +128,7 @@ class Ownership:
         del self.files[file]
         self.mark_clean(file)
         file.inode.file = None
-        file.inode.pins -= 1
+        file.inode.refs -= 1
 
     def _release_oldest(self) -> None:
         """Release the WRITE leases of the files that have been idle longest.
@@ -177,18 +177,18 @@ class Ownership:
         deadline: float,
         more: tuple[int, ...] = (),
     ) -> None:
-        """Send one `Acquire`, and call `adopt` with each granted inode and its fence token."""
+        """Send one `Acquire`, and call `adopt` with each granted inode and its request token."""
         await self._wait_for_return(inode, deadline)
-        with self._session.turns.acquiring(inode.ino), self._fences.request() as token:
+        with self._session.turns.acquiring(inode.ino), self._replies.request() as token:
             _, result = await self._session.mutate(
                 inode.shard, meta.Acquire(ino=inode.ino, more=more), deadline=deadline
             )
             for attr in result.attrs[1:]:
                 adopt(attr, token)
-            while inode.recall is not None and self._fences.passes_grant(token, inode.ino):
+            while inode.recall is not None and self._replies.passes_grant(token, inode.ino):
                 await inode.recall.wait()
-            with self._fences.request() as fresh:
-                is_valid = self._fences.passes_grant(token, inode.ino)
+            with self._replies.request() as fresh:
+                is_valid = self._replies.passes_grant(token, inode.ino)
                 adopt(result.attrs[0], fresh if is_valid else token)
 
     async def revalidate(self, file: File, deadline: float) -> None:
@@ -213,7 +213,7 @@ class Ownership:
             shard=inode.shard, session=self._session.id, ino=inode.ino, lease=int(Lease.READ)
         )
         while True:
-            with self._fences.request() as token:
+            with self._replies.request() as token:
                 reply: meta.GetAttrReply = await self._session.read(
                     inode.shard, META_GETATTR, request, deadline=deadline
                 )

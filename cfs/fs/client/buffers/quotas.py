@@ -44,7 +44,7 @@ from cfs.core.meta import change, quota
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.space import Totals
 from cfs.fs.client.inodes.cache import Cache
-from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.session import Session
 from cfs.net.log import LOG
@@ -89,10 +89,10 @@ class _Reservation:
 class Quotas:
     """This client's cache of quota limits, and the reservations of its files."""
 
-    def __init__(self, session: Session, router: Router, fences: Fences, cache: Cache) -> None:
+    def __init__(self, session: Session, router: Router, replies: Replies, cache: Cache) -> None:
         self._session = session
         self._router = router
-        self._fences = fences
+        self._replies = replies
         self._cache = cache
         self._cached_limits: dict[int, tuple[int, frozenset[Domain]]] = {}
         self._charged: dict[File, _Reservation] = {}
@@ -207,7 +207,7 @@ class Quotas:
         """Reserve quota for a file; return False if its lease was lost. Raises EDQUOT."""
         shard = file.inode.shard
         op = Charge(ino=file.ino, size=end, want=end + ahead)
-        with self._fences.request() as token:
+        with self._replies.request() as token:
             try:
                 _, result = await self._session.mutate(shard, op, deadline=deadline)
             except FsError as error:

@@ -45,7 +45,7 @@ from cfs.fs.client.buffers.space import Space
 from cfs.fs.client.buffers.stream import STREAM_BYTES_MIN, Stream
 from cfs.fs.client.buffers.volume_space import VolumeSpace
 from cfs.fs.client.inodes.cache import Cache
-from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Uploads
@@ -71,7 +71,7 @@ class Writeback:
         leases: Leases,
         cache: Cache,
         ownership: Ownership,
-        fences: Fences,
+        replies: Replies,
         buffer: Buffer,
         receive_buffer: ReceiveBuffer,
         space: Space,
@@ -85,7 +85,7 @@ class Writeback:
         self._cache = cache
         self._ownership = ownership
         self._unclean = ownership.unclean
-        self._fences = fences
+        self._replies = replies
         self._buffer = buffer
         self._limits = limits
         self._receive_buffer = receive_buffer
@@ -242,7 +242,7 @@ class Writeback:
         try:
             new = await self._upload(file, taken, synced=synced, avoid=avoid)
             commit = _commit(file, new, size)
-            with self._fences.request() as token:
+            with self._replies.request() as token:
                 lane = await self._session.data_lane(file.inode.shard, deadline)
                 # Chain with the queued operations of a new file, so they share one log entry.
                 inline = all(e.kind is not ExtentKind.CHUNK for e in new)
@@ -272,7 +272,7 @@ class Writeback:
             latest = deadline
             if until is None:
                 latest = trio.current_time() + self._limits.timeout_s
-            with self._fences.request() as token:
+            with self._replies.request() as token:
                 lane = await self._session.data_lane(file.inode.shard, latest)
                 _, result = await lane.result(lane.enqueue(op), deadline=latest)
                 self._cache.store_change(result.attrs[0], token)
@@ -321,7 +321,7 @@ class Writeback:
         except trio.WouldBlock:
             return False
         commit = _commit(file, self._inline(file, self._take(file)), file.size)
-        token = self._fences.begin()
+        token = self._replies.begin()
         waiting = lane.enqueue(commit, chained=True, lazy=True, on_reply=on_reply)
         file.commit_queued = True
         self._nursery.start_soon(self._finish_queued_commit, file, lane, waiting, token)
@@ -345,7 +345,7 @@ class Writeback:
             if not isinstance(error, CfsError):
                 raise
         finally:
-            self._fences.end(token)
+            self._replies.end(token)
             file.flush_lock.release()
             self._ownership.settle(file)
 
@@ -495,7 +495,9 @@ class Writeback:
         journal = file.journal = Journal(name, at=shard.at, router=self._router, commit=commit)
         file.flush_lock.acquire_nowait()
         file.flush_lock.on_wanted = journal.close
-        self._nursery.start_soon(self._run_journal, file, journal, shard.data, self._fences.begin())
+        self._nursery.start_soon(
+            self._run_journal, file, journal, shard.data, self._replies.begin()
+        )
         return journal
 
     async def _record(self, file: File, journal: Journal) -> bool:

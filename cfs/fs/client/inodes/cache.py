@@ -9,7 +9,7 @@ still does not exist.
 
 The newest data wins: attributes by `version`, entries by the reply's applied index `at`. A reply is
 not cached if it raced with the end of a lease, or with a local mutation whose reply left nothing
-newer in the cache (`fences`). State touched by an in-flight mutation is not served (`in_flight`).
+newer in the cache (`replies`). State touched by an in-flight mutation is not served (`in_flight`).
 
 The numbers of inodes and entries are limited. Evicting an inode releases its lease (see `leases`).
 Open and dirty inodes are never evicted.
@@ -30,8 +30,8 @@ from cfs.core.meta.name_filter import NameFilter
 from cfs.fs.client.inodes.file_names import FileNames
 from cfs.fs.client.inodes.inode import UNREAD_NS, Inode, Inodes
 from cfs.fs.client.inodes.name import COOKIE, UNKNOWN_COOKIE, CachedEntry
-from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.in_flight import InFlight, Touched, touched_by
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
@@ -47,7 +47,7 @@ class Cache:
         inodes: Inodes,
         session: Session,
         leases: Leases,
-        fences: Fences,
+        replies: Replies,
         limits: Limits,
         in_flight: InFlight,
     ) -> None:
@@ -56,7 +56,7 @@ class Cache:
         self._session = session
         self._in_flight = in_flight
         in_flight.resolve = self._resolve_cached
-        self._fences = fences
+        self._replies = replies
         self._limits = limits
         self._leases = leases
         self.file_names = FileNames(inodes, limits.inodes)
@@ -64,7 +64,7 @@ class Cache:
         self._entries_max = limits.entries
         """Number of cached directory entries that triggers eviction.
 
-        Raised while pinned inodes exceed the limit.
+        Raised while the inodes in use exceed the limit.
         """
 
     # --- lookups
@@ -148,8 +148,8 @@ class Cache:
         inode = self._inodes.get(ino)
         is_held = inode is not None and bool(inode.modes & _DATA)
         if not granted:
-            return inode if is_held and self._fences.passes(token, ino) else None
-        if not self._fences.accept_lease(token, ino, is_new=not is_held):
+            return inode if is_held and self._replies.passes(token, ino) else None
+        if not self._replies.accept_lease(token, ino, is_new=not is_held):
             return None
         inode = inode or self._inodes[ino]
         self._leases.granted(inode, granted)
@@ -160,19 +160,19 @@ class Cache:
 
         The shard does not recall leases from the client that makes a change. So if the reply cannot
         be cached (a lease was reasserted in the meantime), the older attributes are dropped and
-        replies to earlier requests are fenced off.
+        replies to earlier requests are not cached.
         """
-        self._fences.outdate_grant(attr.ino)
+        self._replies.outdate_grant(attr.ino)
         inode = self._inodes.get(attr.ino)
         if inode is None:
-            self._fences.close_ino(attr.ino)
+            self._replies.close_ino(attr.ino)
             return
         if inode.pending is not None:
             _defer(inode, attr)
             return
         if self.store_attr(attr, 0, token) is None:
             inode.attr = None
-            self._fences.close_ino(attr.ino)
+            self._replies.close_ino(attr.ino)
 
     def change_name(self, parent: int, name: CachedEntry, token: int) -> None:
         """Update a cached directory entry after this client changed it in the metadata shard.
@@ -181,7 +181,7 @@ class Cache:
         """
         self.file_names.changed(parent, name.name)
         inode = self._inodes.get(parent)
-        if inode is not None and inode.modes & _DATA and self._fences.passes(token, parent):
+        if inode is not None and inode.modes & _DATA and self._replies.passes(token, parent):
             self.store_name(parent, name, token)
         else:
             self.invalidate_name(parent, name.name)
@@ -205,7 +205,7 @@ class Cache:
     def store_name(self, parent: int, name: CachedEntry, token: int) -> None:
         """Cache a positive or negative directory entry if leased and nothing newer is cached."""
         inode = self._inodes.get(parent)
-        if inode is None or not inode.modes & _DATA or not self._fences.passes(token, parent):
+        if inode is None or not inode.modes & _DATA or not self._replies.passes(token, parent):
             return
         old = inode.entries.get(name.name)
         if old is not None:
@@ -227,7 +227,7 @@ class Cache:
     def invalidate_name(self, parent: int, name: bytes) -> None:
         """Invalidate a directory entry and keep replies to earlier requests out of the cache."""
         self.file_names.changed(parent, name)
-        self._fences.close_ino(parent)
+        self._replies.close_ino(parent)
         inode = self._inodes.get(parent)
         if inode is not None:
             inode.epoch = next(self._inodes.epochs)  # a listing in progress would miss the entry
@@ -255,7 +255,7 @@ class Cache:
         for parent, name in touched.names:
             self.invalidate_name(parent, name)
         for ino in touched.inos:
-            self._fences.close_ino(ino)
+            self._replies.close_ino(ino)
             inode = self._inodes.get(ino)
             if inode is not None:
                 inode.attr = None
@@ -273,7 +273,7 @@ class Cache:
     def complete(self, ino: int, token: int, folded: NameFilter | None = None) -> None:
         """Mark a directory as fully cached, if its lease has been held since the listing began."""
         inode = self._inodes.get(ino)
-        if inode is not None and inode.modes & _DATA and self._fences.passes(token, ino):
+        if inode is not None and inode.modes & _DATA and self._replies.passes(token, ino):
             inode.complete = True
             inode.folded = folded or inode.folded
 
@@ -290,8 +290,8 @@ class Cache:
     # --- invalidation and eviction
 
     def forget(self, ino: int, *, grants: bool = True) -> None:
-        """Drop an inode's cached state and lease modes; `grants` is as in `Fences.close_ino`."""
-        self._fences.close_ino(ino, grants=grants)
+        """Drop an inode's cached state and lease modes; `grants` is as in `Replies.close_ino`."""
+        self._replies.close_ino(ino, grants=grants)
         inode = self._inodes.get(ino)
         if inode is not None:
             self._clear(inode)
@@ -301,7 +301,7 @@ class Cache:
         attr, xattr_names = self.attr(inode.ino), inode.xattr_names
         self.forget(inode.ino)
         if attr is not None and inode.pending is None:
-            with self._fences.request() as token:
+            with self._replies.request() as token:
                 if self.store_attr(attr, Lease.READ, token) is not None:
                     inode.xattr_names = xattr_names
 
@@ -335,14 +335,14 @@ class Cache:
         self._leases.lost(inode)
 
     def trim(self) -> None:
-        """Evict inodes that were pinned when the cache overflowed; call periodically."""
+        """Evict inodes that were in use when the cache overflowed; call periodically."""
         if len(self._inodes) > self._limits.inodes or self._entries > self._limits.entries:
             self._shrink()
 
     def _shrink(self) -> None:
         """Evict the least recently used inodes, an eighth at a time to keep eviction rare.
 
-        If pinned inodes keep the cache above its limit, eviction is retried after it has grown by
+        If inodes in use keep the cache above its limit, eviction is retried after it has grown by
         another eighth, or by `trim`.
         """
         limits = self._limits
@@ -381,7 +381,7 @@ class Cache:
             if len(self._inodes) <= inodes_goal and self._entries <= entries_goal:
                 return
             inode = self._inodes[ino]
-            if inode.pins:
+            if inode.refs:
                 continue
             if len(self._inodes) <= inodes_goal and not inode.entries:
                 continue

@@ -10,7 +10,7 @@ from cfs.core.api.methods import META_READDIR
 from cfs.core.meta.name_filter import NameFilter
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inode
-from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
 from cfs.net.tasks import open_tasks
@@ -28,9 +28,9 @@ def worth_listing(inode: Inode) -> bool:
 class DirectoryReader:
     """Lists directories into the cache."""
 
-    def __init__(self, session: Session, fences: Fences, cache: Cache, limits: Limits) -> None:
+    def __init__(self, session: Session, replies: Replies, cache: Cache, limits: Limits) -> None:
         self._session = session
-        self._fences = fences
+        self._replies = replies
         self._cache = cache
         self._limits = limits
 
@@ -55,7 +55,7 @@ class DirectoryReader:
         ino, cookie = inode.ino, 0
         large = inode.attr is not None and inode.attr.size > self._limits.entries_unfolded
         folded = NameFilter() if large else None
-        with self._fences.request() as token:
+        with self._replies.request() as token:
             while True:
                 request = meta.ReadDir(
                     shard=inode.shard,

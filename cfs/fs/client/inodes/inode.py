@@ -1,7 +1,7 @@
 """The client's in-memory inode, and the inode table.
 
-An inode stays in the table while it is pinned; `cache` evicts the others in LRU order. State that
-must outlive an inode is kept elsewhere, with limits: fences against late replies (`fences`), leases
+An inode stays in the table while it has references; `cache` evicts the others in LRU order. State
+that must outlive an inode is kept elsewhere, with limits: requests in flight (`replies`), leases
 being released (`leases`, `session`), and unreported losses (`ownership`, `delegation`).
 """
 
@@ -67,10 +67,10 @@ class Inode:
         "newer",
         "parent",
         "pending",
-        "pins",
         "predictor",
         "prefetch",
         "recall",
+        "refs",
         "shard",
         "strides",
         "taking",
@@ -97,7 +97,7 @@ class Inode:
 
         An unchanged value means one continuous lease.
         """
-        self.pins = 0
+        self.refs = 0
         """Reference count that prevents eviction, held by file state or in-flight operations."""
         self.file: File | None = None
         """The file's data state while it is open, dirty or write-leased."""
@@ -167,7 +167,7 @@ class Inode:
 
     def begin_prefetch(self) -> None:
         """Mark a prefetch of this inode as in flight; `end_prefetch` must follow."""
-        self.pins += 1
+        self.refs += 1
         self.prefetch = trio.Event()
 
     def end_prefetch(self) -> None:
@@ -175,7 +175,7 @@ class Inode:
         assert self.prefetch is not None
         self.prefetch.set()
         self.prefetch = None
-        self.pins -= 1
+        self.refs -= 1
 
     async def wait_for_prefetch(self) -> bool:
         """Wait for an in-flight prefetch; return False if there is none."""
@@ -275,7 +275,7 @@ class Inodes(OrderedDict[int, Inode]):
     def __init__(self, count_max: int) -> None:
         super().__init__()
         self.count_max = count_max
-        """Inode count that triggers eviction; raised while too many inodes are pinned."""
+        """Inode count that triggers eviction; raised while too many inodes are in use."""
         self.epochs = itertools.count(1)
 
     def file(self, ino: int) -> File | None:

@@ -90,7 +90,7 @@ class SiblingPrefetcher:
     async def _fetch_layouts(self, parent: int, shard: int, inos: list[int]) -> list[Extent]:
         client = self._client
         extents: list[Extent] = []
-        with client.fences.request() as token:
+        with client.replies.request() as token:
             request = Layouts(
                 shard=shard, session=client.session.id, inos=tuple(inos), length=LENGTH
             )

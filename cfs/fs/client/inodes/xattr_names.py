@@ -19,7 +19,7 @@ from cfs.core.errors import FsError
 from cfs.core.meta import acl as lists
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import XATTR_CACHED_MAX, Inode
-from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.shards.session import Session
 
 REACH = 512
@@ -34,9 +34,9 @@ Checking them takes a tenth of a request's cost.
 class XattrNames:
     """Lists xattr names, from the cache if a lease covers them."""
 
-    def __init__(self, session: Session, fences: Fences, cache: Cache) -> None:
+    def __init__(self, session: Session, replies: Replies, cache: Cache) -> None:
         self._session = session
-        self._fences = fences
+        self._replies = replies
         self._cache = cache
         self._inodes = cache.inodes
 
@@ -46,7 +46,7 @@ class XattrNames:
         if inode.xattr_names is not None and self._cache.leased(inode):
             return inode.xattr_names
         nearby = self._uncached_nearby(inode)
-        with self._fences.request() as token:
+        with self._replies.request() as token:
             request = meta.ListXattr(shard=inode.shard, session=self._session.id, ino=ino)
             reply: meta.XattrReply = await self._session.read(
                 inode.shard, META_LISTXATTR, request, deadline=deadline
@@ -64,7 +64,7 @@ class XattrNames:
         inode = self._inodes[ino]
         if self._cache.leased(inode) and name in inode.xattrs:
             return inode.xattrs[name]
-        with self._fences.request() as token:
+        with self._replies.request() as token:
             request = meta.GetXattr(shard=inode.shard, session=self._session.id, ino=ino, name=name)
             reply: meta.XattrReply = await self._session.read(
                 inode.shard, META_GETXATTR, request, deadline=deadline
@@ -74,13 +74,13 @@ class XattrNames:
                 cached is not None
                 and self._cache.leased(cached)
                 and len(reply.value) <= XATTR_CACHED_MAX
-                and self._fences.passes(token, ino)
+                and self._replies.passes(token, ino)
             ):
                 cached.xattrs[name] = reply.value
         return reply.value
 
     def _store(self, inode: Inode, names: frozenset[bytes], token: int) -> None:
-        if self._cache.leased(inode) and self._fences.passes(token, inode.ino):
+        if self._cache.leased(inode) and self._replies.passes(token, inode.ino):
             inode.xattr_names = names
 
     def _uncached_nearby(self, inode: Inode) -> list[Inode]:

@@ -32,8 +32,8 @@ from cfs.fs.client.inodes.directory_reader import DirectoryReader
 from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.leases.backoff import in_backoff, start_backoff
 from cfs.fs.client.leases.entry_leases import EntryLeases
-from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.kept_entries import KeptEntries
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.leases.turns import Shared
 from cfs.fs.client.limits import Limits
@@ -56,7 +56,7 @@ class Delegations:
         *,
         session: Session,
         leases: Leases,
-        fences: Fences,
+        replies: Replies,
         cache: Cache,
         ownership: Ownership,
         limits: Limits,
@@ -69,19 +69,19 @@ class Delegations:
         """
         self._session = session
         self._leases = leases
-        self._fences = fences
+        self._replies = replies
         self._cache = cache
         self._inodes = cache.inodes
         self._ownership = ownership
         self._limits = limits
         self._invalidate_kernel = invalidate_kernel
         self._retained: OrderedDict[int, None] = OrderedDict()
-        self.reader = DirectoryReader(session, fences, cache, limits)
+        self.reader = DirectoryReader(session, replies, cache, limits)
         self._turns = session.turns
-        self.kept = KeptEntries(session, fences, cache, limits)
+        self.kept = KeptEntries(session, replies, cache, limits)
         self.entries = EntryLeases(
             session=session,
-            fences=fences,
+            replies=replies,
             cache=cache,
             ownership=ownership,
             reader=self.reader,
@@ -130,7 +130,7 @@ class Delegations:
             return
         for old in list(self._retained)[: self._limits.delegated // 8]:
             inode = self._inodes.get(old)
-            if inode is not None and inode.pins:
+            if inode is not None and inode.refs:
                 continue
             del self._retained[old]
             if inode is not None and inode.modes & Lease.WRITE:
@@ -205,7 +205,7 @@ class Delegations:
             return None
         if inode.taking is None:
             inode.taking = FifoLock()
-        inode.pins += 1
+        inode.refs += 1
         try:
             async with inode.taking:
                 if (shared := self._turns.shared.get(ino)) is not None:
@@ -217,7 +217,7 @@ class Delegations:
         except CfsError as error:
             LOG.debug("delegation_not_taken", ino=ino, error=str(error))
         finally:
-            inode.pins -= 1
+            inode.refs -= 1
         return self.local_directory(ino)
 
     async def _take_turn(self, inode: Inode, shared: Shared, deadline: float) -> None:

@@ -22,8 +22,8 @@ from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.directory_reader import PAGE_ENTRIES, DirectoryReader
 from cfs.fs.client.inodes.inode import Inode, Stride
 from cfs.fs.client.inodes.name import CachedEntry
-from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.predictor import EntryPredictor, cookie_of
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.shards.session import Session
 from cfs.net.log import LOG
 
@@ -47,7 +47,7 @@ class EntryLeases:
         self,
         *,
         session: Session,
-        fences: Fences,
+        replies: Replies,
         cache: Cache,
         ownership: Ownership,
         reader: DirectoryReader,
@@ -57,7 +57,7 @@ class EntryLeases:
         self._session = session
         self._cache = cache
         self._inodes = cache.inodes
-        self._fences = fences
+        self._replies = replies
         self._ownership = ownership
         self._reader = reader
         self._owned = owned
@@ -192,7 +192,7 @@ class EntryLeases:
 
         Few of a large directory's entries are cached.
         """
-        with self._fences.request() as token:
+        with self._replies.request() as token:
             request = meta.ReadDir(
                 shard=inode.shard,
                 session=self._session.id,

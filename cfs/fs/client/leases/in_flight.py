@@ -111,7 +111,7 @@ class InFlight:
             self.names[name] = self.names.get(name, 0) + 1
         for ino in touched.inos:
             inode = self._inodes[ino]
-            inode.pins += 1
+            inode.refs += 1
             inode.changing += 1
         self.begin_bar(touched.blocked)
         self.ending(touched.ends)
@@ -121,7 +121,7 @@ class InFlight:
         _count_down(self.names, touched.names)
         for ino in touched.inos:
             inode = self._inodes[ino]
-            inode.pins -= 1
+            inode.refs -= 1
             inode.changing -= 1
         self.end_bar(touched.blocked)
         self.ended(touched.ends)
@@ -131,7 +131,7 @@ class InFlight:
         self.bars += len(inos)
         for ino in inos:
             inode = self._inodes[ino]
-            inode.pins += 1
+            inode.refs += 1
             inode.barred += 1
 
     def end_bar(self, inos: Collection[int]) -> None:
@@ -139,7 +139,7 @@ class InFlight:
         self.bars -= len(inos)
         for ino in inos:
             inode = self._inodes[ino]
-            inode.pins -= 1
+            inode.refs -= 1
             inode.barred -= 1
 
     def ending(self, ends: Iterable[tuple[int, bytes]]) -> None:

@@ -16,7 +16,7 @@ from cfs.core.meta.name_filter import NameFilter
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.inodes.name import CachedEntry
-from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
 
@@ -37,9 +37,9 @@ class _Kept(msgspec.Struct, frozen=True):
 class KeptEntries:
     """The entries of the directories whose delegations were most recently recalled."""
 
-    def __init__(self, session: Session, fences: Fences, cache: Cache, limits: Limits) -> None:
+    def __init__(self, session: Session, replies: Replies, cache: Cache, limits: Limits) -> None:
         self._session = session
-        self._fences = fences
+        self._replies = replies
         self._cache = cache
         self._limits = limits
         self._kept: dict[int, _Kept] = {}
@@ -68,11 +68,11 @@ class KeptEntries:
         request = GetEntryChanges(
             shard=inode.shard, session=self._session.id, ino=ino, since=kept.version
         )
-        with self._fences.request() as token:
+        with self._replies.request() as token:
             reply: EntryChanges = await self._session.read(
                 inode.shard, META_ENTRY_CHANGES, request, deadline=deadline
             )
-            if self._kept.get(ino) is not kept or not self._fences.passes(token, ino):
+            if self._kept.get(ino) is not kept or not self._replies.passes(token, ino):
                 return
             if reply.entries is None:
                 del self._kept[ino]
@@ -102,5 +102,5 @@ class KeptEntries:
         return is_settled and attr is not None and attr.data_version == version
 
     def _restore(self, inode: Inode, kept: _Kept) -> None:
-        self._fences.close_ino(inode.ino)  # replies to earlier requests are now stale
+        self._replies.close_ino(inode.ino)  # replies to earlier requests are now stale
         self._cache.restore(inode, kept.entries, kept.folded)

@@ -47,8 +47,8 @@ from cfs.fs.client.inodes.inode import UNREAD_NS, XATTR_CACHED_MAX, Inode
 from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
 from cfs.fs.client.inodes.xattr_names import XattrNames
 from cfs.fs.client.leases.delegation import Delegations
-from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.queue import Queue
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.spread_check import SpreadCheck
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.shards.lane import Lane
@@ -71,7 +71,7 @@ class LocalChanges:
         *,
         session: Session,
         leases: Leases,
-        fences: Fences,
+        replies: Replies,
         cache: Cache,
         ownership: Ownership,
         writeback: Writeback,
@@ -84,7 +84,7 @@ class LocalChanges:
     ) -> None:
         self._session = session
         self._leases = leases
-        self._fences = fences
+        self._replies = replies
         self._cache = cache
         self._inodes = cache.inodes
         self._ownership = ownership
@@ -465,7 +465,7 @@ class LocalChanges:
         if isinstance(op, meta.SetXattr):
             self._session.check_space(inode.shard)
         now = self._clock.time_ns()
-        self._fences.close_ino(op.ino)  # replies to earlier requests are now stale
+        self._replies.close_ino(op.ino)  # replies to earlier requests are now stale
         self._put(lane, replace(op, time_ns=now), (op.ino,))
         inode.attr = replace(attr, **change.xattrs(attr, now))
         if isinstance(op, meta.SetXattr):
@@ -483,7 +483,7 @@ class LocalChanges:
 
     def _set_file(self, file: File, op: meta.SetAttr, now: int) -> None:
         if op.size is not None:
-            self._fences.close_ino(op.ino)  # in-flight layouts may include truncated data
+            self._replies.close_ino(op.ino)  # in-flight layouts may include truncated data
             self._writeback.cut(file.resize(op.size))
             file.mtime_ns = now
         if op.mtime_ns is not None:
@@ -594,7 +594,7 @@ class LocalChanges:
         return entry
 
     def _set_name(self, inode: Inode, name: bytes, ino: int, kind: int) -> None:
-        self._fences.close_ino(inode.ino)  # replies to earlier requests are now stale
+        self._replies.close_ino(inode.ino)  # replies to earlier requests are now stale
         self._session.turns.changed(inode.ino)
         self._cache.set_name(inode, CachedEntry(name, ino, kind, UNKNOWN_COOKIE, 0))
 

@@ -42,7 +42,7 @@ from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.inodes.inode import Owner, OwnerLocks
 from cfs.fs.client.leases.backoff import in_backoff, start_backoff
-from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.recovery_log import Event
 from cfs.fs.client.shards.lane import Lane, PendingOp
@@ -82,14 +82,14 @@ class LockTable:
     """All file locks of one client."""
 
     def __init__(
-        self, *, session: Session, fences: Fences, ownership: Ownership, limits: Limits
+        self, *, session: Session, replies: Replies, ownership: Ownership, limits: Limits
     ) -> None:
         self.expiries: Counter[int] = Counter()
         """How often this client's session, and so its file locks, expired in each shard."""
         self.on_lost: Callable[[int, Owner, OwnerLocks], None] = lambda _ino, _key, _record: None
         """Callback that receives an owner's locks on a file when they are lost."""
         self._session = session
-        self._fences = fences
+        self._replies = replies
         self._ownership = ownership
         self._inodes = ownership.inodes
         self._limits = limits
@@ -107,7 +107,7 @@ class LockTable:
         """Return an owner's lock record for a file, creating it if necessary."""
         inode = self._inodes[ino]
         if inode.locks is None:
-            inode.pins += 1
+            inode.refs += 1
             inode.locks = {}
         return inode.locks.setdefault(key, OwnerLocks())
 
@@ -147,7 +147,7 @@ class LockTable:
             del inode.locks[key]
             if not inode.locks:
                 inode.locks = None
-                inode.pins -= 1
+                inode.refs -= 1
 
     # --- local locking
 
@@ -365,11 +365,11 @@ class LockTable:
             kind=int(LockKind.WRITE),
             others=True,
         )
-        with self._fences.request() as token:
+        with self._replies.request() as token:
             reply = await self._session.read(
                 file.inode.shard, META_GETLOCK, request, deadline=deadline
             )
-            return reply.holder is None and self._fences.passes(token, file.ino)
+            return reply.holder is None and self._replies.passes(token, file.ino)
 
     async def _take_blanket(self, file: File, deadline: float, *, overtakes: bool) -> bool:
         """Take a file's blanket lock; return whether it is held."""

@@ -132,7 +132,7 @@ class Queue:
         for ino in inos:
             inode = self._inodes[ino]
             if inode.pending is None:
-                inode.pins += 1
+                inode.refs += 1
                 self.recovery_log.queued(ino)
             inode.pending = waiting
 
@@ -215,7 +215,7 @@ class Queue:
     async def before_read(self, request: Any, deadline: float) -> None:
         """Before reading an inode's metadata, wait for this client's queued changes to it.
 
-        Operations queued later raise the fence, so a stale reply is not cached.
+        Operations queued later make a stale reply uncacheable.
         """
         if self.length:
             for field in ("ino", "parent"):
@@ -252,4 +252,4 @@ class Queue:
 def _clear_pending(inode: Inode) -> None:
     """Mark an inode as having no queued metadata operations."""
     inode.pending = None
-    inode.pins -= 1
+    inode.refs -= 1

@@ -65,7 +65,7 @@ class Recalls:
             with self._client.pacer.hurry():
                 await self._client.kernel.let_go(closed)
         for ino in closed:
-            self._client.fences.close_ino(ino)
+            self._client.replies.close_ino(ino)
         return meta.Empty()
 
     async def _release(self, ino: int, closed: list[int], *, writes: bool, keeps: bool) -> None:
@@ -108,7 +108,7 @@ class Recalls:
             closed.append(ino)
             return
         await client.kernel.invalidate(ino)
-        client.fences.close_ino(ino, grants=writes)
+        client.replies.close_ino(ino, grants=writes)
 
     async def _store(self, inode: Inode) -> None:
         """Wait until the shard has all that the client has done under an inode's lease."""

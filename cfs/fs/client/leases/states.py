@@ -43,7 +43,7 @@ from cfs.core.api.meta import Lease
 from cfs.core.errors import CfsError
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.inodes.inode import Inode, Inodes
-from cfs.fs.client.leases.fences import Fences
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
 from cfs.net.log import LOG
@@ -108,10 +108,10 @@ def state_of(inode: Inode) -> State:
 class Leases:
     """Performs the lease state transitions of one client."""
 
-    def __init__(self, inodes: Inodes, session: Session, fences: Fences, limits: Limits) -> None:
+    def __init__(self, inodes: Inodes, session: Session, replies: Replies, limits: Limits) -> None:
         self._inodes = inodes
         self._session = session
-        self._fences = fences
+        self._replies = replies
         self._limits = limits
         self._returned: OrderedDict[int, None] = OrderedDict()
         self._releases: dict[int, list[int]] = {}
@@ -149,9 +149,9 @@ class Leases:
 
         `writes` is False if the leader recalls only READ.
         """
-        self._fences.close_ino(ino, grants=writes)
+        self._replies.close_ino(ino, grants=writes)
         inode = self._inodes[ino]
-        inode.pins += 1
+        inode.refs += 1
         try:
             while inode.recall is not None:
                 await inode.recall.wait()
@@ -162,7 +162,7 @@ class Leases:
                 inode.recall.set()
                 inode.recall = None
         finally:
-            inode.pins -= 1
+            inode.refs -= 1
 
     def returned(self, inode: Inode) -> None:
         """Record that a recalled WRITE lease was returned but the shard may not know yet."""
@@ -208,7 +208,7 @@ class Leases:
     async def _send(self, shard: int, inos: tuple[int, ...]) -> None:
         deadline = trio.current_time() + self._limits.timeout_s
         for ino in inos:
-            self._fences.hold_ino(ino)
+            self._replies.hold_ino(ino)
         try:
             await self.let_go(inos)
             await self._session.mutate(shard, meta.Release(inos=inos), deadline=deadline)
@@ -216,4 +216,4 @@ class Leases:
             LOG.info("release_failed", shard=shard, error=str(error))
         finally:
             for ino in inos:
-                self._fences.release_ino(ino)
+                self._replies.release_ino(ino)

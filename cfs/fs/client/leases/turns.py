@@ -255,11 +255,11 @@ class Turns:
         if is_new or shared.turn_s:
             return
         shared.turn_s = turn_s
-        inode.pins += 1
+        inode.refs += 1
         try:
             await _finish_writing(shared, inode)
         finally:
-            inode.pins -= 1
+            inode.refs -= 1
             shared.turn_s = 0.0
 
     def shorten(self, ino: int, turn_s: float) -> None:

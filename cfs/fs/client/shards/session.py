@@ -6,8 +6,8 @@ operation waits until the session is renewed.
 
 The client reasserts its leases to a new leader, and after a stall in which some were revoked. If a
 leader has expired the session, all state cached from the shard is dropped and the session restarts
-without leases and locks; mutation sequence numbers continue. The shard's fence keeps replies that
-race with a reopening out of the caches.
+without leases and locks; mutation sequence numbers continue. Replies that race with a reopening are
+not cached.
 
 Leases are released lazily, with the next renewal. The READ lease of an evicted inode is kept until
 the trust period current at eviction ends, because the kernel may cache the inode that long.
@@ -35,8 +35,8 @@ from cfs.core.api.methods import (
 )
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, SessionExpired, SessionUnknown
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
-from cfs.fs.client.leases.fences import Fences
 from cfs.fs.client.leases.queue import Queue
+from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.turns import Turns
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Holder
@@ -61,7 +61,7 @@ class Session:
     def __init__(
         self,
         router: Router,
-        fences: Fences,
+        replies: Replies,
         holder: Holder,
         queue: Queue,
         limits: Limits,
@@ -72,7 +72,7 @@ class Session:
         self.turns = Turns()
         self._queue = queue
         self._router = router
-        self._fences = fences
+        self._replies = replies
         self._holder = holder
         self._limits = limits
         self._shards: dict[int, ShardSession] = {}
@@ -244,14 +244,14 @@ class Session:
 
     def drop(self, ino: int, modes: int) -> None:
         """Release an inode's unreplicated (volatile) leases with the next session renewal."""
-        self._fences.close_ino(ino)
+        self._replies.close_ino(ino)
         state = self._shards.get(shard_of(Ino(ino)))
         if state is not None:
             state.drops[ino] = state.drops.get(ino, 0) | modes
 
     def release_later(self, ino: int) -> None:
         """Release the READ lease on `ino` once the kernel's cache of it has timed out."""
-        self._fences.close_ino(ino)
+        self._replies.close_ino(ino)
         state = self._shards.get(shard_of(Ino(ino)))
         if state is not None:
             state.deferred_drops[ino] = state.trust_until
@@ -386,7 +386,7 @@ class Session:
                 revocations=state.revocations,
             )
             sent = trio.current_time()
-            with self._fences.reasserting(state.shard):
+            with self._replies.reasserting(state.shard):
                 reply = await self._router.call(
                     group_of(ShardId(state.shard)), META_SESSION, request, deadline=deadline
                 )
@@ -483,7 +483,7 @@ class Session:
                 self._reassert(state)
             return
         for lease in drops:
-            self._fences.release_ino(lease.ino)
+            self._replies.release_ino(lease.ino)
         failed = set(reply.not_leader) | set(reply.unknown)
         for state in states:
             if state.shard not in failed:
@@ -510,11 +510,11 @@ class Session:
             later = {ino: state.drops.pop(ino) for ino in self._pins_in_use(state)}
             while state.drops and len(drops) < DROPS_MAX:
                 ino, modes = state.drops.popitem()
-                if self._holder.pinned(ino):
+                if self._holder.is_open(ino):
                     modes &= ~Lease.OPEN
                 if modes:
                     drops.append(Held(ino, modes))
-                    self._fences.hold_ino(ino)
+                    self._replies.hold_ino(ino)
             state.drops |= later
         return drops
 
@@ -524,8 +524,8 @@ class Session:
         A leftover READ only costs a recall.
         """
         for lease in drops:
-            self._fences.release_ino(lease.ino)
-            if lease.modes & Lease.OPEN and not self._holder.pinned(lease.ino):
+            self._replies.release_ino(lease.ino)
+            if lease.modes & Lease.OPEN and not self._holder.is_open(lease.ino):
                 self.drop(lease.ino, Lease.OPEN)
 
     def _reassert(self, state: ShardSession) -> None:

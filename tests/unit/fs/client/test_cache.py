@@ -28,11 +28,11 @@ def test_pinned_inodes_are_not_scanned_for_each_new_inode(
         scans.clear()
         inodes = (await world.client("a", inodes=64)).client.inodes
         for ino in range(1000, 2000):
-            inodes[ino].pins += 1
+            inodes[ino].refs += 1
         assert all(inodes.get(ino) for ino in range(1000, 2000))
         assert len(scans) < 1000 // 8 + 10
         for ino in range(1000, 2000):
-            inodes[ino].pins -= 1
+            inodes[ino].refs -= 1
         for ino in range(2000, 2100):
             inodes[ino]
         assert sum(inodes.get(ino) is not None for ino in range(1000, 2100)) <= 64

@@ -359,6 +359,6 @@ def test_an_interrupted_rename_still_updates_the_cache() -> None:
             assert (await a.lookup(top, b"new")).ino == ino
             assert await is_absent(a, top, b"new.part")
             await trio.sleep(1)
-        assert not a.client.inodes[ino].pins
+        assert not a.client.inodes[ino].refs
 
     run(scenario)

@@ -78,7 +78,7 @@ def test_a_late_second_grant_does_not_discard_dirty_data() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a", delegate=False)
         handle, attr = await files.create_file(1, b"f", 0o644, os.O_RDWR)
-        with files.client.fences.request() as token:
+        with files.client.replies.request() as token:
             await files.write(handle, 0, b"first")
             await files.fsync(handle)
             await files.write(handle, 5, b"second")

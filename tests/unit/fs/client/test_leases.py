@@ -80,7 +80,7 @@ def test_recalls_of_an_inode_are_serialized() -> None:
             nursery.start_soon(recall, "a")
             nursery.start_soon(recall, "b")
         assert order in (["a", "a", "b", "b"], ["b", "b", "a", "a"])
-        assert not client.inodes[INO].pins
+        assert not client.inodes[INO].refs
 
     run(scenario, seeds=1)
 

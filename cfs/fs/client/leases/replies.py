@@ -1,17 +1,17 @@
 """Prevents the client from caching a reply if the lease was lost while the request was in flight.
 
 Each request takes a token from an increasing counter. When an inode's lease is recalled or dropped,
-the inode's fence is raised to the newest token. When a shard's session is reopened, the shard's
-fence is raised. A reply whose token is not above both fences refers to a lost lease: it is valid
+the inode's cutoff is raised to the newest token. When a shard's session is reopened, the shard's
+cutoff is raised. A reply whose token is not above both cutoffs refers to a lost lease: it is valid
 for its caller but must not be cached.
 
 A reply that grants no lease is only covered by one that was held before its request was sent. A
 lease that another reply has granted since may be younger than its contents.
 
 A request for WRITE may wait while the leader has the client's READ lease recalled. That recall
-cannot concern the lease that is granted afterwards, so grants have a second fence, which it spares.
+cannot concern the lease that is granted afterwards, so it spares the second cutoff, for grants.
 
-An inode's fence is discarded once no request that it could affect is in flight.
+An inode's cutoff is discarded once no request that it could affect is in flight.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from cfs.core.ids import Ino, shard_of
 
 _CLOSED = sys.maxsize
 PRUNE_MIN = 4096
-"""The number of fences from which those that affect no request in flight are discarded."""
+"""The number of cutoffs from which those that affect no request in flight are discarded."""
 
 
-class Fences:
+class Replies:
     """Tracks in-flight requests, to keep replies that raced with a lease loss out of the cache."""
 
     __slots__ = (
