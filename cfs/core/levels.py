@@ -44,6 +44,8 @@ TABLE = {
     7: "volumes, storage classes, maintenance, and the other features in docs/upgrade.md",
     8: "the protections against stalls and unnoticed losses that docs/upgrade.md lists",
 }
+INVENTORIES = 8
+"""The feature level for unverified nodes, reports of missing fragments, and accepted losses."""
 OFFICE = 7
 """From this level, one gateway runs Samba, with `fruit`, and NFS lock owners have an address."""
 VOLUMES = 7

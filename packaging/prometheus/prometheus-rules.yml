@@ -346,8 +346,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A disk lost fragments to corruption; they are being rebuilt from other nodes"
-          description: "check the disk's health; cfs status shows the details"
+          summary: "A storage node may have lost fragments, and is being compared with the others"
+          description: "follow the repair with cfs admin jobs; check the disks unless one was replaced; cfs status shows the details"
       - alert: CfsReadsRefused
         expr: increase(cfs_storage_refused_reads_total[1h]) > 0
         labels: {severity: warning}

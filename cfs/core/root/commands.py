@@ -16,7 +16,7 @@ from cfs.core.api.cluster import Node, Profile, ShardPlacement
 from cfs.core.api.volumes import DEFAULT_SCOPE, Scope
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
-from cfs.core.levels import ADOPTION, VOLUMES, Since
+from cfs.core.levels import ADOPTION, INVENTORIES, VOLUMES, Since
 from cfs.core.root.audit import Audit as Audit
 from cfs.core.root.audit import AuditWithExpiry as AuditWithExpiry
 from cfs.core.root.class_commands import AddClass as AddClass
@@ -216,6 +216,21 @@ class SetDisks(Command, frozen=True, kw_only=True, tag="disks"):
     node_id: int
     disks: tuple[bytes, ...]
     mended_ms: int = 0
+    verified: Annotated[int, Since(INVENTORIES)] = 0
+
+
+class MarkUnverified(Command, frozen=True, kw_only=True, tag="unverified"):
+    """Record that storage nodes may lack fragments, such as after a disk has gone back in time.
+
+    They do not count as redundancy until a repair, which starts automatically, has compared them
+    with the other nodes. A repair that is running starts again. Unknown nodes are ignored.
+
+    A node that detects a loss itself calls `Disk.note_loss` instead, which works at every level.
+    """
+
+    LEVEL: ClassVar[int] = INVENTORIES
+
+    node_ids: tuple[int, ...]
 
 
 class MarkNodeCleaned(Command, frozen=True, kw_only=True, tag="tidied"):
@@ -476,6 +491,7 @@ AnyCommand = (
     | Audit
     | AuditWithExpiry
     | SetDisks
+    | MarkUnverified
     | MarkNodeCleaned
     | MarkFullyEncoded
     | RemoveNode

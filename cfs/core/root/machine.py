@@ -366,7 +366,10 @@ def _admit_node(kv: Writer, command: commands.Admit, existing_id: int) -> int:
         serial=command.serial,
     )
     resting = NodeState.JOINING if before is None else before.resting
-    records.put_node(kv, NodeRecord(node=node, resting=resting))
+    suspected, verified = (0, 0) if before is None else (before.suspected, before.verified)
+    records.put_node(
+        kv, NodeRecord(node=node, resting=resting, suspected=suspected, verified=verified)
+    )
     records.bump(kv, placed=True, next_node=max(counters.next_node, node_id + 1))
     return node_id
 
@@ -425,6 +428,7 @@ _APPLY: dict[type, Any] = {
     commands.Place: nodes.place,
     commands.PlaceGroups: nodes.place_groups,
     commands.SetDisks: nodes.set_disks,
+    commands.MarkUnverified: nodes.mark_unverified,
     commands.MarkNodeCleaned: nodes.mark_node_cleaned,
     commands.RemoveNode: nodes.remove_node,
     commands.MarkFullyEncoded: nodes.mark_fully_encoded,

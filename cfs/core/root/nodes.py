@@ -171,11 +171,25 @@ def issue_sessions(kv: Writer, command: commands.IssueSessions) -> int:
 def set_disks(kv: Writer, command: commands.SetDisks) -> int:
     """Store a storage node's list of disks, which is not published in the cluster map."""
     record = _node(kv, command.node_id)
+    verified = max(record.verified, command.verified)
     records.put_node(
         kv,
-        msgspec.structs.replace(record, disks=command.disks, mended_ms=command.mended_ms),
+        msgspec.structs.replace(
+            record, disks=command.disks, mended_ms=command.mended_ms, verified=verified
+        ),
     )
     return len(command.disks)
+
+
+def mark_unverified(kv: Writer, command: commands.MarkUnverified) -> int:
+    """Record that storage nodes may lack fragments, and return how many were marked."""
+    marked = 0
+    for node_id in command.node_ids:
+        record = get(kv, NodeRecord, number_key(records.NODE_PREFIX, node_id))
+        if record is not None and record.node.role == Role.STORAGE:
+            records.put_node(kv, msgspec.structs.replace(record, suspected=record.suspected + 1))
+            marked += 1
+    return marked
 
 
 def mark_node_cleaned(kv: Writer, command: commands.MarkNodeCleaned) -> int:

@@ -149,6 +149,10 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     It is a value of `StoreStat.lost_ms`.
     """
+    suspected: Annotated[int, Since(levels.INVENTORIES)] = 0
+    """How often the cluster has suspected that the node lacks fragments; see `MarkUnverified`."""
+    verified: Annotated[int, Since(levels.INVENTORIES)] = 0
+    """The value of `suspected` at the start of the node's last complete repair."""
 
 
 class MoveRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

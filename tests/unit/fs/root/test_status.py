@@ -30,6 +30,7 @@ from cfs.core.place import planner
 from cfs.core.place.group import placement_group_of
 from cfs.core.root import commands, findings, records
 from cfs.core.root.map import read_map
+from cfs.core.root.nodes import mark_unverified
 from cfs.core.root.records import (
     CertificateRecord,
     ClusterRecord,
@@ -282,6 +283,11 @@ def lost_fragments(w: World) -> None:
     w.empty.add(11)
 
 
+def unverified(w: World) -> None:
+    mark_unverified(w.kv, commands.MarkUnverified(node_ids=(11, 1, 99)))
+    w.empty.add(11)
+
+
 def failed_disk(w: World) -> None:
     w.store(11, disks=(disk("s1", usable=False),), warnings=("disk s1 failed (EIO)",))
     w.empty.add(11)
@@ -380,7 +386,8 @@ STATES: dict[str, tuple[Callable[[World], None], str, tuple[str, ...]]] = {
         (f"{BARE}: bring back the disks of s1", "s1 lacks 1 of 1 disks"),
     ),
     "disk failed": (failed_disk, "degraded", (BARE, "disk s1 failed (EIO)")),
-    "fragments lost": (lost_fragments, "degraded", (BARE, "s1 lost fragments to disk corruption")),
+    "fragments lost": (lost_fragments, "degraded", (BARE, "s1 may have lost fragments")),
+    "unverified": (unverified, "degraded", (BARE, "s1 may have lost fragments")),
     "storage node full": (full_disk, "degraded", ("storage node s1 is full",)),
     "storage node that others cannot reach": (
         cut_off,

@@ -571,14 +571,15 @@ def missing_disks(
 
 
 def losses(records: Iterable[NodeRecord], nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
-    """Report storage nodes that have lost fragments which are not rebuilt yet."""
+    """Report storage nodes that may lack fragments, until a repair has compared them."""
     stores = {n.node_id: n.heartbeat.store for n in nodes if n.heartbeat is not None}
     return tuple(
         Problem(
             kinds.FRAGMENTS_LOST,
             (
-                f"storage node {r.node.name} lost fragments to disk corruption: they are "
-                "being rebuilt from other nodes (cfs admin jobs); check the disk's health"
+                f"storage node {r.node.name} may have lost fragments, and does not count as "
+                "redundancy: wait until the repair has compared it with the other nodes (cfs "
+                "admin jobs)"
             ),
         )
         for r in records

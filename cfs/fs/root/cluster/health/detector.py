@@ -50,8 +50,8 @@ class Beat(msgspec.Struct):
 
 
 def lacks_fragments(record: NodeRecord, stats: StoreStat) -> bool:
-    """Return whether a node has lost fragments that are not rebuilt yet."""
-    return stats.lost_ms not in (0, record.mended_ms)
+    """Return whether a node may have lost fragments since its last complete repair."""
+    return record.suspected > record.verified or stats.lost_ms not in (0, record.mended_ms)
 
 
 def used_of(disk: DiskStat) -> float:

@@ -308,8 +308,8 @@ DISK_FILLING = Kind(
 FRAGMENTS_LOST = Kind(
     name="fragments_lost",
     severity=WARNING,
-    fact="a disk lost fragments to corruption; they are being rebuilt from other nodes",
-    action="check the disk's health",
+    fact="a storage node may have lost fragments, and is being compared with the others",
+    action="follow the repair with cfs admin jobs; check the disks unless one was replaced",
 )
 READS_REFUSED = Kind(
     name="reads_refused",

@@ -59,7 +59,7 @@ def absences(
         elif stats is not None and disks_lacking(record, stats):
             advice, gone = "bring back the disks of {}", not stats.usable_disks
         elif stats is not None and lacks_fragments(record, stats):
-            advice, gone = "the fragments that {} lost are being rebuilt: see cfs admin jobs", False
+            advice, gone = "the fragments of {} are being checked: see cfs admin jobs", False
         elif node.node_id in unreachable:
             advice, gone = "make {} reachable from the other nodes", False
         else:

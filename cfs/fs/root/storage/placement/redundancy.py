@@ -13,6 +13,7 @@ in `batches` until none are left. There is no cursor, so any leader can resume.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from hashlib import blake2b
 from typing import Any
 
 import trio
@@ -331,13 +332,15 @@ class Redundancy:
     async def _refill(self, job: Job, context: JobContext) -> dict[str, Any]:
         """Rebuild the fragments that a node has lost, individually or with entire disks.
 
-        The cursor holds the next group and the time of the loss. A newer loss restarts the rebuild.
+        The cursor holds the next group and a digest of the losses that the rebuild covers. Any
+        further loss restarts it.
         """
         node = self._find(job.spec)
+        covered = self._losses_of(node)
+        digest = blake2b(commands.encode(covered), digest_size=8).hexdigest().encode()
         groups = [n for n, r in enumerate(self._mover.lists()) if node.node_id in r.members]
-        lost_ms = self._require_stats(node).lost_ms
-        next_group, _, cursor_loss = job.cursor.partition(b" ")
-        after = int(next_group) if cursor_loss == b"%d" % lost_ms else 0
+        next_group, _, cursor_digest = job.cursor.partition(b" ")
+        after = int(next_group) if cursor_digest == digest else 0
         average = self._plans.bytes_per_group([0])[0]
         context.total = context.done + average * sum(g >= after for g in groups)
         failed: dict[int, str] = {}
@@ -346,15 +349,24 @@ class Redundancy:
             batch = left[start : start + BATCH_GROUPS]
             context.message = f"{len(left) - start} groups of {node.name} to check"
             failed |= await self._mover.complete(context, node.node_id, batch)
+            if self._losses_of(node) != covered:
+                raise Unavailable(f"the disks of {node.name} have changed: starting again")
             if not failed:
-                context.advance(0, cursor=b"%d %d" % (batch[-1] + 1, lost_ms))
+                context.advance(0, cursor=b"%d %s" % (batch[-1] + 1, digest))
         require_complete(failed)
-        disks = self._require_stats(node).usable_disks
-        await self._replica.propose(
-            commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=lost_ms)
-        )
+        await self._replica.propose(covered)
         context.total = context.done
         return {"node": node.name, "bytes": context.done}
+
+    def _losses_of(self, node: Node) -> commands.SetDisks:
+        """Return the command that declares a node's present losses repaired."""
+        stats = self._require_stats(node)
+        return commands.SetDisks(
+            node_id=node.node_id,
+            disks=tuple(sorted(stats.usable_disks)),
+            mended_ms=stats.lost_ms,
+            verified=self._record({"node": node.node_id}).suspected,
+        )
 
     def _require_stats(self, node: Node) -> StoreStat:
         stats = self._store_of(node.node_id)
