@@ -1,7 +1,8 @@
-"""A ctypes binding of libnfs 4 (Debian's libnfs13), an NFS and NLM client that we did not write."""
+"""A ctypes binding of libnfs 4 and 5, an NFS and NLM client that we did not write."""
 
 import contextlib
 import ctypes
+import ctypes.util
 import functools
 import os
 import select
@@ -75,7 +76,7 @@ class _Notification(Structure):
 
 @functools.cache
 def _library():
-    library = ctypes.CDLL("libnfs.so.13")
+    library = ctypes.CDLL(ctypes.util.find_library("nfs"))  # a dependency of libnfs-utils
     library.nfs_init_context.restype = library.rpc_init_context.restype = c_void_p
     library.nfs_get_error.restype = c_char_p
     library.nfs_readdir.restype = POINTER(_Entry)
