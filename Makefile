@@ -99,8 +99,9 @@ crash: $(VENV)/.installed
 	$(BIN)/python -m tests.crash --length 2 --progress .crash/two.jsonl $(CRASH_OPTIONS)
 
 .PHONY: sim fuzz
+# Seeds until the first one fails. Choose another mode with: make sim SIM_OPTIONS=--pairs
 sim: setup
-	$(BIN)/python -m tests.sim --minutes $(MINUTES) --jobs 2
+	$(BIN)/python -m tests.sim --minutes $(MINUTES) --jobs 2 $(SIM_OPTIONS)
 
 # The decoder tests and a tenant's requests with new random input, and FUZZ times as many examples.
 fuzz: setup

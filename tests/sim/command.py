@@ -47,6 +47,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--faults", help="inject only these faults of each seed: 0,2 or none")
     parser.add_argument("--focus", default="", help="draw faults of only these kinds: kill,freeze")
     parser.add_argument("--minimise", action="store_true", help="drop faults while --seed fails")
+    parser.add_argument("--keep-going", action="store_true", help="go on after a failing seed")
     parser.add_argument("--kept", action="store_true", help="run the regression seeds")
     parser.add_argument("--no-faults", action="store_true", help="inject no faults")
     parser.add_argument("--sites", action="store_true", help="simulate a primary and a secondary")
@@ -114,10 +115,12 @@ def main(arguments: list[str]) -> int:
         print(line(report), flush=True)
         for violation in report.violations:
             print(f"  VIOLATION {violation}", flush=True)
+        if total.has_failed and not args.keep_going:
+            break
     print(total.text())
     if args.pairs is not None:
         print(coverage(total.counts))
-    return 1 if total.failed or total.differing else 0
+    return 1 if total.has_failed else 0
 
 
 def fails(options: Options) -> bool:
@@ -204,6 +207,10 @@ class Totals:
         self.failed: list[int] = []
         self.digests: dict[tuple[str, int], str] = {}
         self.differing: set[int] = set()
+
+    @property
+    def has_failed(self) -> bool:
+        return bool(self.failed or self.differing)
 
     def add(self, report: Report) -> None:
         self.seeds += 1

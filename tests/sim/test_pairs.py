@@ -5,16 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.test_sim import sim
+from tests.sim.test_sim import require_success
 from tests.unit.seeds import commit_seed
 
 SAMPLE = ("deduplication", "tier removal", "replication", "prune", "snapshot restore")
-
-
-def require_success(*arguments):
-    code, output = sim(*arguments, "--jobs", "2")
-    assert code == 0, output
-    return output
 
 
 def test_a_seed_passes_and_repeats_its_trace():

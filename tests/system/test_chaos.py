@@ -1,8 +1,7 @@
 """A short `make chaos` scenario: real processes in network namespaces, with several faults.
 
-It runs in a subprocess that cleans up when it is terminated. A failure in only one of two runs is
-reported as a warning and saved in `build/`, but does not block unrelated work, as with new
-simulator seeds. Fault timing depends on the machine, so a run cannot be reproduced.
+It runs in a subprocess that cleans up when it is terminated. Fault timing depends on the machine,
+so a run cannot be reproduced exactly.
 """
 
 import os
@@ -10,7 +9,6 @@ import re
 import signal
 import subprocess
 import sys
-import warnings
 from pathlib import Path
 
 import pytest
@@ -20,7 +18,6 @@ from tests.system.cluster import full
 SECONDS = full(60, 14)
 TIMEOUT_S = SECONDS + 400
 ROOT = Path(__file__).parents[2]
-FAILURE_LOG = ROOT / "build" / "chaos-failed.txt"
 
 
 def chaos(seed):
@@ -46,15 +43,6 @@ def chaos(seed):
 
 @pytest.mark.acceptance
 def test_histories_are_consistent_while_machines_fail():
-    report = ""
-    for seed in (5, 6):
-        passed, output = chaos(seed)
-        print(output)
-        if passed:
-            break
-        report += output
-    if report:
-        FAILURE_LOG.parent.mkdir(exist_ok=True)
-        FAILURE_LOG.write_text(report)
-        warnings.warn(f"CHAOS: a run of `mixed` FAILED; see {FAILURE_LOG}", stacklevel=1)
-    assert passed, report
+    passed, output = chaos(seed=5)
+    print(output)
+    assert passed, output

@@ -50,5 +50,4 @@ runs:
         path: |
           build/ci
           build/performance.md
-          build/sim-failed.txt
           build/soak.html
