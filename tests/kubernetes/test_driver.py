@@ -346,7 +346,7 @@ def test_200_claims_cost_a_node_little_more_memory_than_one(kubernetes):
     assert len(re.findall(r"/pods/.* fuse.cfs ", table)) == 201
     with_all = driver_memory(kubernetes, "one")
     print(f"the driver's pods hold {with_one / 1e6:.1f} MB, and {with_all / 1e6:.1f} MB with 200")
-    assert with_one < 100e6
+    assert with_one < 100e6  # measured: 92.5 MB, and 7.6 MB more with 200 claims
     assert with_all - with_one < 12e6
 
 

@@ -21,8 +21,8 @@ from tests.contract import offers
 from tests.system.warm import Warm
 
 FULL = bool(os.environ.get("CFS_FULL_SIZE"))
-LENIENT = 5
-"""The factor from a step's usual time to its limit, which catches hangs and not slow machines."""
+LENIENT = 1 if FULL else 5
+"""The factor for time limits: `make test` runs two lanes at once, and `make acceptance` one."""
 
 
 def full(size, cut):

@@ -30,7 +30,7 @@ def names_of_snapshots(cluster):
     return [snapshot["name"] for snapshot in listed["snapshots"]]
 
 
-@pytest.mark.parametrize("seed", range(full(5, 3)))
+@pytest.mark.parametrize("seed", range(full(10, 3)))
 def test_an_abort_puts_a_random_tree_back(cluster, seed):
     top, rng = cluster.mount / f"tree{seed}", random.Random(seed)
     grow(top, rng, 60)

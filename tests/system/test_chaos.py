@@ -16,7 +16,7 @@ import pytest
 from tests.system.cluster import full
 
 SECONDS = full(60, 14)
-TIMEOUT_S = SECONDS + 400
+TIMEOUT_S = SECONDS + 150
 ROOT = Path(__file__).parents[2]
 
 

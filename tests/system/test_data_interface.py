@@ -20,7 +20,7 @@ from tests.unit.seeds import rare
 SEEDS = [0, *rare(*range(1, 6))]
 STEPS = full(3000, 150)
 FAULTY_STEPS = full(2000, 600)
-RACE_S = full(15, 1.5)
+RACE_S = full(60, 1.5)
 
 
 @pytest.fixture(scope="module")

@@ -24,7 +24,7 @@ from tests.system.cluster import cfs, full, make_accessible, paused, run, until
 
 GROUPS = 16
 OPTIONS = ("--storage", 1)
-MINUTES = float(os.environ.get("CFS_DATABASE_MINUTES", full(5, 2)))
+MINUTES = float(os.environ.get("CFS_DATABASE_MINUTES", full(20, 2)))
 SEED = int(os.environ.get("CFS_DATABASE_SEED", "1"))
 PAUSE_S = 0.5
 """A writer sleeps up to this long in each transaction, and after it."""

@@ -10,7 +10,7 @@ from tests.system.cluster import cfs, full, run, until
 
 pytestmark = pytest.mark.acceptance
 
-OPERATIONS = full(20_000, 1_500)
+OPERATIONS = full(100_000, 1_500)
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.acceptance
 
 GROUPS = 8
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1, "--metrics")
-ROUNDS = full(12, 4)
+ROUNDS = full(30, 4)
 ALLOWED = {
     "process_open_fds": 2,
     "process_threads": 2,

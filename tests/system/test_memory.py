@@ -13,10 +13,9 @@ pytestmark = pytest.mark.acceptance
 SERVER_BYTES = 200 << 20
 CLIENT_BYTES = 350 << 20
 GROWTH_BYTES = full(32 << 20, 24 << 20)
-CLIENT_GROWTH_BYTES = full(64 << 20, 96 << 20)
+CLIENT_GROWTH_BYTES = full(32 << 20, 96 << 20)
 """Client memory growth allowed per workload round.
 
-The free end of its second malloc arena is never trimmed, and takes up to 64 MiB.
 In CI its caches still fill: 153, 204, 222, 216, 236 MiB.
 """
 ROUND_BYTES = full(1 << 30, 64 << 20)
@@ -93,7 +92,7 @@ def test_memory_does_not_grow_with_the_data_written(rounds):
     summary = [megabytes(usage) for usage in rounds]
     assert all(more < growth(name) for name, more in grown.items()), summary
     if FULL:
-        assert sum(grown.values()) - grown["client"] < 2 * GROWTH_BYTES, summary
+        assert sum(grown.values()) < 2 * GROWTH_BYTES, summary
 
 
 def test_the_status_reports_process_memory(cluster, rounds):

@@ -13,7 +13,7 @@ from tests.system.cluster import cfs, full, keeper_pid, run, until
 pytestmark = pytest.mark.acceptance
 
 CLIENTS = full(5, 3)
-ROUNDS = full(6, 1)
+ROUNDS = full(40, 1)
 STEPS = 220
 
 
@@ -153,7 +153,7 @@ def test_a_killed_client_leaves_a_prefix(cluster, writers, number):
         writer.mount_again()
 
 
-@pytest.mark.parametrize("number", range(full(3, 1)))
+@pytest.mark.parametrize("number", range(full(20, 1)))
 def test_everything_killed_leaves_a_prefix(cluster, writers, number):
     rng = random.Random(10_000 + number)
     nodes = [n for n in cluster.nodes() if cluster.pid(n)]
@@ -171,7 +171,7 @@ def test_everything_killed_leaves_a_prefix(cluster, writers, number):
     cluster.settle()
 
 
-@pytest.mark.parametrize("number", range(full(3, 1)))
+@pytest.mark.parametrize("number", range(full(20, 1)))
 def test_surviving_clients_lose_nothing_when_servers_are_killed(cluster, writers, number):
     rng = random.Random(20_000 + number)
     servers = [cluster.pid(n) for n in (*cluster.nodes("meta"), *cluster.nodes("storage"))]

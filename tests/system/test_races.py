@@ -18,7 +18,7 @@ from tests.system.cluster import cfs, full
 from tests.unit.seeds import rare
 
 PROCESSES = 4
-SECONDS = full(40, 8)
+SECONDS = full(120, 8)
 SEED = int(os.environ.get("CFS_RACE_SEED", "100"))
 
 

@@ -20,7 +20,7 @@ from tests.system.test_snapshots import admin, take
 
 GROUPS = 16
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 3, "--level", 1)
-SEEDS = range(full(4, 1))
+SEEDS = range(full(25, 1))
 MIB = 1 << 20
 ANN, EVE = 51001, 51002
 

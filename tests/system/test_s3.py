@@ -26,8 +26,8 @@ from tests.system.cluster import Cluster, cfs, full, run, until
 from tests.system.runbook import DOCS
 
 MIB = 1 << 20
-LARGE = full((64 * MIB, 5 * 1024 * MIB), (9 * MIB,))
-SMALL = full(10_000, 1_100)
+LARGE = full((64 * MIB, 1024 * MIB, 5 * 1024 * MIB), (9 * MIB,))
+SMALL = full(100_000, 1_100)
 CLIENTS_PYTHON = Path(sys.prefix, "clients/bin/python")
 
 
@@ -229,10 +229,10 @@ def test_large_objects(cluster, s3, tmp_path, size):
     where = (f"large-{size}", "large")
     config = TransferConfig(multipart_chunksize=5 * MIB if size < 99 * MIB else 64 * MIB)
     s3.upload_file(str(tmp_path / "file"), *where, Config=config)
-    run("cmp", tmp_path / "file", cluster.mount / where[0] / "large", timeout=900)
+    run("cmp", tmp_path / "file", cluster.mount / where[0] / "large")
     (tmp_path / "file").unlink()
     s3.download_file(*where, str(tmp_path / "back"), Config=config)
-    run("cmp", tmp_path / "back", cluster.mount / where[0] / "large", timeout=900)
+    run("cmp", tmp_path / "back", cluster.mount / where[0] / "large")
 
 
 def test_many_small_objects(cluster, s3, key, tmp_path):

@@ -33,8 +33,8 @@ SMALL = ("--meta", 1, "--groups", 32)
 OTHER = ("--storage", *full((6, "--profile", "4+2"), (2, "--profile", "1+1")))
 """The `cfs up` options of the secondary test site, whose erasure profile is not the primary's."""
 FILES = full(2000, 60)
-LATE = full(10_000, 200)
-MANY = full(20_000, 100)
+LATE = full(20_000, 200)
+MANY = full(100_000, 100)
 LARGE = ("late", "many")
 """Large test directories that are compared between sites by listing, not by file contents."""
 
@@ -365,7 +365,7 @@ def test_a_forced_failover_loses_no_more_than_it_reports(sites):
 
     a.up(*SMALL)
     until(lambda: site_status(a)["role"] == "aside", seconds=30, what="site-a becomes read-only")
-    cfs_json("failback", "--dir", a.state / "admin", timeout=300)
+    cfs_json("failback", "--dir", a.state / "admin", timeout=100)
     assert site_status(a)["role"] == "writes"
     for load in loads:  # nothing that was acknowledged is missing
         load.check_prefix(a.mount, time.time())
@@ -423,7 +423,7 @@ def test_failback_after_both_sites_wrote_during_a_partition(sites):
     with pytest.raises(OSError, match="Read-only"):
         (a.mount / "more").touch()
 
-    cfs_json("failback", "--dir", b.state / "admin", timeout=300)
+    cfs_json("failback", "--dir", b.state / "admin", timeout=100)
     assert (a.mount / "both").read_text() == "changed by b"
     assert (a.mount / "gone").read_text() == "changed by b"
     assert (a.mount / "sealed").read_bytes() == bytes(range(255)) * 400

@@ -187,7 +187,7 @@ def test_snapshots_keep_their_contents_through_later_changes(cluster, pair):
     frozen = {}
     with counting(noise):
         for number in range(full(8, 4)):
-            mutator.steps(full(40, 12))
+            mutator.steps(full(120, 12))
             frozen[f"f{number}"] = describe_tree(top)
             directory = () if number % 2 else (top,)
             take(cluster, f"f{number}", *directory)

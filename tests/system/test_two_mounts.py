@@ -15,7 +15,7 @@ from cfs.core.ids import shard_of
 from tests.system import racer
 from tests.system.cluster import full, run
 
-ROUNDS = full(200, 20)
+ROUNDS = full(1000, 20)
 
 
 @pytest.fixture(scope="module")
@@ -249,7 +249,7 @@ def test_both_mounts_agree_after_racing_in_one_directory(pair):
     assert trees[0]
 
 
-@pytest.mark.parametrize("seed", range(full(4, 2)))
+@pytest.mark.parametrize("seed", range(full(8, 2)))
 def test_any_operation_on_a_file_through_either_mount(pair, seed, tmp_path):
     paths = [mount / f"fsx{seed}" for mount in pair]
     args = (sys.executable, "-m", "tests.system.fsx", *paths, tmp_path / "local", seed)

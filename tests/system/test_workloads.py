@@ -214,7 +214,7 @@ def _write_project(project, modules):
     )
 
 
-@pytest.mark.parametrize(("mode", "times"), [("delete", full(2000, 100)), ("wal", 300)])
+@pytest.mark.parametrize(("mode", "times"), [("delete", full(10_000, 100)), ("wal", 300)])
 def test_sqlite(cluster, mode, times):
     path = cluster.mount / f"{mode}.db"
     with contextlib.closing(sqlite3.connect(path)) as database:
@@ -233,7 +233,7 @@ def test_sqlite(cluster, mode, times):
         assert database.execute("select * from t").fetchall() == before
 
 
-@pytest.mark.parametrize("seed", range(full(5, 3)))
+@pytest.mark.parametrize("seed", range(full(20, 3)))
 def test_random_operations_equal_those_on_a_local_file(cluster, tmp_path, seed):
     args = (sys.executable, "-m", "tests.system.fsx", cluster.mount / f"fsx{seed}")
     done = run(*args, tmp_path / "local", seed, full(5000, 400), check=False, timeout=full(600, 90))

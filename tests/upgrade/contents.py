@@ -137,7 +137,7 @@ def _make_names(top):
     top.mkdir()
     for name in ODD_NAMES:
         (top / os.fsdecode(name)).write_bytes(name)
-    for number in range(full(1500, 20)):
+    for number in range(full(5000, 20)):
         (top / f"n{number}").touch()
 
 
