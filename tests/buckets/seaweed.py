@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import socket
 import subprocess
 import sys
 import time
@@ -13,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from cfs.cli.commands.up import free_port
 from cfs.core.errors import CfsError
 from cfs.fs.bucket.client import Retries
 from tests.buckets.service import Service
@@ -67,14 +67,7 @@ def seaweedfs(directory: Path) -> Iterator[Service]:
 
 def _free_ports() -> dict[str, int]:
     servers = ("master", "volume", "filer", "s3")
-    with contextlib.ExitStack() as stack:
-        return {
-            f"{server}.{port}": stack.enter_context(
-                socket.create_server(("127.0.0.1", 0))
-            ).getsockname()[1]
-            for server in servers
-            for port in ("port", "port.grpc")
-        }
+    return {f"{server}.{port}": free_port() for server in servers for port in ("port", "port.grpc")}
 
 
 def _wait_until_writable(service: Service, process: subprocess.Popen, log: Path) -> None:

@@ -1,5 +1,6 @@
 import contextlib
 import os
+import random
 import shutil
 import signal
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -46,6 +47,8 @@ def pytest_collection_modifyitems(items):
         if "tests/system" in str(item.fspath) and REASON:
             item.add_marker(pytest.mark.skip(reason=REASON))
     items.sort(key=lambda item: _position(item.module.__name__))
+    if seed := os.environ.get("CFS_SHUFFLE"):  # a module's tests stay together, on their cluster
+        items.sort(key=lambda item: random.Random(seed + item.module.__name__).random())
 
 
 @pytest.hookimpl(wrapper=True)

@@ -70,7 +70,6 @@ key combine BESIDE/share-1-of-2 BESIDE/share-2-of-2 --out BESIDE/key
 debug bundle --out BESIDE/bundle
 
 admin job pause JOB
-admin job rate JOB 2K
 node lost answers --role client
 node own --dir BESIDE/client --user root
 node tokens
@@ -81,6 +80,8 @@ quota remove --user 65534
 snapshot schedule MOUNT/tree --keep none
 trash empty MOUNT
 trash keep none
+
+admin job rate JOB 2K
 
 admin job resume JOB
 snapshot delete answers
@@ -118,7 +119,6 @@ gateway domains s3.example.com
 s3 defaults
 
 backup prune BESIDE/files --keep daily=7
-backup release BESIDE/files --backup 1
 nfs export remove MOUNT/tree
 smb share remove answers
 gateway address remove 192.0.2.10
@@ -126,17 +126,20 @@ gateway address remove 192.0.2.10
 backup restore BESIDE/files --path /tree/large --to /large
 volume create answers
 
-backup forget BESIDE/files
+backup release BESIDE/files --backup 1
 volume set answers --operations 100
 volume list
+
+backup forget BESIDE/files
 volume remove answers --yes
+
 admin shards set 9
 node processes meta1 1
 console
 """
 """The `cfs` commands that are run to check the compatibility of their JSON output.
 
-Those in one paragraph run concurrently.
+Those in one paragraph run concurrently, so none of them may remove what another one uses.
 
 ACCESS, JOB and TOKEN stand for the most recently returned values.
 """

@@ -7,12 +7,12 @@ Each test causes the failure, runs the page's commands in order and checks the f
 import random
 import re
 import shutil
-import socket
 import textwrap
 from contextlib import ExitStack
 
 import pytest
 
+from cfs.cli.commands.up import free_port
 from cfs.fs.node import processes
 from tests.system.cluster import cfs, until
 from tests.system.conftest import running
@@ -151,8 +151,7 @@ def test_set_up_monitoring(tmp_path):
     with running(tmp_path, *OPTIONS, *TINY) as cluster:
         addresses = {}
         for name in "meta1", "client":
-            with socket.create_server(("127.0.0.1", 0)) as probe:
-                addresses[name] = f"127.0.0.1:{probe.getsockname()[1]}"
+            addresses[name] = f"127.0.0.1:{free_port()}"
             with (cluster.state / name / "cfs.toml").open("a") as file:
                 file.write(section.replace(":9310", addresses[name]))
         stop(cluster, "meta1")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import os
 import random
+import socket
 import time
 from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -610,10 +611,28 @@ def _ports(state: Path) -> set[int]:
 
 
 def free_port(taken: Collection[int] = ()) -> int:
-    """Find a free port outside the ephemeral range, so that a node can keep it."""
+    """Reserve a free port outside the ephemeral range, so that a node can keep it."""
     first_local = int(LOCAL_PORTS.read_text().split()[0])
     ports = range(PORTS_FROM, first_local) or range(PORTS_FROM, 1 << 16)
     for port in random.sample(ports, min(100, len(ports))):
-        if port not in taken and is_free((HOST, port)):
+        if port not in taken and _reserve(port):
             return port
     raise processes.ProcessError(f"no free port on {HOST}; see 'ss -ltnp'")
+
+
+def _reserve(port: int) -> bool:
+    """Keep other callers off a free port until its node listens; return False if it is in use.
+
+    A closed connection stays in TIME_WAIT for a minute. During that time the port can be bound only
+    with SO_REUSEADDR, which servers set and this function's own bind does not.
+    """
+    try:
+        with socket.socket() as listener:
+            listener.bind((HOST, port))
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.listen()
+            with socket.create_connection((HOST, port), timeout=5):
+                listener.accept()[0].close()  # TIME_WAIT stays with the end that closes first
+    except OSError:
+        return False
+    return True

@@ -9,6 +9,7 @@ from typer.testing import CliRunner
 
 from cfs.cli.commands import up
 from cfs.core.api.cluster import Profile
+from cfs.fs.node.processes import ProcessError
 
 
 def test_node_ports_avoid_the_ephemeral_range():
@@ -17,13 +18,20 @@ def test_node_ports_avoid_the_ephemeral_range():
 
 
 def test_the_port_of_a_stopped_node_is_not_reused(tmp_path, monkeypatch):
-    first = up.free_port()
     (tmp_path / "meta1").mkdir()
-    (tmp_path / "meta1" / "cfs.toml").write_text(f"[node]\nport = {first}\n")
-    other = up.free_port({first})
-    monkeypatch.setattr(up.random, "sample", lambda *_: [first, other])
-    assert up.free_port() == first
-    assert up.free_port(up._ports(tmp_path)) == other
+    (tmp_path / "meta1" / "cfs.toml").write_text("[node]\nport = 10001\n")
+    monkeypatch.setattr(up.random, "sample", lambda *_: [10001, 10002])
+    monkeypatch.setattr(up, "_reserve", lambda _: True)
+    assert up.free_port() == 10001
+    assert up.free_port(up._ports(tmp_path)) == 10002
+
+
+def test_a_chosen_port_is_kept_for_its_server(monkeypatch):
+    port = up.free_port()
+    monkeypatch.setattr(up.random, "sample", lambda *_: [port])
+    with pytest.raises(ProcessError, match="no free port"):
+        up.free_port()
+    socket.create_server((up.HOST, port)).close()
 
 
 def test_a_port_is_found_even_if_all_ports_are_ephemeral(tmp_path, monkeypatch):
