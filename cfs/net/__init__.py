@@ -32,6 +32,7 @@ clocks        formats times and clock skew for messages
 identity      key, certificate and CA bundle, on disk and as a TLS context
 token         join tokens
 wrapping      encrypts secrets with the master key
+caches        shrinks all caches for the soak test
 counters      named event counters
 http          an HTTP/1.1 server
 grpc/         a gRPC server, for Kubernetes

@@ -17,6 +17,7 @@ import tempfile
 import traceback
 from pathlib import Path
 
+from cfs.net import caches
 from tests.chaos.journal import Journal
 from tests.chaos.machines import CFS
 from tests.chaos.run import run_scenario
@@ -32,11 +33,13 @@ from tests.soak.page import page
 from tests.soak.programs import GatewayClients, MountPrograms
 from tests.soak.results import Soak
 from tests.soak.sampler import Sampler
-from tests.soak.verdict import failures, latency_trends
+from tests.soak.verdict import failures, latency_trends, unjudged
 
 ROUND_S = 100.0
 SLICES = 40
 SAMPLES = 400
+CACHE_DIVISOR = 32
+"""Leaves a mount 512 inodes, which the programs of the first round exceed."""
 FAILED_ROUNDS_MAX = 5
 """After this many rounds in a row that could not be completed, the cluster counts as unusable."""
 
@@ -57,6 +60,7 @@ def main(arguments: list[str]) -> int:
     if args.package and not args.package.is_file():
         parser.error(f"{args.package} is not a file; build it with make dist")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    os.environ[caches.VARIABLE] = str(CACHE_DIVISOR)
     os.umask(0o022)  # the users read what root prepares for them
     soak = Soak(Latencies(max(15.0, args.hours * 3600 / SLICES)), args.report.with_suffix(".jsonl"))
     args.report.parent.mkdir(parents=True, exist_ok=True)
@@ -149,6 +153,7 @@ def _print_findings(soak: Soak) -> None:
     for title, counts in (("faults", soak.faults), ("acted", soak.acted), ("errors", soak.errors)):
         print(f"{title}: {', '.join(f'{what} {n:.0f}' for what, n in sorted(counts.items()))}")
     print(f"left out: {', '.join(LEFT_OUT)}")
+    print(f"lived too briefly to be judged: {', '.join(unjudged(soak.samples)) or 'none'}")
     for pace in latency_trends(soak.latencies, soak.seconds):
         if pace.too_slow:
             print(f"SLOWER {pace.kind}: median {pace.early:.4f} s, later {pace.late:.4f} s")

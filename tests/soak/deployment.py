@@ -116,7 +116,7 @@ class Deployment(Cluster):
         if role in ("meta", "storage"):
             _set(directory, role, scrub_days=SCRUB_DAYS)
         else:  # small caches are full early, so that later growth is a leak
-            _set(directory, "client", cache_bytes="8M", disk_cache_dir="cache")
+            _set(directory, "client", cache_bytes="2M", disk_cache_dir="cache")
             _set(directory, "client", disk_cache_bytes=DISK_CACHE_BYTES)
 
     def _make(self) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from tests.soak.chart import chart, legend
 from tests.soak.results import Soak
-from tests.soak.verdict import disk_growths, growths, latency_trends
+from tests.soak.verdict import disk_growths, growths, latency_trends, unjudged
 
 STYLE = """
 body { font: 15px/1.45 system-ui, sans-serif; margin: 2em auto; max-width: 940px; color: #222 }
@@ -30,6 +30,7 @@ METRICS = {"memory": "Memory (RssAnon)", "descriptors": "Open descriptors", "thr
 
 def page(soak: Soak) -> str:
     """Return the soak test's report as an HTML page."""
+    brief = ", ".join(unjudged(soak.samples)) or "none"
     parts = [
         '<!doctype html><html lang="en"><meta charset="utf-8"><title>CFS soak</title>',
         f"<style>{STYLE}</style><h1>CFS soak, {soak.seconds / 60:.0f} minutes</h1>",
@@ -47,6 +48,7 @@ def page(soak: Soak) -> str:
         "<p>Shaded areas are faults. A break in a line is a process restart.</p>",
         "<h2>Resource usage, early and late in each process's longest run</h2>",
         _growth_table(soak),
+        f"<p>Lived too briefly to be judged: {html.escape(brief)}</p>",
         "<h2>Latency</h2>",
         legend(("median", "99th percentile")),
         _latencies(soak),

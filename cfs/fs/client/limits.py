@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from cfs.net.caches import cache_limit
+
 MIB = 1 << 20
 
 
@@ -24,7 +26,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum operations acknowledged locally but not yet by a shard; further callers wait."""
     delegate: bool = True
     """Whether the client requests exclusive directory leases (delegations)."""
-    delegated: int = 4_096
+    delegated: int = cache_limit(4_096)
     """Maximum WRITE leases retained on non-regular inodes; each is a record in the shard."""
     delegate_entries: int = 4_096
     """Largest directory, in entries, that is cached and leased exclusively even if little used."""
@@ -43,9 +45,9 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
     It is then assumed to wait for a lease recall.
     """
-    inodes: int = 16_384
+    inodes: int = cache_limit(16_384)
     """Maximum cached inodes; each takes about 6 KB and a lease that the shard must track."""
-    entries: int = 163_840
+    entries: int = cache_limit(163_840)
     """Maximum cached directory entries, negative ones included (about 200 bytes each).
 
     `rm -r` and `find` read 100,000 entries of a directory before they act on any.
@@ -57,7 +59,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
     Must exceed `2 * queue_ops`, because each queued operation can touch two entries.
     """
-    writable: int = 4_096
+    writable: int = cache_limit(4_096)
     """Maximum closed files whose WRITE lease is retained; each is a record in the shard."""
     dirty: int = 64 * MIB
     """Maximum dirty data across all files; writers wait above it."""

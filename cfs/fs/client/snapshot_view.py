@@ -38,9 +38,10 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.numbers import identity, live_ino, slot_of, slot_of_epoch, snapshot_ino
+from cfs.net.caches import cache_limit
 
-ATTRS_MAX = 32_768
-NAMES_MAX = 65_536
+ATTRS_MAX = cache_limit(32_768)
+NAMES_MAX = cache_limit(65_536)
 LAYOUT_BYTES = 64 << 20
 """Length of the file range covered by one request for extents."""
 DEPTH_MAX = 4096

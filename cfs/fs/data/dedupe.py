@@ -27,9 +27,10 @@ from cfs.core.place import classes
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.references import References
+from cfs.net.caches import cache_limit
 from cfs.net.tasks import open_tasks
 
-RECENT_MAX = 16384
+RECENT_MAX = cache_limit(16384)
 """Maximum cached references to chunks that this process wrote; about 6 MiB."""
 RECENT_S = 2.0
 """How long writes deduplicate against a just-written chunk without querying the dedupe index.

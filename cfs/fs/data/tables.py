@@ -21,9 +21,10 @@ from cfs.core.errors import CfsError, Corrupt, NotFound
 from cfs.core.segment import container
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
 from cfs.fs.data.nodes import Nodes
+from cfs.net.caches import cache_limit
 from cfs.net.tasks import open_tasks
 
-CACHED_MAX = 1024
+CACHED_MAX = cache_limit(1024)
 """Maximum cached chunk tables of data segments, at one hash per chunk: a few MiB."""
 HEAD_BYTES = 4096
 """Bytes first read from a data segment to get its table of chunks; enough for 78 chunks."""

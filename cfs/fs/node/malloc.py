@@ -20,6 +20,7 @@ from typing import NamedTuple
 import trio
 
 from cfs.fs.membership.heartbeat import rss_anon_bytes
+from cfs.net.caches import cache_limit
 from cfs.net.periodic import run_periodically
 
 _MMAP_THRESHOLD, _TRIM_THRESHOLD, _ARENA_MAX = -3, -1, -8
@@ -41,12 +42,12 @@ class Memory(NamedTuple):
     """The bytes of free memory that malloc keeps at the top of its main arena for reuse."""
 
 
-DATA = Memory(arenas=2, kept_bytes=32 << 20)
+DATA = Memory(arenas=2, kept_bytes=cache_limit(32 << 20))
 """Malloc settings for processes that handle file data in large buffers on many threads.
 
 Their native code allocates those buffers.
 """
-METADATA = Memory(arenas=1, kept_bytes=8 << 20)
+METADATA = Memory(arenas=1, kept_bytes=cache_limit(8 << 20))
 """Malloc settings for metadata nodes, which use a single arena to save memory.
 
 A second arena wasted up to 64 MiB.

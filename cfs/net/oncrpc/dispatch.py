@@ -8,11 +8,12 @@ from typing import NamedTuple
 
 import trio
 
+from cfs.net.caches import cache_limit
 from cfs.net.log import LOG
 from cfs.net.oncrpc.message import Accepted, Call, reply_header
 from cfs.net.oncrpc.xdr import XdrError, u32
 
-CACHED_MAX = 16_384
+CACHED_MAX = cache_limit(16_384)
 """Replies in the duplicate request cache, of about 400 bytes each."""
 CACHED_S = 120.0
 

@@ -11,9 +11,9 @@ MIB = 1 << 20
 
 
 def life(pid, *, start, memory):
-    """Return memory samples of a process, a minute apart; sample n has `memory(n)` MiB."""
+    """Return memory samples of a process, ten seconds apart; sample n has `memory(n)` MiB."""
     return [
-        Sample(at=start + 60 * n, pid=pid, memory=memory(n) * MIB, descriptors=20, threads=9)
+        Sample(at=start + 10 * n, pid=pid, memory=memory(n) * MIB, descriptors=20, threads=9)
         for n in range(50)
     ]
 
@@ -29,7 +29,7 @@ def soaked():
         samples={
             "a meta": life(7, start=0, memory=lambda n: 50 + 2 * n),
             "b meta": life(8, start=0, memory=lambda n: 50 + n % 9)
-            + life(9, start=3000, memory=lambda n: 90 - n % 9),  # another process, not growth
+            + life(9, start=500, memory=lambda n: 90 - n % 9),  # another process, not growth
             "c mount": life(10, start=0, memory=lambda n: 50 + 5 * min(n, 18)),  # its caches fill
         },
         fault_spans=[(10.0, 12.0, "links <down>")],

@@ -9,23 +9,59 @@ import pytest
 from tests.soak.faults import Recovery
 from tests.soak.lanes import Lane, Lanes, WrongResult
 from tests.soak.latency import Latencies
-from tests.soak.results import Soak
-from tests.soak.verdict import LIMITS, WARM_S, failures
+from tests.soak.results import Sample, Soak
+from tests.soak.verdict import LIMITS, RETAINED_S, ROLES, failures, unjudged
 
 MIB = 1 << 20
+
+
+def life(*, seconds=7200, memory=lambda _: 0, descriptors=lambda _: 0):
+    """Return the samples of a process, which gains `memory(at)` MiB and `descriptors(at)`."""
+    return [
+        Sample(at, 1, int((80 + memory(at)) * MIB), 20 + descriptors(at), threads=9)
+        for at in range(0, seconds, 20)
+    ]
+
+
+def level_processes():
+    return {f"a {role}": life() for role in ROLES}
+
+
+@pytest.mark.parametrize(
+    ("usage", "is_leak"),
+    [
+        ({"memory": lambda at: min(at, 170)}, False),
+        ({"memory": lambda at: at % 700 / 20}, False),
+        ({"memory": lambda at: 10 * (at > 4000)}, False),
+        ({"memory": lambda at: 40 * (at > 4000)}, True),
+        ({"memory": lambda at: at / 1000}, True),
+        ({"descriptors": lambda at: at // 1000}, True),
+        ({"seconds": 600, "descriptors": lambda at: at // 10}, True),
+    ],
+)
+def test_usage_must_level_off_once_the_caches_are_full(usage, is_leak):
+    soak = Soak(Latencies(10.0), samples=level_processes() | {"d mount": life(**usage)})
+    assert [f.partition(":")[0] for f in failures(soak)] == ["d mount"] * is_leak
+
+
+def test_short_lives_are_reported_and_cannot_stand_for_a_role():
+    brief = {"b meta": life(seconds=300), "a gateway": life(seconds=300)}
+    soak = Soak(Latencies(10.0), samples=level_processes() | brief)
+    assert unjudged(soak.samples) == ["a gateway", "b meta"]
+    assert failures(soak) == ["gateway: no process lived long enough to be judged"]
 
 
 def test_growing_directories_and_idle_features_fail_a_run():
     sizes = {
         "a data": lambda at: at * MIB // 50,
-        "b data": lambda at: min(at, WARM_S) * MIB,
+        "b data": lambda at: min(at, RETAINED_S) * MIB,
         "c data": lambda at: at % 300 * MIB,
         "a meta/wal": lambda at: at * MIB // 50,
         "b meta/wal": lambda _: LIMITS["wal"] + 1,
         "d client/cache": lambda at: at * MIB // 120,
     }
     disks = {name: [(at, size(at)) for at in range(0, 7200, 20)] for name, size in sizes.items()}
-    soak = Soak(Latencies(10.0), disks=disks)
+    soak = Soak(Latencies(10.0), disks=disks, samples=level_processes())
     soak.acted.update({"git": 3, "trash expired": 0})
     assert [f.partition(":")[0] for f in failures(soak)] == [
         "a data",

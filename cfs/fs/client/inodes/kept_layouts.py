@@ -12,11 +12,12 @@ import msgspec
 from cfs.core.api.meta import Extent, LayoutReply, Lease
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.inodes.cache import Cache
+from cfs.net.caches import cache_limit
 
 LENGTH = 128 << 10
 """Bytes prefetched from the start of each file: the size of the kernel's first read."""
 KEPT_MAX = 256
-KEPT_BYTES_MAX = 4 << 20
+KEPT_BYTES_MAX = cache_limit(4 << 20)
 """Maximum bytes of small-file data for files that are not open yet."""
 
 

@@ -17,8 +17,9 @@ from cfs.core.api.meta import OpResult, Rename
 from cfs.core.kv import Reader
 from cfs.core.meta import entries, keys
 from cfs.core.meta.operations import OPERATIONS
+from cfs.net.caches import cache_limit
 
-NAMES_MAX = 32_768
+NAMES_MAX = cache_limit(32_768)
 """The capacity for one shard: about 8 MB, and several seconds of its fastest creates."""
 CHANGES_MAX = 8_192
 """The most changes in one reply, which keeps the leader responsive."""

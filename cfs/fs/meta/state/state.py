@@ -57,12 +57,13 @@ from cfs.fs.meta.state.group_record import (
 from cfs.fs.meta.state.overlay import Changes, Layer, merged
 from cfs.fs.meta.state.tracker import Tracker
 from cfs.fs.meta.state.transaction import Transaction
+from cfs.net.caches import cache_limit
 
 FLUSH_BYTES = 8 << 20
 """The size of unflushed in-memory changes that triggers an early flush to LMDB."""
 FULL_BYTES = 64 << 20
 """The size of unflushed changes at which applying Raft entries waits for the disk to catch up."""
-CLEAN_BYTES = 32 << 20
+CLEAN_BYTES = cache_limit(32 << 20)
 """Size of the two-generation cache of LMDB records.
 
 An LMDB read releases the GIL, and reacquiring it took up to 20 us in a profile.

@@ -10,8 +10,9 @@ from dataclasses import dataclass
 from itertools import islice
 
 from cfs.core.segment.stub import Stub
+from cfs.net.caches import cache_limit
 
-TRACKED_MAX = 32_768
+TRACKED_MAX = cache_limit(32_768)
 """The most segments in each table, which then takes a few MiB."""
 PAUSE_S = 60.0
 WINDOW_S = 86_400.0

@@ -28,9 +28,10 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.sorted_names import sorted_page
 from cfs.fs.gateway.s3.objects import keys
+from cfs.net.caches import cache_limit
 
 WINDOW_NAMES = 1 << 18
-KEPT_NAMES = 1 << 20
+KEPT_NAMES = cache_limit(1 << 20)
 """Maximum number of cached names in all directories: about 110 MB at 30 bytes each."""
 OVERHEAD_NAMES = 8
 """The memory of a cached directory itself, counted in names, so that empty ones are evicted too."""
