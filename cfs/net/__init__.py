@@ -7,6 +7,7 @@ handlers      the dispatch table of this process's RPC methods
 tasks         concurrent tasks that raise one error instead of a group
 retry         repeats a call until it succeeds, or until a listing ends
 periodic      the loop that runs periodic background workers
+supervision   keeps the failure of a background task from ending its node
 workers       the status of the background workers of a process
 native        access to the optional native engine
 engine_events delivers the events and statistics of native threads

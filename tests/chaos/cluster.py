@@ -195,6 +195,24 @@ class Cluster:
         )
         return status
 
+    def processes(self) -> dict[str, Process]:
+        """Return the processes that were started here, by names such as `a meta`."""
+        nodes = {
+            f"{server.name} {role}": process
+            for server in self.servers
+            for role, process in zip(("meta", "storage"), server.processes, strict=True)
+        }
+        mounts = {f"{client.name} mount": client.process for client in self.clients}
+        return nodes | mounts | self.services
+
+    def unexpected_exits(self) -> list[str]:
+        """Describe the exits that no injected fault caused, since the last call."""
+        return [
+            f"{name} exited unexpectedly, with {code}"
+            for name, process in self.processes().items()
+            for code in process.take_crashes()
+        ]
+
     def leader(self) -> Server:
         """Return the server that leads the most Raft groups, or the first one if unknown."""
         with contextlib.suppress(*NO_ANSWER):

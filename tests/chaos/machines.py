@@ -37,15 +37,29 @@ class Process:
         self._command = [*wires.inside(machine), *map(str, command)]
         self._log = log
         self.running: subprocess.Popen | None = None
-        self.crashes: list[int] = []
-        """The exit codes of the runs that ended without `kill`, noted at the next start."""
-        self._killed = False
+        self._crashes: list[int] = []
+        self._end_is_known = False
+        self._lock = threading.RLock()
+
+    def take_crashes(self) -> list[int]:
+        """Return the exit codes of the runs that the test did not end, since the last call."""
+        with self._lock:
+            if self.running is not None and not self.alive:
+                self.expect_end()
+            crashes, self._crashes = self._crashes, []
+        return crashes
+
+    def expect_end(self) -> None:
+        """Excuse the end of the current run, unless it has already ended by itself."""
+        with self._lock:
+            if self.running is not None and not self.alive and not self._end_is_known:
+                self._crashes.append(self.running.returncode)
+            self._end_is_known = True
 
     def start(self) -> None:
-        if self.running is not None and not self._killed:
-            self.crashes.append(self.running.returncode)
-        self._killed = False
-        with self._log.open("ab") as log:
+        with self._lock, self._log.open("ab") as log:
+            self.expect_end()
+            self._end_is_known = False
             self.running = subprocess.Popen(  # one session each: Linux divides CPU time by session
                 self._command,
                 stdout=log,
@@ -60,13 +74,14 @@ class Process:
 
     def signal(self, number: int) -> None:
         """Send a signal to the process if it is running."""
+        if number in (signal.SIGKILL, signal.SIGTERM):
+            self.expect_end()
         if self.alive:
             self.running.send_signal(number)
 
     def kill(self) -> None:
         """Send SIGKILL and wait for the process to exit."""
         if self.running is not None:
-            self._killed = True
             self.signal(signal.SIGKILL)
             self.running.wait(timeout=30)
 
@@ -168,6 +183,8 @@ class Server:
 
     def cut_power(self) -> None:
         """Emulate a power loss: no further write reaches the disk, not even its journal."""
+        for process in self.processes:
+            process.expect_end()
         fd = os.open(self.disk, os.O_RDONLY)
         try:
             fcntl.ioctl(fd, FS_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))

@@ -119,7 +119,7 @@ def run_scenario(
         work.stop(0)
         raise
     work.stop(HANG_S)
-    report.violations += work.failures
+    report.violations += work.failures + cluster.unexpected_exits()
     _read_all(cluster, journal, kinds, report, directory)
     report.faults, report.restarts = nemesis.counts, cluster.restarts - restarts
     report.errors = journal.errors

@@ -32,15 +32,10 @@ from tests.sim.engine import CURRENT, thaw
 from tests.sim.network import SimTransport
 from tests.sim.versions import THIS, Version
 
-DISK_FAULT_EXITS = (
-    "LogFailed",
-    "NoSpace",
-    "Unavailable: no disk could be opened",
-    "OSError",
-    "DeadlineExceeded",
-    "SessionExpired",
-)
-"""Errors with which a process may exit during disk faults, rather than return wrong results."""
+NODE_DISK_EXITS = ("LogFailed", "NoSpace", "Unavailable: no disk could be opened", "OSError")
+"""Errors with which a node may exit during disk faults, rather than return wrong results."""
+DISK_FAULT_EXITS = (*NODE_DISK_EXITS, "DeadlineExceeded", "SessionExpired")
+"""Errors with which a client's process may end during faults."""
 RESTART_S = 0.5
 """Delay between a simulated process's exit and its restart."""
 
@@ -246,7 +241,7 @@ class Machine:
             self.needs_rebuild
             or self.misses_disk
             or self.outdated
-            or (disk_faulty and self.failures[-1].startswith(DISK_FAULT_EXITS))
+            or (disk_faulty and self.failures[-1].startswith(NODE_DISK_EXITS))
         )
 
     @property
@@ -298,6 +293,7 @@ class Machine:
         try:
             with life.scope:
                 await make(self, life)
+                assert self.role not in ("meta", "storage"), "the node ended without an error"
         except Exception as error:  # noqa: BLE001 - recorded and checked later
             reason = describe(error)
             if life.alive:

@@ -141,11 +141,8 @@ def _round(soak: Soak, cluster: Deployment, faults: Faults, args: argparse.Names
 
 
 def _note_crashes(soak: Soak, cluster: Deployment) -> None:
-    for name, process in cluster.processes().items():
-        while process.crashes:
-            soak.violation(f"{name} exited unexpectedly, with {process.crashes.pop()}")
-        if name.endswith(" mount") and not process.alive:
-            soak.violation(f"{name} has exited unexpectedly")
+    for violation in cluster.unexpected_exits():
+        soak.violation(violation)
 
 
 def _print_findings(soak: Soak) -> None:

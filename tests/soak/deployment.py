@@ -92,14 +92,8 @@ class Deployment(Cluster):
         return json.loads(done.stdout)
 
     def processes(self) -> dict[str, Process]:
-        """Return the processes that were started here, by names such as `a meta`."""
-        named = {
-            f"{server.name} {role}": process
-            for server in self.servers
-            for role, process in zip(("meta", "storage"), server.processes, strict=True)
-        }
-        mounts = (*self.clients, self.tenant, self.secondary)
-        return named | {f"{client.name} mount": client.process for client in mounts} | self.services
+        mounts = (self.tenant, self.secondary)
+        return super().processes() | {f"{client.name} mount": client.process for client in mounts}
 
     def remove(self) -> None:
         try:

@@ -30,6 +30,7 @@ def gateway_killed(nemesis: Nemesis) -> None:
     """Kill a gateway and its children, as systemd does when the main process dies."""
     name = GATEWAYS[-1]
     nemesis.counts["gateways killed"] += 1
+    nemesis.cluster.services[f"{name} gateway"].expect_end()
     nemesis.cluster.held.add(name)
     for pid in nemesis.wires.pids(name):
         with contextlib.suppress(ProcessLookupError):

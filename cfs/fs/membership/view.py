@@ -26,6 +26,7 @@ from cfs.fs.membership.trusted_clock import TrustedClock
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls, Threads, WallClock
+from cfs.net.supervision import keep_running
 from cfs.net.system import SystemClock
 
 CALL_TIMEOUT_S = 2.0
@@ -200,7 +201,7 @@ class ClusterView:
         """
         async with trio.open_nursery() as nursery:
             if self._node_id:
-                nursery.start_soon(self._probe_peers)
+                nursery.start_soon(keep_running, self._probe_peers)
             task_status.started()
             await self._follow()
 

@@ -76,7 +76,7 @@ from cfs.core.api.snapshots import (
 from cfs.core.api.sorted_names import SortedNames
 from cfs.core.api.trash import FindTrash, ListTrash, PurgeTrash
 from cfs.core.api.volumes import WHOLE_CLUSTER
-from cfs.core.errors import Malformed, Refused, Retryable, Unavailable
+from cfs.core.errors import CfsError, Malformed, Refused, Retryable, Unavailable
 from cfs.core.ids import ROOT_GROUP, GroupId, Ino, ShardId, group_of, shard_of, shard_of_group
 from cfs.core.kv import Reader
 from cfs.core.meta import (
@@ -289,8 +289,8 @@ class MetaService:
                         await leader.group.log_config()
                     await leader.propose(commands.InitShard(root=leader.shard == ROOT_SHARD))
                 await leader.run(*self._workers)
-            except Retryable as error:
-                # Leadership has ended or is about to; `_follow` checks again.
+            except CfsError as error:
+                # As a rule, leadership has ended or is about to; `_follow` checks again.
                 _LOG.info("shard_term_ended", shard=leader.shard, error=str(error))
                 if self._shard_leaders.get(leader.shard, (None,))[0] is leader:
                     del self._shard_leaders[leader.shard]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from pathlib import Path
 
 import lmdb
@@ -67,6 +68,7 @@ from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.handlers import Handler, handles
 from cfs.net.peer import Peer
 from cfs.net.retry import any_error, retry
+from cfs.net.supervision import keep_running
 
 _LOG = structlog.get_logger()
 
@@ -277,13 +279,13 @@ class MetaNode:
         await nursery.start(self.root_server.run)
         await nursery.start(self._heartbeat.run)
         if process.metrics:
-            nursery.start_soon(self._cluster.run)
-        nursery.start_soon(reporter.run)
-        nursery.start_soon(process.load_reporter().run)
+            nursery.start_soon(keep_running, self._cluster.run)
+        nursery.start_soon(keep_running, reporter.run)
+        nursery.start_soon(keep_running, process.load_reporter().run)
         self._start_node_services(nursery)
-        nursery.start_soon(self.exporter.run)
-        nursery.start_soon(self._keys.follow, self._uploader)
-        nursery.start_soon(self.journals.run, self.leaders)
+        nursery.start_soon(keep_running, self.exporter.run)
+        nursery.start_soon(keep_running, partial(self._keys.follow, self._uploader))
+        nursery.start_soon(keep_running, self.journals.run, self.leaders)
         _LOG.info("node_serving", role="meta", host=process.member.host, port=server.port)
         supervisor.notify_ready()
         await server.run()
@@ -295,10 +297,10 @@ class MetaNode:
 
     def _start_node_services(self, nursery: trio.Nursery) -> None:
         """Start the services that only the main process of a node runs."""
-        nursery.start_soon(self.process.renew)
+        nursery.start_soon(keep_running, self.process.renew)
         if isinstance(self.process.ports, SystemPorts):
-            nursery.start_soon(self._shard_processes.run)
-            nursery.start_soon(self._links.run, self.root_server.replica)
+            nursery.start_soon(keep_running, self._shard_processes.run)
+            nursery.start_soon(keep_running, self._links.run, self.root_server.replica)
 
     def _show(self, page: Page) -> None:
         for exported in self._shard_processes.metrics():

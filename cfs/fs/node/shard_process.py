@@ -24,6 +24,7 @@ from cfs.fs.node.meta_node import MetaNode
 from cfs.fs.node.metrics import MonitoringHandler
 from cfs.fs.node.ports import SystemPorts
 from cfs.net.periodic import run_periodically
+from cfs.net.supervision import keep_running
 from cfs.net.workers import Worker
 
 CERTIFICATE_POLL_S = 1.0
@@ -50,9 +51,9 @@ class ShardProcess(MetaNode):
         super().__init__(directory, ports=ports)
 
     def _start_node_services(self, nursery: trio.Nursery) -> None:
-        nursery.start_soon(self._follow_certificate)
+        nursery.start_soon(keep_running, self._follow_certificate)
         if self._send_metrics:
-            nursery.start_soon(self._report_metrics)
+            nursery.start_soon(keep_running, self._report_metrics)
 
     async def _follow_certificate(self) -> None:
         """Adopt each certificate and CA bundle that the main process stores."""

@@ -44,11 +44,12 @@ class ShardSupervisor:
         self._metrics: dict[int, bytes] = {}
         self._changed = trio.Event()
         self._stopping = False
+        process.view.watch(lambda _map: self._changed.set())
 
     async def run(self) -> None:
         """Follow the cluster map until cancelled, then stop the processes."""
         view, me = self._process.view, self._process.member.node_id
-        view.watch(lambda _map: self._changed.set())
+        self._supervised.clear()  # an earlier run may have failed
         unused = {home.node_id for home in process_directories(self._process.directory)}
         async with open_tasks() as nursery:
             while not self._stopping:

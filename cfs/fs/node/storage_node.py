@@ -35,6 +35,7 @@ from cfs.fs.store.sorter import DiskSorter
 from cfs.fs.store.tier.link import Link
 from cfs.fs.store.tier.service import TierService
 from cfs.fs.store.transfer import Transfers
+from cfs.net.supervision import keep_running
 from cfs.net.tls import TlsTransport
 
 _LOG = structlog.get_logger()
@@ -151,10 +152,12 @@ class StorageNode:
         await nursery.start(process.view.run)
         await nursery.start(self.service.run)
         await nursery.start(self._heartbeat.run)
-        nursery.start_soon(process.renew)
-        nursery.start_soon(self._loads.run)
-        nursery.start_soon(self.scrubber.run)
-        nursery.start_soon(track_encoding, self.service.committers, self._encoding, process.threads)
+        nursery.start_soon(keep_running, process.renew)
+        nursery.start_soon(keep_running, self._loads.run)
+        nursery.start_soon(keep_running, self.scrubber.run)
+        nursery.start_soon(
+            keep_running, track_encoding, self.service.committers, self._encoding, process.threads
+        )
         sorter = DiskSorter(
             node_id=process.member.node_id,
             storage=self.service,
@@ -162,7 +165,7 @@ class StorageNode:
             cluster_map=lambda: process.view.map,
             threads=process.threads,
         )
-        nursery.start_soon(sorter.run)
+        nursery.start_soon(keep_running, sorter.run)
         if self.fragment_server is not None:
             nursery.start_soon(self.fragment_server.run)
         _LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)

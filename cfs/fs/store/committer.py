@@ -18,6 +18,7 @@ from cfs.fs.store.engine import Disk
 from cfs.fs.store.jobs import Delete, Put
 from cfs.net.histogram import Histogram
 from cfs.net.ports import Threads
+from cfs.net.supervision import keep_running
 from cfs.net.tasks import open_tasks
 
 GROUP_BYTES_MAX = 32 << 20
@@ -81,7 +82,7 @@ class Committer:
         with self._scope:
             async with open_tasks() as nursery:
                 nursery.start_soon(self.run)
-                nursery.start_soon(self.run_checkpoints)
+                nursery.start_soon(keep_running, self.run_checkpoints)
 
     def stop(self) -> None:
         """Refuse further jobs at once, and end `serve`."""

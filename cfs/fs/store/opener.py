@@ -67,6 +67,13 @@ class DiskOpener:
         """The disk paths that are not in use because of I/O errors."""
         self._too_new: dict[str, str] = {}
         """The disk paths that are not in use because a newer release wrote to them."""
+        self._unclaimed: list[Disk] = []
+        """The open disks that `open` has not returned, because it failed after opening them."""
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether another call of `open` may return more disks."""
+        return bool(self.failed or self.removed or self._unclaimed)
 
     async def open(self) -> list[Disk]:
         """Open all permitted disks that are not yet open, and return them.
@@ -121,11 +128,10 @@ class DiskOpener:
                 nursery.start_soon(probe_path, path)
         verdict = await self._threads.run(self._judge, [probes[path.path] for path in paths])
         self.failed = dict(verdict.refused)
-        opened: list[Disk] = []
 
         async def open_disk(path: DiskPath) -> None:
             if await self._threads.run(self._open, path, handles.get(path.path)):
-                opened.append(self._disks[path.path])
+                self._unclaimed.append(self._disks[path.path])
 
         async with open_tasks() as nursery:
             for path in paths:
@@ -134,6 +140,7 @@ class DiskOpener:
                 elif path.path not in self._disks:
                     nursery.start_soon(open_disk, path)
         await self._threads.run(self._update_ledger, verdict)
+        opened, self._unclaimed = self._unclaimed, []
         return opened
 
     def require_one(self) -> None:

@@ -88,6 +88,7 @@ from cfs.fs.store.tier.heat import SegmentQueue
 from cfs.fs.store.volume_space import VolumeSpace
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Entropy, Threads, WallClock
+from cfs.net.supervision import keep_running
 
 INLINE_BYTES_MAX = 256 << 10
 QUEUE_BYTES_MAX = 64 << 20
@@ -176,12 +177,7 @@ class StorageService:
                 await self._open_disks(nursery)
                 self._opener.require_one()
                 task_status.started()
-                while True:
-                    await trio.sleep(POLL_S)
-                    if trio.current_time() >= self._draining_until:
-                        self.mark_draining(None)
-                    if self._opener.failed or self._opener.removed:
-                        await self._open_disks(nursery)
+                await keep_running(self._poll_disks, nursery)
         finally:
             self._committers = []
             with trio.CancelScope(shield=True):
@@ -436,6 +432,14 @@ class StorageService:
         return Empty()
 
     # --- private -------------------------------------------------------------------------------
+
+    async def _poll_disks(self, nursery: trio.Nursery) -> None:
+        while True:
+            await trio.sleep(POLL_S)
+            if trio.current_time() >= self._draining_until:
+                self.mark_draining(None)
+            if self._opener.has_pending:
+                await self._open_disks(nursery)
 
     async def _open_disks(self, nursery: trio.Nursery) -> None:
         """Open all available disks and start their committers."""

@@ -52,6 +52,7 @@ from cfs.fs.meta.state.group_record import meta_key
 from cfs.fs.meta.state.snapshot import wipe, wipe_orphans
 from cfs.fs.meta.state.state import State
 from cfs.net.ports import Threads
+from cfs.net.supervision import run_once
 from cfs.net.tasks import try_start
 
 __all__ = ["Group", "Host", "LogFailed"]
@@ -280,7 +281,7 @@ class Host:
 
     def stream(self, group: Group, peer: int) -> None:
         """Start a task that sends a Raft snapshot to a peer."""
-        try_start(self.nursery, self._transfers.send, group, peer)
+        try_start(self.nursery, run_once, self._transfers.send, group, peer)
 
     def want_flush(self) -> None:
         """Request a flush of the applied state to LMDB ahead of the regular interval."""

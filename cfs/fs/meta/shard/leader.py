@@ -70,6 +70,7 @@ from cfs.net.accounts import BOUNDS
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.rpc import Peer
+from cfs.net.supervision import keep_running, run_once
 from cfs.net.tasks import try_start
 from cfs.net.workers import Worker
 
@@ -229,15 +230,18 @@ class ShardLeader:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                nursery.start_soon(self._sweep_sessions)
+                nursery.start_soon(keep_running, self._sweep_sessions)
                 for worker in workers:
-                    nursery.start_soon(worker, self)
+                    nursery.start_soon(keep_running, worker, self)
         finally:
             self._nursery = None
 
     def background(self, function: Callable[..., Awaitable[None]], *args: Any) -> bool:
-        """Start a background task for this Raft term; return False if the term has ended."""
-        return try_start(self._nursery, function, *args)
+        """Start a background task for this Raft term; return False if the term has ended.
+
+        An expected error of the task is only logged; see `cfs.net.supervision`.
+        """
+        return try_start(self._nursery, run_once, function, *args)
 
     async def outliving(self, function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
         """Run a function to completion within this Raft term, even if the caller is cancelled.
@@ -438,8 +442,10 @@ class ShardLeader:
         done = trio.Event()
 
         async def recall() -> None:
-            await self.recalls.recall_speculatively(held, but=session, readers=of_readers)
-            done.set()
+            try:
+                await self.recalls.recall_speculatively(held, but=session, readers=of_readers)
+            finally:
+                done.set()
 
         if held and self.background(recall):
             with trio.move_on_after(FREE_S):

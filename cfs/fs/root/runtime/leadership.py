@@ -11,6 +11,7 @@ import trio
 from cfs.core.root import sites
 from cfs.fs.root.runtime.feature import Duty, Run, Scope
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.supervision import keep_running
 from cfs.net.workers import listed
 
 _LOG = structlog.get_logger()
@@ -22,7 +23,7 @@ async def perform(duty: Duty) -> None:
     """Run a worker until it is cancelled, and list it meanwhile."""
     try:
         with listed(duty.worker):
-            await duty.run()
+            await keep_running(duty.run)
     finally:
         duty.worker.reset()
 
@@ -44,7 +45,7 @@ class RootLeadership:
             _LOG.info("root_led", term=term)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._replica.until_lost, term, nursery.cancel_scope.cancel)
-                nursery.start_soon(self._lead)
+                nursery.start_soon(keep_running, self._lead)
             _LOG.info("root_left", term=term)
 
     async def _lead(self) -> None:

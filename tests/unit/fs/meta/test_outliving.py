@@ -8,6 +8,7 @@ import trio
 import trio.testing
 
 from cfs.core.api import meta
+from cfs.core.errors import Unavailable
 from cfs.core.meta import commands, read
 from cfs.fs.meta.shard.reaper import RESCAN_S
 from tests.unit.fs.meta.test_service import Peer, World, create, run
@@ -111,3 +112,20 @@ def test_a_background_task_is_refused_while_the_term_ends():
         leader._nursery = of_the_term
 
     run(test)
+
+
+def test_a_refused_proposal_of_a_background_task_ends_neither_the_term_nor_the_node():
+    async def test(world, _a, _b):
+        leader = world.service.shard_leader(0)
+        original = leader.group.propose
+
+        async def refuse(_entry):  # as during a transfer of the leadership
+            raise Unavailable("too much in flight, try again", taken=False)
+
+        leader.group.propose = refuse
+        assert leader.background(leader.propose)
+        await trio.sleep(3 * RESCAN_S)
+        leader.group.propose = original
+        assert world.service.shard_leader(0) is leader
+
+    run(test, limit_s=120)
