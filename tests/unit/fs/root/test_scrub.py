@@ -16,7 +16,7 @@ from cfs.core.api.store import DiskStat, FragmentInfo, ListFragmentsReply, Store
 from cfs.core.ids import SegmentId
 from cfs.core.place.group import placement_group_of
 from cfs.core.root import commands
-from cfs.core.root.records import JobRecord, JobState
+from cfs.core.root.records import JobRecord, JobState, NodeRecord
 from cfs.fs.root.runtime.jobs.jobs import JobContext
 from cfs.fs.root.runtime.jobs.pace import Pace
 from cfs.fs.root.storage.checks.scrub import ScrubJob
@@ -61,8 +61,10 @@ class Cluster:
 
     def records(self) -> list[Any]:
         return [
-            SimpleNamespace(
-                node=node, disks=(self.disks.get(node.node_id, b"%d" % node.node_id),), mended_ms=0
+            NodeRecord(
+                node=node,
+                resting=NodeState.IN,
+                disks=(self.disks.get(node.node_id, b"%d" % node.node_id),),
             )
             for node in self.view.map.nodes
         ]
