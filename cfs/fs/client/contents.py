@@ -340,7 +340,7 @@ class Contents:
         handle.check_fence()  # first, so that lost data is still reported through another handle
         handle.file.rolled_back = False
         try:
-            self.client.ownership.losses.report(handle.file.ino)
+            self.handles.report_at_fsync(handle.fh, handle.file.ino)
         except FsError:
             handle.see_errors()
             raise

@@ -80,12 +80,12 @@ class Directories:
     async def fsyncdir(self, handle: int) -> None:
         """Return when every change made in the directory is durable.
 
-        Raises EIO after lost changes.
+        Raises EIO after lost changes, once for each handle.
         """
-        client, ino = self.client, self._directories[handle].ino
-        await client.queue.wait_for_inode(ino, client.deadline())
-        client.delegations.failed.pop(ino, None)
-        client.ownership.losses.report(ino)
+        client, directory = self.client, self._directories[handle]
+        await client.queue.wait_for_inode(directory.ino, client.deadline())
+        client.ownership.losses.unblock(directory.ino)
+        self._handles.report_at_fsync(handle, directory.ino)
 
     async def changed_entries(self, entries: Mapping[int, tuple[int, bytes]]) -> set[int]:
         """Return the inodes that the given directory entries may no longer name."""

@@ -1,7 +1,8 @@
 """The table of open files and directories, and how a handle reports lost data and locks.
 
-Lost data is reported once by each handle that is open at the time; `buffers.losses` covers the
-handles that are opened later.
+A loss is reported once by each handle that is open at the time: by a file's next write, fsync or
+close, and by a directory's next fsync. A handle that is opened before any fsync has reported the
+loss reports it at its own next fsync.
 
 When a killed daemon's dirty data is lost, a file silently returns to an earlier state. A database
 that read a page back would build on that state, and log changes that its recovery cannot replay. So
@@ -22,9 +23,9 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
-from cfs.core.errors import FsError
+from cfs.core.errors import CfsError, FsError
 from cfs.fs.client.buffers.file import File
-from cfs.fs.client.buffers.losses import loss_error
+from cfs.fs.client.buffers.losses import Losses, loss_error
 from cfs.fs.client.recovery_log import Event, RecoveryLog
 
 
@@ -95,8 +96,10 @@ class Directory(msgspec.Struct):
 class Handles:
     """All open file and directory handles of a client."""
 
-    def __init__(self, log: RecoveryLog) -> None:
+    def __init__(self, log: RecoveryLog, losses: Losses) -> None:
         self._log = log
+        self._losses = losses
+        losses.on_loss = self._tell_directories
         self.files: dict[int, Handle] = {}
         self.directories: dict[int, Directory] = {}
         self.next = 1
@@ -105,8 +108,10 @@ class Handles:
 
         A mount sets it.
         """
-        self._barred: dict[int, tuple[int, Collection[int]]] = {}
-        """For each handle that has lost a POSIX lock, the inode and the processes that held it."""
+        self.barred: dict[int, set[int]] = {}
+        """For each handle that has lost a POSIX lock, the processes that held it."""
+        self.due: dict[int, CfsError] = {}
+        """The loss that each handle's next fsync reports, besides those that its `File` counts."""
 
     def handle(self, fh: int) -> Handle:
         """Return the open file for a handle number. Raises EBADF."""
@@ -124,6 +129,8 @@ class Handles:
             file=file, flags=flags, errors_seen=file.error_count, fh=fh, log=self._log
         )
         self._log.put(Event.OPENED, fh, file.ino, flags)
+        if file.ino in self._losses.unreported:
+            self.due[fh] = self._losses.unreported[file.ino]
         return fh
 
     def close(self, fh: int) -> File:
@@ -131,10 +138,25 @@ class Handles:
         file = self.files.pop(fh).file
         file.handle_count -= 1
         self._log.put(Event.CLOSED, fh)
+        self.due.pop(fh, None)
         if file.fenced:
-            self._barred.pop(fh, None)
+            self.barred.pop(fh, None)
             file.fenced = tuple(other for other in file.fenced if other != fh)
         return file
+
+    def report_at_fsync(self, fh: int, ino: int) -> None:
+        """Raise EIO for a loss that is due at a handle's fsync, or that no fsync has reported."""
+        error = self.due.pop(fh, None)
+        if error is not None:
+            self._log.put(Event.LOSS_SEEN, fh, True)
+        self._losses.report(ino)
+        if error is not None:
+            raise loss_error(error)
+
+    def _tell_directories(self, ino: int, error: CfsError) -> None:
+        for fh, directory in self.directories.items():
+            if directory.ino == ino:
+                self.due[fh] = error
 
     def fence(self, fh: int) -> None:
         """Make all further I/O through a handle fail, because a lock that it relies on is lost."""
@@ -161,7 +183,9 @@ class Handles:
             if handle.file.ino == ino:
                 if not fhs or fh in fhs or self._may_belong(handle.opener, pids):
                     self.fence(fh)
-                    self._barred[fh] = ino, pids
+                    for pid in pids:
+                        self.barred.setdefault(fh, set()).add(pid)
+                        self._log.put(Event.FENCED, fh, True, pid)
             elif handle.database in {0, ino} and self._may_belong(handle.opener, pids):
                 self.fence(fh)
 
@@ -180,8 +204,8 @@ class Handles:
         With `database` 0, any file counts.
         """
         return any(
-            database in {0, ino} and self._may_belong(thread, pids)
-            for ino, pids in self._barred.values()
+            database in {0, self.files[fh].file.ino} and self._may_belong(thread, pids)
+            for fh, pids in self.barred.items()
         )
 
     def _may_belong(self, thread: int, pids: Collection[int]) -> bool:
@@ -204,12 +228,15 @@ class Handles:
         self.next = fh + 1
         self.directories[fh] = Directory(ino)
         self._log.put(Event.OPENED_DIRECTORY, fh, ino)
+        if ino in self._losses.unreported:
+            self.due[fh] = self._losses.unreported[ino]
         return fh
 
     def close_directory(self, fh: int) -> None:
         """Remove a directory's handle, if it exists."""
         if self.directories.pop(fh, None) is not None:
             self._log.put(Event.CLOSED, fh)
+            self.due.pop(fh, None)
 
     def is_written(self, ino: int) -> bool:
         """Return whether a file is open for writing on this client."""

@@ -85,6 +85,14 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     """The files on which the shards may have a blanket lock; a handover leaves none."""
     opened: dict[int, int] = {}
     """`ShardSession.opened` by shard, which reveals that the session expired between processes."""
+    blocked: tuple[int, ...] = ()
+    """See `Losses.blocked`."""
+    due: tuple[int, ...] = ()
+    """The handles in `Handles.due`."""
+    rolled_back: tuple[int, ...] = ()
+    """The open files whose writers may not read; see `handles`."""
+    barred: dict[int, frozenset[int]] = {}
+    """See `Handles.barred`."""
 
 
 class Handover:
@@ -120,12 +128,12 @@ class Handover:
 
     def state(self) -> ClientState:
         """Return the session, open files and locks as they are now."""
-        client = self.client
+        client, handles = self.client, self._handles
         return ClientState(
             session=client.session.id,
             numbering=client.session.numbering(),
-            files=tuple(_opened_file(fh, h) for fh, h in self._handles.files.items()),
-            directories=tuple((fh, d.ino) for fh, d in self._handles.directories.items()),
+            files=tuple(_opened_file(fh, h) for fh, h in handles.files.items()),
+            directories=tuple((fh, d.ino) for fh, d in handles.directories.items()),
             locks=tuple(
                 LockState(
                     ino,
@@ -142,10 +150,14 @@ class Handover:
             + tuple(LockState(ino, *key, (), (), False) for ino, key in client.locks.releasing()),
             blankets=tuple(client.locks.blanketed()),
             opened=client.session.openings(),
-            next_handle=self._handles.next,
+            next_handle=handles.next,
             next_ticket=next(self._locks.tickets),
             losses=tuple(client.ownership.losses.inos),
             unreported=tuple(client.ownership.losses.unreported),
+            blocked=tuple(client.ownership.losses.blocked),
+            due=tuple(handles.due),
+            rolled_back=tuple({h.file.ino for h in handles.files.values() if h.file.rolled_back}),
+            barred={fh: frozenset(pids) for fh, pids in handles.barred.items()},
         )
 
     def keep_on(self) -> None:
@@ -161,9 +173,6 @@ class Handover:
         client.session.adopt(handed.numbering, handed.opened)
         handles.next = handed.next_handle
         self._locks.tickets = itertools.count(handed.next_ticket)
-        client.ownership.losses.inos.update(handed.losses)
-        for ino in handed.unreported:
-            client.ownership.losses.note(ino, FsError(errno.EIO, LOST_EARLIER))
         for opened in handed.files:
             handles.files[opened.fh] = Handle(
                 file=self._file_of(opened),
@@ -176,12 +185,9 @@ class Handover:
             )
             if opened.fenced:
                 handles.fence(opened.fh)
-        lost = {opened.fh for opened in handed.files if opened.error}
-        for fh, handle in handles.files.items():
-            if fh not in lost:
-                handle.errors_seen = handle.file.error_count
         for fh, ino in handed.directories:
             handles.directories[fh] = Directory(ino)
+        self._inherit_losses(handed)
         for locked in handed.locks:
             locks = client.locks.enter(locked.ino, (locked.flock, locked.owner))
             locks.ranges = locks.reported = locked.ranges
@@ -190,6 +196,23 @@ class Handover:
             locks.synced = client.queue.lost_count if locked.synced else None
         for ino in handed.blankets:
             client.locks.inherit_blanket(ino)
+
+    def _inherit_losses(self, handed: ClientState) -> None:
+        """Make every report of a loss due that the old process had not made."""
+        handles, losses = self._handles, self.client.ownership.losses
+        error = FsError(errno.EIO, LOST_EARLIER)
+        losses.inos.update(handed.losses)
+        losses.inherit(handed.unreported, handed.blocked, error)
+        handles.due.update(dict.fromkeys(handed.due, error))
+        handles.barred.update({fh: set(pids) for fh, pids in handed.barred.items()})
+        rolled_back = set(handed.rolled_back)
+        for opened in handed.files:
+            if opened.ino in rolled_back:
+                file = handles.files[opened.fh].file
+                file.rolled_back, file.error = True, file.error or error
+            if not opened.error:
+                handle = handles.files[opened.fh]
+                handle.errors_seen = handle.file.error_count
 
     def _file_of(self, opened: OpenFileState) -> File:
         if opened.ino >= SNAPSHOT_BIT:

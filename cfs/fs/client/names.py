@@ -584,8 +584,8 @@ class Names:
 
     def _check_complete(self, ino: int) -> None:
         """Raise EIO once before an inode gets a new name, if it has lost changes unnoticed."""
-        error = self.client.delegations.failed.pop(ino, None)
-        if error is not None and ino in self.client.ownership.losses.unreported:
+        losses = self.client.ownership.losses
+        if (error := losses.unblock(ino)) is not None and ino in losses.unreported:
             raise error
 
     # --- removing, renaming
@@ -807,6 +807,7 @@ class Names:
 
         async def send(target: int, *, exactly: bool) -> tuple[Attr, ...]:
             if flags & RENAME_EXCHANGE and target:
+                self._check_complete(target)
                 await client.commit(target)
             return await self._move(replace(op, replaces=target) if exactly else op, moved)
 

@@ -10,6 +10,7 @@ handover, the old process may have left work behind, which is settled before any
 * Changes that were not known to be durable are reported as lost, although some may have arrived.
   The program that made them goes on, so the next change in a directory that lost one fails, and
   so does the next rename or link of a file that did: it might replace a complete file.
+* The reports that the old process still owed for earlier losses stay due.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.handover import ClientState, LockState, OpenFileState
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.numbers import SNAPSHOT_BIT
-from cfs.fs.client.recovery_log import Event, Record
+from cfs.fs.client.recovery_log import NO_HANDLE, Event, Record
 from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
 
@@ -51,6 +52,9 @@ class _Replay:
         self.blankets = set(state.blankets)
         self.next_handle = state.next_handle
         self.losses, self.unreported = set(state.losses), set(state.unreported)
+        self.blocked, self.due = set(state.blocked), set(state.due)
+        self.rolled_back = set(state.rolled_back)
+        self.barred = dict(state.barred)
         self.dirty, self.queued = set(state.unstored or ()), set[int]()
         self.lost_at: dict[int, int] = {}
         """By inode, the position in the log of its latest loss."""
@@ -62,14 +66,12 @@ class _Replay:
         match event:
             case Event.OPENED:
                 self.files[subject] = OpenFileState(subject, value, flags)
-                self.seen_at[subject] = at
-                self.next_handle = subject + 1
+                self._opened(at, subject, value)
             case Event.OPENED_DIRECTORY:
                 self.directories[subject] = value
-                self.next_handle = subject + 1
+                self._opened(at, subject, value)
             case Event.CLOSED:
-                self.files.pop(subject, None)
-                self.directories.pop(subject, None)
+                self._closed(subject)
             case Event.DIRTY:
                 self.dirty.add(subject)
             case Event.CLEAN:
@@ -92,19 +94,49 @@ class _Replay:
                 self.blankets.add(subject)
             case Event.BLANKET:
                 self.blankets.discard(subject)
+            case _:
+                self._apply_loss(at, record)
+
+    def _apply_loss(self, at: int, record: Record) -> None:
+        event, subject, value, flags, _ = record
+        match event:
             case Event.LOST:
                 self.losses.add(subject)
                 self.unreported.add(subject)
                 self.lost_at[subject] = at
+                self.due.update(fh for fh, ino in self.directories.items() if ino == subject)
+                if value:
+                    self.blocked.add(subject)
             case Event.LOSS_SYNCED:
                 self.unreported.discard(subject)
+                self.rolled_back.discard(subject)
+            case Event.LOSS_SEEN if subject == NO_HANDLE:
+                self.blocked.discard(value)
+            case Event.LOSS_SEEN if value:
+                self.due.discard(subject)
             case Event.LOSS_SEEN if subject in self.files:
                 self.files[subject] = msgspec.structs.replace(self.files[subject], error=0)
                 self.seen_at[subject] = at
             case Event.FENCED:
                 self.files[subject] = msgspec.structs.replace(self.files[subject], fenced=True)
-            case _:
-                pass
+                if value:
+                    self.barred[subject] = self.barred.get(subject, frozenset()) | {flags}
+
+    def _opened(self, at: int, fh: int, ino: int) -> None:
+        self.seen_at[fh] = at
+        self.next_handle = fh + 1
+        if ino in self.unreported:
+            self.due.add(fh)
+
+    def _closed(self, fh: int) -> None:
+        self.directories.pop(fh, None)
+        self.barred.pop(fh, None)
+        self.due.discard(fh)
+        closed = self.files.pop(fh, None)
+        if closed is None or closed.ino not in self.rolled_back:
+            return
+        if all(file.ino != closed.ino for file in self.files.values()):
+            self.rolled_back.remove(closed.ino)
 
     def open_files(self) -> Iterable[OpenFileState]:
         for fh, file in self.files.items():
@@ -135,6 +167,10 @@ def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
         losses=tuple(now.losses),
         unreported=tuple(now.unreported),
         unstored=tuple(now.dirty | now.queued),
+        blocked=tuple(now.blocked),
+        due=tuple(now.due),
+        rolled_back=tuple(now.rolled_back),
+        barred=now.barred,
     )
 
 
@@ -143,8 +179,7 @@ def distrust(client: Client, unstored: Iterable[int]) -> None:
     for ino in unstored:
         error = FsError(errno.EIO, f"inode {ino}: its daemon died before it had stored all changes")
         LOG.error("data_lost", ino=ino, error=str(error))
-        client.ownership.losses.note(ino, error)
-        client.delegations.failed[ino] = error
+        client.ownership.losses.note(ino, error, blocks=True)
         client.queue.lost_count += 1
         if (file := client.inodes.file(ino)) is not None:
             file.fail(error)

@@ -35,6 +35,7 @@ HALF_BYTES = 512 << 20
 """Enough for the checkpoint of twenty million cached inodes."""
 EVENT_BYTES_MIN = 1 << 20
 """A new checkpoint is due when the events outgrow both this size and the last checkpoint."""
+NO_HANDLE = 0
 _VERSION_AT, _HALF_AT, _START = 128, 129, 4096
 _BYTES = _START + 2 * HALF_BYTES
 _RECORD = Struct("=QQI3xB")
@@ -42,7 +43,11 @@ _SIZE = _RECORD.size
 
 
 class Event(IntEnum):
-    """The kind of a record, with the meaning of its subject, value and flags."""
+    """The kind of a record, with the meaning of its subject, value and flags.
+
+    After a rollback, the previous release may read the log. It ignores a value that it does not
+    expect, but not a new kind.
+    """
 
     CHECKPOINT = 1
     OPENED = 2
@@ -64,13 +69,16 @@ class Event(IntEnum):
     LOCKS = 11
     """An inode, and one owner's locks on it."""
     LOST = 12
-    """An inode that has lost changes."""
+    """An inode that has lost changes, and whether that blocks its next change."""
     LOSS_SYNCED = 13
     """An inode whose loss an fsync has reported."""
     LOSS_SEEN = 14
-    """A handle that has reported its file's loss."""
+    """A handle that has reported a loss, and whether that was `Handles.due`.
+
+    With `NO_HANDLE`, the value is an inode whose changes are no longer blocked.
+    """
     FENCED = 15
-    """A handle that has lost a lock."""
+    """A handle that has lost a lock, whether that is a POSIX lock, and a process that held it."""
     BLANKET = 16
     """An inode, and whether the shard may have a blanket lock of this client on it."""
     TIED = 17

@@ -1,8 +1,11 @@
 """Remembers the acknowledged changes and the locks that a client has lost, until they are reported.
 
-Each handle that is open at the time of a loss reports it once (`handles`). As on Linux, a loss that
-no `fsync` has reported yet also goes to the next `fsync` of the file through any handle, even one
-that is opened later. The session's renewals carry a summary to the cluster, for `cfs status`.
+Each handle that is open at the time of a loss reports it once (`handles`). As on Linux, so does the
+`fsync` of each handle that is opened before any `fsync` has reported the loss. Some losses also
+*block* the inode: its next change fails, so that a program does not build on what was lost. The
+session's renewals carry a summary to the cluster, for `cfs status`.
+
+All of this is in the recovery log, so that the next process of a mount reports what is still due.
 """
 
 from __future__ import annotations
@@ -10,15 +13,18 @@ from __future__ import annotations
 import errno
 import math
 from collections import deque
+from collections.abc import Callable, Iterable
 
 import trio
 
 from cfs.core.api.session import LOSSES_SHOWN_S, LossReport
 from cfs.core.errors import CfsError, FsError
-from cfs.fs.client.recovery_log import Event, RecoveryLog
+from cfs.fs.client.recovery_log import NO_HANDLE, Event, RecoveryLog
 
 UNREPORTED_MAX = 1 << 18
 """Maximum number of inodes with a loss that awaits an fsync: 16 times the client's cache."""
+BLOCKED_MAX = 65_536
+"""Maximum number of inodes whose next change fails."""
 EXAMPLES = 3
 """The number of inodes that `cfs status` names."""
 
@@ -42,6 +48,9 @@ class Losses:
         """False if the writers send lost changes again, as NFS clients do."""
         self.unreported: dict[int, CfsError] = {}
         """The errors that the next fsync of each inode reports."""
+        self.blocked: dict[int, FsError] = {}
+        """The errors for the next change in a directory, or the next rename or link of a file."""
+        self.on_loss: Callable[[int, CfsError], None] = lambda _ino, _error: None
         self._since_sync: set[int] = set()
         self._locked_files = 0
         self._recent: deque[int] = deque(maxlen=EXAMPLES)
@@ -50,12 +59,32 @@ class Losses:
     def __len__(self) -> int:
         return len(self.inos)
 
-    def note(self, ino: int, error: CfsError) -> None:
+    def note(self, ino: int, error: CfsError, *, blocks: bool = False) -> None:
         """Record that an acknowledged change of an inode was not stored."""
         self.count += 1
-        if not self.are_final:
-            return
-        self._log.put(Event.LOST, ino)
+        if blocks:
+            self.blocked[ino] = loss_error(error)
+            if len(self.blocked) > BLOCKED_MAX:
+                self.unblock(next(iter(self.blocked)))
+        if self.are_final:
+            self._log.put(Event.LOST, ino, blocks)
+            self._remember(ino, error)
+            self.on_loss(ino, error)
+
+    def inherit(self, unreported: Iterable[int], blocked: Iterable[int], error: FsError) -> None:
+        """Take over the losses that an earlier process of this client had yet to report."""
+        for ino in unreported:
+            self._remember(ino, error)
+        self.blocked.update(dict.fromkeys(blocked, error))
+
+    def unblock(self, ino: int) -> FsError | None:
+        """Allow changes of an inode again; return the error to report if they were blocked."""
+        error = self.blocked.pop(ino, None)
+        if error is not None:
+            self._log.put(Event.LOSS_SEEN, NO_HANDLE, ino)
+        return error
+
+    def _remember(self, ino: int, error: CfsError) -> None:
         self.inos.add(ino)
         self._since_sync.add(ino)
         self.unreported[ino] = error

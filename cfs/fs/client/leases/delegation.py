@@ -40,8 +40,6 @@ from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
 from cfs.net.log import LOG
 
-FAILED_MAX = 65_536
-"""Maximum number of directories with an unreported error."""
 ENTRIES_PER_USE = 128
 """A large directory is cached and leased exclusively once its changes reach 1/N of its entries."""
 HANDING_OVER_S = 0.05
@@ -62,11 +60,6 @@ class Delegations:
         limits: Limits,
         invalidate_kernel: Callable[[int], None],
     ) -> None:
-        self.failed: dict[int, FsError] = {}
-        """Errors for changes lost when the client's session expired, by directory.
-
-        The directory's next operation fails with the error.
-        """
         self._session = session
         self._leases = leases
         self._replies = replies
@@ -296,16 +289,12 @@ class Delegations:
 
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
         """Invalidate an inode after a queued operation failed, and record the error."""
-        self._ownership.losses.note(ino, error)
         inode = self._inodes[ino]
         inode.newer = None
         file = inode.file
+        self._ownership.losses.note(ino, error, blocks=expired and file is None)
         if file is not None:
             file.fail(error)
-        elif expired:
-            self.failed[ino] = error
-            if len(self.failed) > FAILED_MAX:
-                del self.failed[next(iter(self.failed))]
         if inode.modes & Lease.WRITE:
             self._leases.release(ino)
         self._cache.forget(ino)

@@ -324,7 +324,7 @@ class LocalChanges:
         if (
             moved is None
             or (is_directory and old is not new)
-            or source.ino in self._delegations.failed
+            or source.ino in self._ownership.losses.blocked
         ):
             return None
         volumes.check_same(cached_attr(moved), cached_attr(new), source.ino)
@@ -496,10 +496,10 @@ class LocalChanges:
 
         Each entry is a (directory, name) pair.
         """
-        delegations = self._delegations
-        if delegations.failed:
+        delegations, losses = self._delegations, self._ownership.losses
+        if losses.blocked:
             for ino, _ in entries:
-                error = delegations.failed.pop(ino, None)
+                error = losses.unblock(ino)
                 if error is not None:
                     raise error
         shard = -1

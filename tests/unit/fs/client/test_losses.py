@@ -162,6 +162,8 @@ def test_discarded_data_is_reported_by_the_next_fsync_and_in_the_status() -> Non
         await a.sync()
         await fails(a.fsync(first), "discarded")
         await a.fsync(first)
+        await a.fsync(await a.open(ino, os.O_RDWR))
+        await fails(a.fsync(second), "discarded")
         await a.fsync(second)
         world.lead(2)
         await trio.sleep(5)

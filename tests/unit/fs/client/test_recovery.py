@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
+import operator
 import os
 import random
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from unittest.mock import Mock
 
 import msgspec
@@ -22,6 +24,7 @@ from cfs.fs.client import recovery, recovery_log
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
 from cfs.fs.client.leases.lock_table import USES_MIN
+from cfs.fs.client.names import RENAME_EXCHANGE
 from cfs.fs.client.recovery_log import Event, RecoveryLog
 from cfs.fs.client.shards.lane import PendingOp
 from tests.unit.fs.client.world import World, run
@@ -50,6 +53,9 @@ def essentials(state: ClientState) -> tuple[object, ...]:
         state.next_handle,
         set(state.losses),
         set(state.unreported),
+        set(state.blocked),
+        set(state.due),
+        state.barred,
     )
 
 
@@ -61,7 +67,7 @@ async def random_call(rng: random.Random, files: Files, handles: dict[int, int])
         return
     fh = rng.choice(list(handles))
     start, kind = rng.randrange(9), rng.randrange(3)
-    match rng.randrange(9):
+    match rng.randrange(11):
         case 0:
             del handles[fh]
             await files.release(fh)
@@ -79,6 +85,12 @@ async def random_call(rng: random.Random, files: Files, handles: dict[int, int])
             directory = await files.opendir(1)
             if kind:
                 await files.releasedir(directory)
+        case 8 if start < 3:
+            files.client.ownership.losses.note(1, FsError(errno.EIO), blocks=bool(kind))
+        case 8 if files.handles.directories:
+            await files.fsyncdir(rng.choice(list(files.handles.directories)))
+        case 9 if not start:
+            files.handles.fence_owner(handles[fh], {fh}, {kind})
         case _:
             files.client.ownership.fail(files.handle(fh).file, FsError(errno.EIO))
 
@@ -194,3 +206,133 @@ def test_a_successor_releases_a_lock_that_only_the_shard_still_records(
         assert new.client.locks.locked() == [ino for _ in owners]
 
     run(scenario)
+
+
+class Mount:
+    """A client whose process can be killed or handed over; `files` is the current process."""
+
+    def __init__(self, world: World, memory: int) -> None:
+        self._world, self._memory = world, memory
+        world.map = msgspec.structs.replace(world.map, level=levels.newest())
+
+    async def start(self, state: ClientState | None = None) -> Files:
+        async def process(task_status: trio.TaskStatus[Files]) -> None:
+            async with trio.open_nursery() as nursery:
+                self._process = nursery.cancel_scope
+                lasting, self._world.nursery = self._world.nursery, nursery
+                files = await self._world.client("a", session=state and state.session)
+                self._world.nursery = lasting
+                task_status.started(files)
+
+        files = self.files = await self._world.nursery.start(process)
+        if state is not None:
+            files.take_over(msgspec.convert(msgspec.to_builtins(state), ClientState))
+        files.client.recovery_log.start(self._memory, msgspec.msgpack.encode(files.state()))
+        if state is not None and state.unstored is not None:
+            await files.recover()
+        return files
+
+    def kill(self) -> ClientState:
+        state = replayed(self._memory)
+        self.files.client.recovery_log._memory = None
+        self._process.cancel()
+        return state
+
+    async def replace(self, *ways: str) -> Files:
+        """Replace the process once for each way: `kill` or `remount`."""
+        for way in ways:
+            handed = await self.files.hand_over(math.inf) if way == "remount" else None
+            killed = self.kill()
+            await self.start(handed or killed)
+        return self.files
+
+
+async def errors_of(*calls: Awaitable[object]) -> list[int]:
+    numbers = []
+    for call in calls:
+        try:
+            await call
+            numbers.append(0)
+        except FsError as error:
+            numbers.append(error.errno)
+    return numbers
+
+
+LATER = [(), ("kill",), ("remount",), ("kill", "remount", "kill")]
+"""What happens to a mount between a loss and its report."""
+
+
+@pytest.mark.parametrize("later", LATER)
+def test_every_descriptor_of_a_directory_hears_of_a_lost_rename_once(memory, later) -> None:
+    async def scenario(world: World) -> None:
+        mount = Mount(world, memory)
+        a = await mount.start()
+        top = (await a.mkdir(1, b"top", 0o755)).ino
+        await a.write_file("/top/new", b"x", sync=True)
+        first, second, other = await a.opendir(top), await a.opendir(top), await a.opendir(1)
+        await a.rename(top, b"new", top, b"done")
+        a = await mount.replace("kill")
+        before_report = await a.opendir(top)
+        assert await errors_of(a.fsyncdir(first)) == [errno.EIO]
+        after_report = await a.opendir(top)
+        a = await mount.replace(*later)
+        handles = first, second, before_report, after_report, other
+        assert await errors_of(*map(a.fsyncdir, handles)) == [0, errno.EIO, errno.EIO, 0, 0]
+        a = await mount.replace(*later)
+        assert not any(await errors_of(*map(a.fsyncdir, handles)))
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("later", LATER)
+def test_later_processes_make_every_report_that_a_kill_has_made_due(memory, later) -> None:
+    async def scenario(world: World) -> None:
+        mount = Mount(world, memory)
+        a = await mount.start()
+        top = (await a.mkdir(1, b"top", 0o755)).ino
+        good, renamed, swapped, table = [
+            (await a.write_file(f"/{name}", b"old", sync=True)).ino for name in "grst"
+        ]
+        for ino in (renamed, swapped):
+            await a.write(fh := await a.open(ino, os.O_RDWR), 0, b"new")
+            await a.release(fh)
+        await a.write(early := await a.open(table, os.O_RDWR), 0, b"new")
+        await a.mknod(top, b"lock", 0o644)
+        a = await mount.replace("kill")
+        late = await a.open(table, os.O_RDWR), await a.open(table, os.O_RDONLY)
+        a = await mount.replace(*later)
+        errors = await errors_of(
+            a.rename(1, b"r", 1, b"g"),
+            a.rename(1, b"g", 1, b"s", RENAME_EXCHANGE),
+            a.mkdir(top, b"next", 0o755),
+            a.read(early, 0, 3),
+            *map(a.fsync, (*late, early)),
+        )
+        assert errors == [errno.EIO] * 7
+        assert (await a.lookup(1, b"g")).ino == good
+        a = await mount.replace(*later)
+        assert not any(
+            await errors_of(
+                a.link(renamed, 1, b"again"),
+                a.mkdir(top, b"next", 0o755),
+                a.read(early, 0, 3),
+                *map(a.fsync, (*late, early)),
+            )
+        )
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("later", LATER[1:])
+def test_a_process_that_has_lost_a_lock_stays_barred_from_its_journal(memory, later) -> None:
+    async def scenario(world: World) -> None:
+        mount = Mount(world, memory)
+        a = await mount.start()
+        fh, attr = await a.create_file(1, b"db", 0o644, os.O_RDWR)
+        await a.fsync(fh)
+        a.handles.fence_owner(attr.ino, {fh}, {7})
+        a = await mount.replace(*later)
+        a.handles.is_elsewhere = operator.ne
+        assert [a.handles.is_barred(pid, attr.ino) for pid in (7, 8)] == [True, False]
+
+    run(scenario, seeds=1)
