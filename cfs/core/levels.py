@@ -56,6 +56,8 @@ CLASSES = 7
 """The feature level for disk classes and storage classes."""
 STALLS = 6
 """From this level, a silent client loses only the leases that others need, and keeps its locks."""
+WRITE_GRACE = 8
+"""From this level, a silent client keeps its WRITE leases for as long as its locks."""
 TURNS = 7
 """From this level, clients take turns on contended inodes, and may call `meta.entry_changes`."""
 SITES = 2

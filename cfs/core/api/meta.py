@@ -359,6 +359,12 @@ class Mutate(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     From level 7; see `cfs.fs.meta.shard.tentative`.
     """
+    versions: dict[int, int] = {}
+    """For operations that the client has acknowledged, the versions of the inodes before them.
+
+    From level 8, the first operation on an inode fails with ESTALE if the session has lost its
+    WRITE lease and the inode has another version.
+    """
 
 
 class OpResult(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

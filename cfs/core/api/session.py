@@ -32,6 +32,8 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     renewed: bool = False
     revocations: int = 0
     """The last `OpenSessionReply.revocations` that the client has acted on."""
+    no_grace: bool = False
+    """Whether no caller relies on the client's buffered changes, so that others need not wait."""
 
 
 class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -249,6 +249,7 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
 
     session: int
     name: str = ""
+    no_grace: Annotated[bool, levels.Since(levels.WRITE_GRACE)] = False
 
 
 class ExpireSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="expire"):

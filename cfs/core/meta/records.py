@@ -207,6 +207,8 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """How often leases were taken without the client's answer; see `RevokeLeases`."""
     reserved: Annotated[tuple[tuple[int, int], ...], levels.Since(levels.VOLUMES)] = ()
     """The first and the end of each range of reserved inode numbers; see `reservations`."""
+    no_grace: Annotated[bool, levels.Since(levels.WRITE_GRACE)] = False
+    """Whether the client loses its WRITE leases after one lease term of silence."""
 
 
 class Holder(msgspec.Struct, frozen=True, array_like=True):

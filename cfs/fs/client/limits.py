@@ -26,6 +26,12 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum operations acknowledged locally but not yet by a shard; further callers wait."""
     delegate: bool = True
     """Whether the client requests exclusive directory leases (delegations)."""
+    serves_programs: bool = True
+    """Whether callers rely on changes that are only buffered, as the programs on a mount do.
+
+    The S3 and NFS gateways and the cluster's own jobs rely only on what they have synced. Other
+    clients need not wait for their changes, and their removals are not ordered after closed files.
+    """
     delegated: int = cache_limit(4_096)
     """Maximum WRITE leases retained on non-regular inodes; each is a record in the shard."""
     delegate_entries: int = 4_096

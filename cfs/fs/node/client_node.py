@@ -83,7 +83,7 @@ class ClientNode:
 
     async def start(
         self, nursery: trio.Nursery, adopt: Callable[[], Awaitable[ClientState]] | None = None,
-        *, exclusive: bool = False, wait_s: float = 0.0,
+        *, exclusive: bool = False, wait_s: float = 0.0, serves_programs: bool = True,
     ) -> Files:  # fmt: skip
         """Connect to the cluster, waiting up to `wait_s`, and return a file system client."""
         process = self.process
@@ -100,14 +100,22 @@ class ClientNode:
             else:
                 await process.view.refresh()
             return await connect(
-                process, nursery, self._register, adopt, exclusive=exclusive, disk=self._disk
+                process,
+                nursery,
+                self._register,
+                adopt,
+                exclusive=exclusive,
+                disk=self._disk,
+                serves_programs=serves_programs,
             )
 
     async def _reach_leader(self) -> None:
         await self.process.view.refresh()
         await self.process.leader.call(ROOT_KEYS, root.GetVolumeKeys(), timeout_s=PROBE_S)
 
-    async def add_client(self, nursery: trio.Nursery, *, delegate: bool = True) -> Files:
+    async def add_client(
+        self, nursery: trio.Nursery, *, delegate: bool = True, serves_programs: bool = False
+    ) -> Files:
         """Create another client in this process, with its own leases; call after `start`."""
         return await connect(
             self.process,
@@ -115,6 +123,7 @@ class ClientNode:
             self._others.append,
             beside=True,
             delegate=delegate,
+            serves_programs=serves_programs,
             disk=self._disk,
         )
 
@@ -171,7 +180,7 @@ async def connect(
     process: Process, nursery: trio.Nursery, register: Callable[[Files], None],
     adopt: Callable[[], Awaitable[ClientState]] | None = None, *, exclusive: bool = False,
     beside: bool = False, delegate: bool = True, disk: DiskCache | None = None,
-    reads: Calls | None = None,
+    reads: Calls | None = None, serves_programs: bool = False,
 ) -> Files:  # fmt: skip
     """Create a client with volume encryption keys and a session, running its tasks in `nursery`.
 
@@ -180,7 +189,7 @@ async def connect(
     the conflicting one. With `beside`, the client starts even while another is exclusive, and the
     caller must respect `Files.beside_exclusive`. `adopt` is called when everything else is ready,
     to take over the session of another process. `reads` replaces the process's pool and the native
-    engine for reading file data.
+    engine for reading file data. `Limits` explains `delegate` and `serves_programs`.
     """
     section = process.configuration.client
     keys = VolumeKeys(process)
@@ -229,7 +238,10 @@ async def connect(
         name=process.member.name,
         pacer=process.pool.pacer,
         limits=Limits(
-            dirty=section.dirty_bytes, flush_age_s=section.flush_s / 2, delegate=delegate
+            dirty=section.dirty_bytes,
+            flush_age_s=section.flush_s / 2,
+            delegate=delegate,
+            serves_programs=serves_programs,
         ),
     )
     _apply_identity(files, process.member.role, keys, exclusive=exclusive)

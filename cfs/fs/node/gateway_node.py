@@ -97,7 +97,7 @@ async def serve(
             node.process.file_clock = node.process.time.latest
             node.process.metrics = metrics or node.process.metrics
             await node.observe(own, lambda _page: None)
-            files = await node.start(own)
+            files = await node.start(own, serves_programs=False)
             volumes = _volumes_of(node.process, files, own)
             services = [await build(node, own, volumes) for build in builders]
             await _run_services(node.process, services, stopped)

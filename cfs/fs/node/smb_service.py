@@ -62,7 +62,7 @@ class SmbBuilder:
             return reply
 
         configuration = Configuration(runtime_directory(process.directory), self._host, self._port)
-        files = await node.add_client(nursery, delegate=False)
+        files = await node.add_client(nursery, delegate=False, serves_programs=True)
         return SmbService(
             files=files,
             volumes=volumes,

@@ -15,9 +15,9 @@ So the queue serves one shard at a time. Callers that it cannot take wait in ord
 while one waits, the present shard keeps the queue only for the rest of its turn.
 
 A queued operation was validated against state that no other client may change, so it should fail
-only if the session expired. If it does fail, `lane` decides which others fail with it. The caches
+only if a lease was lost. If it does fail, `lane` decides which others fail with it. The caches
 of all inodes involved are dropped, each failed operation is logged by name, and fsync and close
-report EIO. After an expired session, so does the next operation in the directory.
+report EIO. After a lost lease, so does the next operation in the directory.
 
 No lease keeps a shard from reclaiming an unlinked inode; only a pin does. Such an inode must be
 pinned before an operation on it is queued, and stays pinned until that operation completes.
@@ -61,7 +61,7 @@ class QueueListener(Protocol):
     def lost(self, ino: int, error: FsError, *, expired: bool) -> None:
         """Invalidate a cached inode after a queued metadata operation on it failed.
 
-        `expired` means that the session was lost.
+        `expired` means that leases were lost.
         """
         ...
 
@@ -129,8 +129,11 @@ class Queue:
         self.length += 1
         self._pacer.count_operation()
         waiting.inos = inos
+        versions = waiting.versions = {}
         for ino in inos:
             inode = self._inodes[ino]
+            if inode.attr is not None:
+                versions[ino] = inode.attr.version
             if inode.pending is None:
                 inode.refs += 1
                 self.recovery_log.queued(ino)

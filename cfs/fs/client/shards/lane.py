@@ -14,9 +14,12 @@ the caller gave up, so the sequence has no gaps.
 *Chained* operations are those already acknowledged to the application (`queue`). They are batched
 separately, and the shard skips the rest of a request after the first one that it refuses. The lane
 then fails the operations that depend on the refused one (`dependencies`) and resends the others, in
-order, with new sequence numbers. If the session expired in between, all operations queued under the
-lost leases fail together, so that a prefix remains, as after a crash. Only chained operations may
-be *lazy*: sent when a batch is full, when a caller waits (`hurry`), or after a short delay.
+order, with new sequence numbers. Only chained operations may be *lazy*: sent when a batch is full,
+when a caller waits (`hurry`), or after a short delay.
+
+An operation may outlive the leases under which it was acknowledged. It carries the versions of its
+inodes, so the shard refuses it if another client has changed one. All later operations from before
+the loss then fail too, so that a prefix remains, as after a crash.
 
 When a whole request is refused, its operations are retried one at a time with the same sequence
 numbers, so the error reaches only the operation that caused it.
@@ -110,6 +113,7 @@ class PendingOp:
         "size",
         "tentative",
         "unleased",
+        "versions",
         "withdrawn",
     )
 
@@ -126,12 +130,14 @@ class PendingOp:
 
         See `queue`.
         """
+        self.versions: dict[int, int] | None = None
+        """The versions of those inodes before the operation; see `meta.Mutate`."""
         self.done = trio.Event()
         self.abandoned = False
         self.withdrawn = False
         """Whether the metadata operation was removed from the send queue before it was sent."""
         self.unleased = False
-        """Whether the session, and so the operation's leases, expired while it was pending."""
+        """Whether the client lost WRITE leases in the shard while the operation was pending."""
         self.at = 0
         self.result: meta.OpResult | None = None
         self.error: CfsError | None = None
@@ -223,8 +229,8 @@ class Lane:
         """
         return not any(w.chained or w.abandoned for w in chain(self._in_flight, self._queue))
 
-    def session_expired(self) -> None:
-        """Mark all pending metadata operations as having lost their leases to session expiry."""
+    def leases_lost(self) -> None:
+        """Mark all pending metadata operations as having been queued before a loss of leases."""
         for waiting in chain(self._in_flight, self._queue):
             waiting.unleased = True
 
@@ -398,6 +404,10 @@ class Lane:
         for waiting in part:
             if waiting.error is not None:
                 raise waiting.error
+        versions: dict[int, int] = {}
+        for waiting in reversed(part):  # the earliest operation on an inode counts
+            if waiting.versions:
+                versions |= waiting.versions
         request = meta.Mutate(
             shard=self._shard,
             session=self._session,
@@ -406,6 +416,7 @@ class Lane:
             ops=tuple(w.op for w in part),
             chained=part[0].chained,
             tentative=tuple(index for index, w in enumerate(part) if w.tentative),
+            versions=versions,
         )
         with trio.CancelScope() as self._sending:
             return await self._send(request)
@@ -433,7 +444,7 @@ class Lane:
             if not waiting.chained or waiting.error is not None:
                 continue
             if failed.unleased and waiting.unleased:
-                waiting.error = FsError(errno.EIO, f"the session expired, and {cause}")
+                waiting.error = FsError(errno.EIO, f"its leases were lost, and {cause}")
             elif any(depends_on(waiting.op, earlier.op) for earlier in reversed(lost)):
                 waiting.error = FsError(errno.EIO, f"it depends on {cause}")
                 lost.append(waiting)

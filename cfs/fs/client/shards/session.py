@@ -22,6 +22,7 @@ from typing import Any
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.meta import Held, Lease
 from cfs.core.api.methods import (
@@ -352,7 +353,7 @@ class Session:
                 state.trust_until = -math.inf
                 state.drops.clear()
                 state.deferred_drops.clear()
-                state.data.session_expired()
+                state.data.leases_lost()
                 self._holder.expired(shard)
                 await self._assert(state, (), deadline, renewed=True)
                 assert self._nursery is not None
@@ -384,6 +385,7 @@ class Session:
                 held=held,
                 renewed=renewed,
                 revocations=state.revocations,
+                no_grace=not self._limits.serves_programs,
             )
             sent = trio.current_time()
             with self._replies.reasserting(state.shard):
@@ -398,6 +400,8 @@ class Session:
             state.trash = reply.trash
             state.term_s = reply.term_ms / 1000
             if reply.lost:
+                if self.level() >= levels.WRITE_GRACE:  # below it, a brief stall loses leases
+                    state.data.leases_lost()
                 self._holder.lost(state.shard, reply.lost)
             if reply.revocations == state.revocations:
                 state.trust_until = sent + state.term_s

@@ -2,10 +2,13 @@
 
 A recall is retried on the session's current connection until the client replies, which means that
 it has committed its dirty data and no longer trusts the lease. An unreachable client keeps its
-leases until they must have expired on its own clock; `revocations` then takes them. A reachable
-client that does not finish within `RECALL_S_MAX` is treated the same way. That time counts from the
-first attempt, because a recall outlives the request that caused it, and later requests for the
-lease join it.
+READ leases until they must have expired on its own clock, and its WRITE leases for the grace
+period; `revocations` then takes them.
+
+A client that renews its session keeps the WRITE lease on a file for as long as it needs, because
+its data may be waiting for storage nodes. It loses any other lease that it has not returned within
+`RECALL_S_MAX`. That time counts from the first attempt, because a recall outlives the request that
+caused it, and later requests for the lease join it.
 
 Time during which this leader was suspended is not counted, since no client could renew or reply.
 """
@@ -39,6 +42,8 @@ SPECULATIVE_S_MAX = 1.0
 """The timeout of a best-effort lease recall; it ends before the client's lease can expire."""
 CALL_TIMEOUT_S = 5.0
 """The timeout of one attempt to recall leases from a client over one connection."""
+GRACE_POLL_S = 0.25
+"""The pause before a WRITE lease that its client may keep is recalled again."""
 CONFLICT_INOS_MAX = 4
 """The most inodes that one operation changes. A larger recall is a scan, and starts no turns."""
 AWAKE_S = 3 * TICK_S
@@ -250,11 +255,27 @@ class Recalls:
 
     async def _run_recall(self, recall: _Recall, session: int, inos: list[int], keep: int) -> None:
         try:
-            if not await self._recall_until_done(recall, session, inos, keep):
-                await self._revocations.revoke(session, inos)
-            self.on_recalled(session, inos)
+            if await self._recall_until_done(recall, session, inos, keep):
+                self.on_recalled(session, inos)
+            elif forfeited := self._forfeited(session, inos):
+                await self._revocations.revoke(session, forfeited)
+                self.on_recalled(session, forfeited)
+            else:
+                await trio.sleep(GRACE_POLL_S)  # the requests that still wait then recall again
         finally:
             self._ended(recall, session, inos)
+
+    def _forfeited(self, session: int, inos: list[int]) -> list[int]:
+        """Return the inodes whose leases a client loses now that it has not answered a recall."""
+        state, entry = self._group.state, self._table.sessions.get(session)
+        if not self._revocations.keeps_writes(state, session, self.term_over_at):
+            return inos
+        is_silent = entry is None or trio.current_time() >= entry.trusted_until()
+        return [
+            ino
+            for ino in inos
+            if read.write_lease(state, ino) != session or not (is_silent or _is_file(state, ino))
+        ]
 
     def _ended(self, recall: _Recall, session: int, inos: list[int]) -> None:
         if not recall.done.is_set():
@@ -265,7 +286,7 @@ class Recalls:
     async def _recall_until_done(
         self, recall: _Recall, session: int, inos: list[int], keep: int
     ) -> bool:
-        """Repeat a lease recall until the client answers; False if the leases must be revoked."""
+        """Repeat a lease recall until the client answers; False if it is silent or late."""
         confirmed = False
         while True:
             now = trio.current_time()

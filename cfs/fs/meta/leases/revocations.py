@@ -4,10 +4,13 @@
     expire  another client needs a lock of a dead client, or the session has long been silent: the
             session loses everything
 
-Below feature level 6, a revocation is an expiry too. Both go through the log, after the client has
-stopped trusting its leases. A session is not reopened while either is undecided (`concluded`), so
-the reply to the client tells it everything that it has lost. `docs/design/leases.md` has the safety
-argument.
+A READ lease protects a cache, and is revoked after one lease term. A WRITE lease protects changes
+that programs rely on, so from feature level 8 it lasts as long as a lock. Below level 6, a
+revocation is an expiry too.
+
+Both go through the log, after the client has stopped trusting its leases. A session is not reopened
+while either is undecided (`concluded`), so the reply to the client tells it everything that it has
+lost. `docs/design/leases.md` has the safety argument.
 """
 
 from __future__ import annotations
@@ -21,7 +24,8 @@ import trio
 
 from cfs.core import levels
 from cfs.core.errors import Retryable
-from cfs.core.meta import commands
+from cfs.core.kv import Reader
+from cfs.core.meta import commands, read
 from cfs.fs.meta.leases.leases import TERM_MS, LeaseTable
 from cfs.net.tasks import run_all
 
@@ -64,6 +68,21 @@ class Revocations:
         The operating system closes the connections of a process that dies, and a live client would
         have connected again. Only a client that is merely silent gets the grace period.
         """
+        entry = self._table.sessions.get(session)
+        restarts = entry is not None and entry.restarts
+        return self._is_gone(session, term_over_at, RESTART_S if restarts else TERM_MS / 1000)
+
+    def keeps_writes(self, state: Reader, session: int, term_over_at: float) -> bool:
+        """Return whether a client that does not answer a recall may still store its changes.
+
+        A killed daemon's changes are gone, so its successor is not awaited.
+        """
+        record = read.session(state, session)
+        if self._level() < levels.WRITE_GRACE or record is None or record.no_grace:
+            return False
+        return not self._is_gone(session, term_over_at, TERM_MS / 1000)
+
+    def _is_gone(self, session: int, term_over_at: float, reconnect_s: float) -> bool:
         now, grace_s = trio.current_time(), self.grace_s()
         entry = self._table.sessions.get(session)
         if entry is None:
@@ -72,7 +91,7 @@ class Revocations:
             return False
         if now >= entry.renewed_at + grace_s:
             return True
-        return now >= entry.peer.hung_up_at + (RESTART_S if entry.restarts else TERM_MS / 1000)
+        return now >= entry.peer.hung_up_at + reconnect_s
 
     async def revoke(self, session: int, inos: Sequence[int]) -> None:
         """Take a session's READ leases, and its WRITE leases on `inos`. Raises Retryable."""

@@ -558,8 +558,11 @@ class ShardLeader:
             raise SessionExpired(f"session {session} lost its leases on shard {self.shard}")
         if not registered:
             self._check_count(peer)
+        no_grace = request.no_grace and self.level >= levels.WRITE_GRACE
         if not is_open:
-            await self.propose(commands.OpenSession(session=session, name=peer.name))
+            await self.propose(
+                commands.OpenSession(session=session, name=peer.name, no_grace=no_grace)
+            )
         entry = self._register(peer, replace(request, held=visible), informed=informed)
         state = self.group.state
         lost: list[int] = []

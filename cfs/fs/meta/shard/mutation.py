@@ -257,6 +257,8 @@ class Mutations:
                     await leader.recalls.recall(protected, but=NO_SESSION, keep=Lease.READ)
                 if leader.group.applied != planned_at and not request.chained:
                     self._check_unchanged(leader, own, ops, [i for i in inos if ino_key(i) in keys])
+                if request.versions and keys and leader.level >= levels.WRITE_GRACE:
+                    await _refuse_outdated(leader, own, request.versions, first_seq, ops)
                 if not leader.group.is_leader:
                     raise NotLeader(f"shard {leader.shard} moved", leader=leader.group.leader)
                 session.check_not_lapsed()  # a new WRITE lease would vouch for its stale cache
@@ -380,6 +382,28 @@ async def _refuse(leader: ShardLeader, session: int, seq: int, error: FsError) -
     refusal = OpResult(error=error.to_wire())
     _, (stored,) = await leader.propose(commands.Refuse(session=session, seq=seq, answer=refusal))
     return stored.answer if isinstance(stored, results.Refused) else refusal
+
+
+async def _refuse_outdated(
+    leader: ShardLeader, session: int, versions: dict[int, int], first_seq: int, ops: Sequence[Any]
+) -> None:
+    """Refuse the first operation on an inode that has changed since its client lost the lease.
+
+    The operations are chained, so the shard skips those behind it. The caller has recalled the
+    other clients' leases.
+    """
+    state = leader.group.state
+    for seq, op in enumerate(ops, first_seq):
+        if read.answer(state, session, seq) is not None:
+            continue
+        for ino in touched(state, op).inos:
+            if ino not in versions or leader.owns(session, ino):
+                continue
+            inode = read.inode(state, ino)
+            if inode is not None and inode.version != versions[ino]:
+                error = FsError(errno.ESTALE, f"inode {ino} has changed since its lease was lost")
+                await _refuse(leader, session, seq, error)
+                return
 
 
 def _trimmed(leader: ShardLeader, session: int, op: Any) -> Any:

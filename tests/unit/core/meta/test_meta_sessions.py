@@ -199,3 +199,5 @@ def test_golden_bytes_of_revocations() -> None:
     assert levels.pack(session) == b"\x95\xa1a\xc3\x03\x04\x05"
     revoked = msgspec.structs.replace(session, revocations=6)
     assert levels.pack(revoked) == b"\x96\xa1a\xc3\x03\x04\x05\x06"
+    of_gateway = msgspec.structs.replace(session, no_grace=True)
+    assert levels.pack(of_gateway) == b"\x98\xa1a\xc3\x03\x04\x05\x00\x90\xc3"

@@ -1,0 +1,197 @@
+"""Tests that a WRITE lease lasts as long as a lock, and what becomes of changes that outlive it."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from cfs.core import levels
+from cfs.core.api.locking import LOCK_GRACE_S
+from cfs.core.errors import DeadlineExceeded, FsError, Unavailable
+from cfs.fs.client.files import Files
+from cfs.fs.meta.leases.leases import FORGET_S
+from tests.unit.fs.client.test_stalls import LEADERS, no_journals  # noqa: F401 - a fixture
+from tests.unit.fs.client.world import World, run
+
+EXCLUSIVE = os.O_WRONLY | os.O_EXCL
+LARGE = bytes(range(256)) * 1024
+
+
+async def clients(world: World, **limits: Any) -> tuple[Files, Files, int]:
+    """Return two clients, and a directory that is delegated to the first."""
+    world.map = replace(world.map, level=levels.WRITE_GRACE)
+    a, b = await world.client("a", **limits), await world.client("b")
+    await a.getattr(1)  # a reply that opens the session grants no lease
+    work = (await a.mkdir(1, b"work", 0o755)).ino
+    await a.write_file("/work/counter", b"100", sync=True)
+    await a.write_file("/work/token", b"", sync=True)
+    return a, b, work
+
+
+async def by_create(files: Files, work: int) -> None:
+    await files.release((await files.create_file(work, b"lock", 0o644, EXCLUSIVE))[0])
+
+
+async def by_mkdir(files: Files, work: int) -> None:
+    await files.mkdir(work, b"lock", 0o755)
+
+
+async def by_link(files: Files, work: int) -> None:
+    await files.link((await files.lookup(work, b"token")).ino, work, b"lock")
+
+
+async def by_rename(files: Files, work: int) -> None:
+    await files.rename(work, b"token", work, b"lock")
+
+
+async def give_back(files: Files, work: int, take: Take) -> None:
+    if take is by_rename:
+        await files.rename(work, b"lock", work, b"token")
+    else:
+        await (files.rmdir if take is by_mkdir else files.unlink)(work, b"lock")
+
+
+Take = Callable[[Files, int], Awaitable[None]]
+TAKES = pytest.mark.parametrize("take", [by_create, by_mkdir, by_link, by_rename])
+
+
+async def heal_after(world: World, seconds: float) -> None:
+    await trio.sleep(seconds)
+    world.cut.clear()
+
+
+@TAKES
+@LEADERS
+def test_a_lock_file_outlasts_a_stall(take: Take, leaders: tuple[int, ...]) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        await take(a, work)
+        assert a.client.queue.length
+        world.cut.add("a")
+        world.nursery.start_soon(heal_after, world, 40)
+        for leader in leaders:
+            await trio.sleep(5)
+            world.lead(leader)
+        with pytest.raises(FsError) as refused:
+            await take(b, work)
+        assert refused.value.errno in {errno.EEXIST, errno.ENOENT}
+        await a.sync()
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize(
+    ("how", "wait_s"), [("silent", LOCK_GRACE_S), ("killed", 3.5), ("a gateway", 3.5)]
+)
+def test_others_wait_only_while_the_changes_may_still_arrive(how: str, wait_s: float) -> None:
+    async def scenario(world: World) -> None:
+        a, b, _ = await clients(world, serves_programs=how != "a gateway")
+        await b.write_file("/read", b"old", sync=True)
+        await a.read_file("/read")
+        ino = (await a.write_file("/work/counter", b"101")).ino
+        world.cut.add("a")
+        began = trio.current_time()
+        if how == "killed":
+            entry = world.services[1].shard_leader(0).table.sessions[a.client.session.id]
+            entry.peer.hung_up_at, entry.restarts = began, True
+        with trio.fail_after(5):
+            await b.write_file("/read", b"new", sync=True)
+        await b.getattr(ino)
+        assert trio.current_time() - began == pytest.approx(wait_s, abs=1)
+
+    run(scenario, seeds=1)
+
+
+def test_a_client_that_cannot_store_its_data_keeps_the_lease() -> None:
+    async def scenario(world: World) -> None:
+        a, b, _ = await clients(world)
+        world.data.fail = [Unavailable("too few storage nodes")] * 100_000
+        await a.write_file("/work/result", LARGE)
+        for _ in range(2):
+            with pytest.raises(DeadlineExceeded):
+                await b.read_file("/work/result")
+        world.data.fail.clear()
+        assert await b.read_file("/work/result") == LARGE
+
+    run(scenario, seeds=1)
+
+
+@TAKES
+@pytest.mark.parametrize("stall_s", [0, 2 * FORGET_S], ids=["revoked", "expired"])
+def test_nothing_is_replayed_into_a_changed_directory(take: Take, stall_s: float) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        await take(a, work)
+        await a.mkdir(work, b"later", 0o755)
+        world.cut.add("a")
+        await trio.sleep(stall_s)
+        await take(b, work)
+        await give_back(b, work, take)
+        await b.sync()
+        world.cut.clear()
+        with pytest.raises(FsError, match="were lost"):
+            await a.sync()
+        assert {e.name for e in await b.list_directory("/work")} == {b"counter", b"token"}
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("change", ["unlink", "rename", "chmod"])
+def test_nothing_is_replayed_onto_a_changed_file(change: str) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        ino = (await a.lookup(work, b"counter")).ino
+        if change == "chmod":
+            await a.setattr(ino, mode=0o600)
+        elif change == "unlink":
+            await a.unlink(work, b"counter")
+        else:
+            await a.rename(work, b"token", work, b"counter")
+        assert a.client.queue.length
+        world.cut.add("a")
+        fh = await b.open(ino, os.O_WRONLY)
+        await b.write(fh, 0, b"101")
+        await b.fsync(fh)
+        await b.release(fh)
+        world.cut.clear()
+        with pytest.raises(FsError, match="were lost"):
+            await a.sync()
+        assert await b.read_file("/work/counter") == b"101"
+        assert (await b.getattr(ino)).mode & 0o044
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_an_outage_loses_nothing_that_others_have_only_read(*, is_applied: bool) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world, batch_ops=2)
+
+        def cut_at_reply(method: str, _request: Any) -> bool:
+            if method == "meta.mutate":
+                world.cut.add("a")
+            return method == "meta.mutate"
+
+        if is_applied:
+            world.lose.append(cut_at_reply)
+        else:
+            world.cut.add("a")
+        await by_link(a, work)
+        await a.rename(work, b"token", work, b"moved")
+        await a.unlink(work, b"lock")
+        await a.setattr(work, mode=0o700)
+        await a.write_file("/work/new", b"data")
+        await trio.sleep(2 * FORGET_S)
+        await b.list_directory("/work")
+        world.cut.clear()
+        await a.sync()
+        assert {e.name for e in await b.list_directory("/work")} == {b"counter", b"moved", b"new"}
+        assert await b.read_file("/work/new") == b"data"
+
+    run(scenario, seeds=1)
