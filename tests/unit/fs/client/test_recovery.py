@@ -290,6 +290,7 @@ def test_later_processes_make_every_report_that_a_kill_has_made_due(memory, late
         mount = Mount(world, memory)
         a = await mount.start()
         top = (await a.mkdir(1, b"top", 0o755)).ino
+        await a.write_file("/top/first", b"", sync=True)  # the second change is queued
         good, renamed, swapped, table = [
             (await a.write_file(f"/{name}", b"old", sync=True)).ino for name in "grst"
         ]
@@ -298,6 +299,7 @@ def test_later_processes_make_every_report_that_a_kill_has_made_due(memory, late
             await a.release(fh)
         await a.write(early := await a.open(table, os.O_RDWR), 0, b"new")
         await a.mknod(top, b"lock", 0o644)
+        assert a.client.queue.concerns(top)
         a = await mount.replace("kill")
         late = await a.open(table, os.O_RDWR), await a.open(table, os.O_RDONLY)
         a = await mount.replace(*later)
