@@ -5,6 +5,7 @@ libfuse/       the alternative binding, through pyfuse3
 attachment     mount options, readahead, unmounting and aborting a connection
 callers        the credentials behind a request, including supplementary groups
 comparisons    serves the changed names of a tree to `cfs snapshot diff`
+failed_writes  keeps a failed direct write from truncating the file
 invalidate     invalidates the kernel's attribute and page caches
 known_inodes   tracks the inodes and pages that the kernel has cached
 mount_table    parses /proc/self/mountinfo and resolves mount point paths

@@ -155,6 +155,10 @@ class Attributes(Handlers):
     async def _setattr(self, request: Request, values: _Values) -> bytes:
         ino, (valid, _, fh, size, *_) = request.node, request.fields
         permissions = self.permissions
+        truncates = valid & _FH and valid & _SIZE
+        if truncates and (kept := await self.replies.failed_writes.intercept(fh, size)):
+            await self.invalidator.before_size(ino, kept.size)
+            return self.attributes(kept)
         if self.inodes.writes_back and valid & _SETTABLE == _MTIME:
             # the kernel stores the time of earlier writes; a refusal would fail close and fsync
             attr = await self.files.getattr(ino)
@@ -172,7 +176,7 @@ class Attributes(Handlers):
                 size=new_size,
                 drop_ids=drop_ids,
                 caller=caller,
-                fh=fh if valid & _FH and valid & _SIZE else None,
+                fh=fh if truncates else None,
             )
 
         if drop_ids and not squash:

@@ -183,30 +183,37 @@ class Contents(Handlers):
 
     def write(self, request: Request) -> HandlerResult:
         """Handle the FUSE WRITE request."""
-        if not request.fields[3] & WRITE_LOCKOWNER:
-            cached = request.fields[3] & WRITE_CACHE
-            return self._write_back(request) if cached else self._write_through(request)
+        if request.fields[3] & WRITE_CACHE:
+            return self._write_back(request)
         try:
             reply = self._try_write(request)
         except CfsError as error:
-            return self._fail_direct(request.node, error)
-        return reply if isinstance(reply, bytes) else self._write_direct(request.node, reply)
+            return self.finish_write(request, _fail(error))
+        return reply if isinstance(reply, bytes) else self.finish_write(request, reply)
 
-    def _write_through(self, request: Request) -> HandlerResult:
-        """Handle a buffered write, whose data stays in the kernel's pages even if it fails."""
-        try:
-            reply = self._try_write(request)
-        except CfsError:
-            self.invalidator.taint(request.node)
-            raise
-        return reply if isinstance(reply, bytes) else self._taint_on_error(request.node, reply)
+    async def finish_write(self, request: Request, writing: PendingReply) -> bytes:
+        """Wait for the outcome of a program's write; every failure of one must pass through here.
 
-    async def _taint_on_error(self, ino: int, writing: PendingReply) -> bytes:
+        The data of a failed buffered write stays in the kernel's pages. After a failed direct
+        write, the kernel may truncate the file (`failed_writes`).
+        """
+        ino, fh, is_direct = request.node, request.fields[0], request.fields[3] & WRITE_LOCKOWNER
         try:
             return await writing
-        except CfsError:
-            self.invalidator.taint(ino)
+        except BaseException as error:
+            if not is_direct:
+                self.invalidator.taint(ino)
+            elif not self.inodes.writes_back:  # an exclusive mount's kernel knows the size
+                self.replies.failed_writes.note(fh)
+                if isinstance(error, CfsError):
+                    await self._tell_size(ino, fh)
             raise
+
+    async def _tell_size(self, ino: int, fh: int) -> None:
+        """Tell the kernel a file's size, so that a program's truncation below it is recognised."""
+        with trio.move_on_after(SIZE_S), contextlib.suppress(CfsError):
+            size = await self.replies.raise_size(await self.files.getattr(ino))
+            self.replies.failed_writes.note(fh, size)
 
     def _write_back(self, request: Request) -> HandlerResult:
         """Handle the write-back of dirty pages.
@@ -227,22 +234,6 @@ class Contents(Handlers):
         finally:
             self.invalidator.write_ends(ino)
         return reply
-
-    async def _write_direct(self, ino: int, writing: PendingReply) -> bytes:
-        try:
-            return await writing
-        except CfsError as error:
-            return await self._fail_direct(ino, error)
-
-    async def _fail_direct(self, ino: int, error: CfsError) -> bytes:
-        """Fail a direct write once the kernel knows the file's size.
-
-        If the write was to extend the file, the kernel truncates that to the size it knows
-        (`fuse_direct_IO`), which would cut off other clients' appends.
-        """
-        with trio.move_on_after(SIZE_S), contextlib.suppress(CfsError):
-            await self.replies.force_size(await self.files.getattr(ino))
-        raise error
 
     def _try_write(self, request: Request) -> bytes | PendingReply:
         fh, offset, size, flags, _, how, _ = request.fields
@@ -373,3 +364,7 @@ class Contents(Handlers):
         if self.files.try_fsync(fh):
             return DONE
         return done(self.files.fsync(fh, datasync=bool(flags & FSYNC_DATA)))
+
+
+async def _fail(error: CfsError) -> bytes:
+    raise error

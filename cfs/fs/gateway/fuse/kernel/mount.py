@@ -165,7 +165,7 @@ def build(
         wanted = wanted | Init.WRITEBACK_CACHE
     table = operations.table()
     if revived:
-        table = at_most_once(table)
+        table = at_most_once(table, operations)
     if options.read_only:
         table = restrictions.read_only(table)
     if options.root != ROOT_INO:
@@ -191,7 +191,7 @@ def build(
     if isinstance(session, SyncingSession) and native is not None:
         session.share(files, native, operations.replies.prefetcher, meter)
         if adapter is None:  # a burst would bypass it
-            session.allow_bursts(invalidator)
+            session.allow_bursts(operations)
     return operations, session, notifier
 
 

@@ -26,6 +26,9 @@ from cfs.fs.gateway.fuse.kernel.spans import Spans
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.net.tasks import open_tasks, try_start
 
+_KEEPS_SIZES = Init.HAS_RESEND | Init.WRITEBACK_CACHE
+"""With either flag, the death of a daemon alone makes the kernel truncate nothing wrongly."""
+
 
 class Operations:
     """The FUSE handlers of one mount and its negotiated capabilities."""
@@ -38,6 +41,7 @@ class Operations:
         self._names = Names(replies)
         self._directories = Directories(replies)
         self._contents = Contents(replies, self._attributes)
+        self.finish_write = self._contents.finish_write
         self._spans = Spans(replies, self._contents)
         self._controls = Controls(replies)
         self.flags = 0
@@ -54,6 +58,10 @@ class Operations:
         self.replies.moves.inherited = True
         for handle, ino in state.files.directories:
             self._directories.restore_handle(handle, ino)
+        if state.files.unstored is not None and not state.agreed & _KEEPS_SIZES:
+            for file in state.files.files:  # the kernel has failed the dead daemon's writes
+                if file.flags & os.O_DIRECT:
+                    self.replies.failed_writes.note(file.fh)
 
     def agreed(self, flags: int) -> None:
         """Configure the handlers for the flags negotiated in FUSE INIT."""

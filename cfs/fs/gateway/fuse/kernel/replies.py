@@ -19,6 +19,7 @@ from cfs.core.api.meta import Attr
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.callers import Callers
 from cfs.fs.gateway.fuse.control_service import ControlService
+from cfs.fs.gateway.fuse.failed_writes import FailedWrites
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.aliases import Aliases
@@ -55,6 +56,7 @@ class Replies:
         self.control = ControlService(files, self.permissions)
         self.reopening = Reopening()
         self.journals = Journals(files)
+        self.failed_writes = FailedWrites(files)
         self.aliases = Aliases()
         self.moves = MovedDirectories(files, self.aliases)
         self.renumber = False
@@ -88,16 +90,21 @@ class Replies:
         accepted other attributes, and a read(2) would then stop at the old end of file. During a
         lease the size changes only through the kernel, so once for each lease is enough.
         """
+        if not self.knows_size(attr.ino):
+            await self.raise_size(attr)
+
+    async def raise_size(self, attr: Attr) -> int:
+        """Raise the kernel's size of a file to the current one, and return that."""
         ino = attr.ino
-        if self.knows_size(ino):
-            return
         leased = self.files.try_getattr(ino)
         attr, lease = (attr, None) if leased is None else (leased, self.files.lease_epoch(ino))
         await self.invalidator.before_size(ino, attr.size)
         latest = self.files.try_getattr(ino) or attr  # it may have been truncated meanwhile
-        await self.invalidator.extend(ino, min(attr.size, latest.size))
+        size = min(attr.size, latest.size)
+        await self.invalidator.extend(ino, size)
         if lease is not None and self.inodes.is_cached(ino):
             self.inodes.sized[ino] = lease
+        return size
 
     def entry_s(self, parent: int, name: bytes, ino: int, *, raced: int | None = None) -> float:
         """Return a directory entry's cache timeout in seconds; `ino` is 0 for a negative entry.

@@ -5,7 +5,8 @@ log instead of a message, and the new daemon does what the old one would have do
 the kernel forget all attributes and entries before it answers a lease recall.
 
 The kernel marks the requests that it sends for a second time. Those that may have had an effect,
-and would have another, fail with EIO.
+and would have another, fail with EIO. So does the fsync of an inode that has ever lost changes: the
+dead daemon may have counted the loss as reported just before it could reply.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from cfs.fs.gateway.fuse.kernel.handover import InheritedMount, State
 from cfs.fs.gateway.fuse.kernel.message import HEAD_BYTES, HEADER, WORD_OUT, Request
 from cfs.fs.gateway.fuse.kernel.notify import Notifier
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from cfs.fs.gateway.fuse.kernel.operations import Operations
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
 from cfs.net.log import LOG
 
@@ -65,6 +67,7 @@ _ONCE = (
     Opcode.COPY_FILE_RANGE_64,
 )
 """The requests that may not be repeatable; see `_is_repeatable`."""
+_SYNCS = (Opcode.FSYNC, Opcode.FSYNCDIR)
 
 
 class KeeperLink:
@@ -262,18 +265,29 @@ def _drop_attributes(drop: Callable[[int, bool], None], inos: Sequence[int]) -> 
     return cached
 
 
-def at_most_once(table: dict[int, Handler]) -> dict[int, Handler]:
+def at_most_once(table: dict[int, Handler], operations: Operations) -> dict[int, Handler]:
     """Wrap a dispatch table to fail the resent requests that cannot be repeated."""
+    losses = operations.replies.files.client.ownership.losses
 
     def once(handler: Handler) -> Handler:
         def handle(request: Request) -> HandlerResult:
-            if request.unique >= _RESENT and not _is_repeatable(request):
-                raise FsError(errno.EIO, "the daemon died while it served this request")
-            return handler(request)
+            if request.unique < _RESENT or _is_repeatable(request):
+                return handler(request)
+            if request.opcode in _SYNCS:
+                return _fail(handler(request)) if request.node in losses.inos else handler(request)
+            if request.opcode == Opcode.WRITE:
+                return operations.finish_write(request, _fail())
+            return _fail()
 
         return handle
 
-    return table | {opcode: once(table[opcode]) for opcode in _ONCE}
+    return table | {opcode: once(table[opcode]) for opcode in (*_ONCE, *_SYNCS)}
+
+
+async def _fail(attempt: HandlerResult = None) -> bytes:
+    if attempt is not None and not isinstance(attempt, bytes):
+        await attempt
+    raise FsError(errno.EIO, "the daemon died while it served this request")
 
 
 def _is_repeatable(request: Request) -> bool:

@@ -13,9 +13,9 @@ import trio
 
 from cfs.core.meta.files import SIZE_MAX
 from cfs.fs.client.contents import SYNCED
-from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel.message import HEADER, WRITE_OUT, Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from cfs.fs.gateway.fuse.kernel.operations import Operations
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
 from cfs.fs.gateway.fuse.kernel.turns import SharedSession
 from cfs.fs.gateway.privileges import may_have_privileges
@@ -32,9 +32,10 @@ BUSY_PAUSE_S = 0.1
 class SyncingSession(SharedSession):
     """A `SharedSession` with bursts; call `allow_bursts` after `share`."""
 
-    def allow_bursts(self, invalidator: Invalidator) -> None:
+    def allow_bursts(self, operations: Operations) -> None:
         """Offer the engine each FSYNC and synchronous WRITE of a file that is synced often."""
-        self._invalidator = invalidator
+        self._invalidator = operations.replies.invalidator
+        self._finish_write = operations.finish_write
         self._bursts = self._files.bursts(self._native)
         self._was_busy = False
         self._offering: dict[int, Handler] = {
@@ -85,7 +86,9 @@ class SyncingSession(SharedSession):
         """Dispatch the request that ended a burst, without starting another burst."""
         self._handlers.update(self._in_python)
         if outcome.accepted:
-            self._handlers[Opcode.WRITE] = self._sync_only
+            self._handlers[Opcode.WRITE] = lambda write: self._finish_write(
+                write, self._sync_only(write)
+            )
         try:
             self._restart(outcome.unanswered)
         finally:

@@ -38,6 +38,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import inode_of, reported
 from cfs.fs.gateway.errnos import LOGGED_ERRNOS, errno_of
 from cfs.fs.gateway.fuse.callers import Callers, Capability, with_root_node
+from cfs.fs.gateway.fuse.failed_writes import FailedWrites
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import whiteout
 from cfs.fs.gateway.fuse.known_inodes import Inodes
@@ -102,6 +103,7 @@ class FuseHandlers(pyfuse3.Operations):
         self.invalidator = Invalidator(self.inodes, with_root_node(root, self._invalidate))
         self.supports_dot_lookup = root == files.client.root
         self._listings: dict[int, Listing] = {}
+        self._failed_writes = FailedWrites(files)
 
     # --- node ids
 
@@ -198,6 +200,8 @@ class FuseHandlers(pyfuse3.Operations):
             )
 
         if fields.update_size:
+            if fh is not None and (kept := await self._failed_writes.intercept(fh, attr.st_size)):
+                return await self._report(kept)
             # permission was checked at open
             opened = fh is not None and self.files.handle(fh).writes
             changed = await change(None if opened else self._caller(ctx))
@@ -413,6 +417,10 @@ class FuseHandlers(pyfuse3.Operations):
         self.invalidator.write_begins(ino)
         try:
             written = await self.files.write(fh, off, buf, flags=flags)
+        except CfsError:
+            if handle.flags & os.O_DIRECT:
+                self._failed_writes.note(fh)
+            raise
         finally:
             self.invalidator.write_ends(ino)
         if handle.flags & (os.O_APPEND | os.O_DIRECT):  # bypasses the page cache

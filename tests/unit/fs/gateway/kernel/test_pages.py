@@ -23,7 +23,7 @@ class Mount:
     """One open file on a fake mount, and another client."""
 
     async def start(self, world, kernel, operations, opened):
-        self.kernel, self.files = kernel, operations.replies.files
+        self.kernel, self.operations, self.files = kernel, operations, operations.replies.files
         await kernel.call(Opcode.INIT, init(flags=~int(Init.WRITEBACK_CACHE) % (1 << 64)))
         head = Struct("=IIII").pack(opened, 0o100644, 0, 0)
         reply = await kernel.call(Opcode.CREATE, head + b"f\0")

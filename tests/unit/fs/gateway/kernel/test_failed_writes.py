@@ -1,0 +1,95 @@
+"""Tests that the truncation with which Linux follows a failed direct write changes nothing."""
+
+from __future__ import annotations
+
+import errno
+import os
+from struct import Struct
+from unittest.mock import patch
+
+import msgspec
+import pytest
+
+from cfs.core.errors import DeadlineExceeded, FsError
+from cfs.fs.gateway.fuse.kernel import revival
+from cfs.fs.gateway.fuse.kernel.flags import WRITE_LOCKOWNER, Fattr, Init
+from cfs.fs.gateway.fuse.kernel.handover import State
+from cfs.fs.gateway.fuse.kernel.message import HEADER, decode
+from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from tests.unit.fs.gateway.kernel.test_pages import SPAN, run
+
+RESENT = 1 << 63
+DIRECT = os.O_RDWR | os.O_DIRECT
+
+
+async def truncate(mount, size: int) -> int:
+    body = Struct("=IIQQ64x").pack(Fattr.SIZE | Fattr.FH, 0, mount.fh, size)
+    return (await mount.kernel.answer(mount.kernel.send(Opcode.SETATTR, body, node=mount.ino)))[0]
+
+
+def direct_write(mount) -> bytes:
+    return SPAN.pack(mount.fh, 0, 1, WRITE_LOCKOWNER, 0, os.O_DIRECT | os.O_DSYNC, 0) + b"x"
+
+
+async def resend(mount, opcode: int, body: bytes) -> None:
+    data = HEADER.pack(HEADER.size + len(body), opcode, RESENT, mount.ino, 0, 0, 9, 0, 0) + body
+    table = revival.at_most_once(mount.operations.table(), mount.operations)
+    reply = table[opcode](decode(memoryview(data), len(data), None))
+    if not isinstance(reply, bytes):
+        await reply
+
+
+async def refused(mount) -> None:
+    with patch.object(mount.files, "write", side_effect=FsError(errno.ENOSPC)):
+        unique = mount.kernel.send(Opcode.WRITE, direct_write(mount), node=mount.ino)
+        assert (await mount.kernel.answer(unique))[0] in {errno.ENOSPC, errno.ETIMEDOUT}
+
+
+async def refused_while_cut_off(mount) -> None:
+    with patch.object(mount.files, "getattr", side_effect=DeadlineExceeded("no leader")):
+        await refused(mount)
+
+
+async def resent(mount) -> None:
+    with pytest.raises(FsError):
+        await resend(mount, Opcode.WRITE, direct_write(mount))
+
+
+async def aborted_by_an_old_kernel(mount) -> None:
+    files = msgspec.structs.replace(mount.files.state(), unstored=())
+    mount.operations.restore(State(files, int(Init.ASYNC_DIO), {mount.ino: 1}, ()))
+
+
+@pytest.mark.parametrize("fail", [refused, refused_while_cut_off, resent, aborted_by_an_old_kernel])
+def test_the_clean_up_leaves_the_data_of_another_client(fail):
+    async def scenario(mount):
+        await fail(mount)
+        await mount.other.write(mount.there, 100, b"theirs")
+        assert await truncate(mount, 0) == errno.EIO
+        assert (await mount.other.read_file("/f"))[100:] == b"theirs"
+        assert not await truncate(mount, 0)
+        assert await mount.other.read_file("/f") == b""
+
+    run(scenario, DIRECT)
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_a_program_can_take_back_a_failed_append(size):
+    async def scenario(mount):
+        await mount.write(0, b"data")
+        await refused(mount)
+        assert not await truncate(mount, size)
+        assert await mount.other.read_file("/f") == b"data"[:size]
+
+    run(scenario, DIRECT)
+
+
+def test_a_repeated_fsync_fails_if_the_dead_daemon_may_have_taken_the_report():
+    async def scenario(mount):
+        body = Struct("=QII").pack(mount.fh, 0, 0)
+        await resend(mount, Opcode.FSYNC, body)
+        mount.files.client.ownership.losses.inos.add(mount.ino)
+        with pytest.raises(FsError):
+            await resend(mount, Opcode.FSYNC, body)
+
+    run(scenario)
