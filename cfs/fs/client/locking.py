@@ -333,8 +333,8 @@ class Locking:
             except FsError as error:
                 if error.errno != errno.EAGAIN:
                     raise
-                rival = error.detail.get("keeper") or error.detail.get("session")
-                if op.kind == LockKind.WRITE and rival not in {None, self.client.session.id}:
+                rival = self.client.locks.rival(error)
+                if op.kind == LockKind.WRITE and rival is not None:
                     self.client.locks.conflicted(op.ino)
                 if "keeper" in error.detail:
                     await self._recall_local_locks(op, deadline)

@@ -5,8 +5,8 @@ handover, the old process may have left work behind, which is settled before any
 
 * One operation in each shard acknowledges all earlier sequence numbers, so that a delayed request
   of the old process is refused. It is a `Release`, before which the shard replays fsync journals.
-* Every owner's locks are reported again, because some were granted locally or were in flight. If
-  the session has expired meanwhile, they are lost instead, as after a stall.
+* Every owner's locks are reported again, because some were granted locally or were in flight. That
+  waits for no other client. If the session has expired meanwhile, they are lost, as after a stall.
 * Changes that were not known to be durable are reported as lost, although some may have arrived.
   The program that made them goes on, so the next change in a directory that lost one fails, and
   so does the next rename or link of a file that did: it might replace a complete file.
@@ -17,16 +17,12 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable
-from contextlib import suppress
 
 import msgspec
 
 from cfs.core.api import meta
-from cfs.core.api.locking import OFFSET_MAX
-from cfs.core.api.meta import LockKind
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
-from cfs.core.meta.records import Range
 from cfs.fs.client.client import Client
 from cfs.fs.client.handover import ClientState, LockState, OpenFileState
 from cfs.fs.client.locking import Locking
@@ -37,8 +33,6 @@ from cfs.net.tasks import open_tasks
 
 TICKETS_MAX = 1 << 32
 """More lock waits than a process can begin between two checkpoints."""
-_UNKNOWN = (Range(0, OFFSET_MAX, int(LockKind.NONE), 0),)
-"""Stands for the shard's record of an owner's locks, and differs from any real one."""
 
 
 class _Replay:
@@ -184,9 +178,7 @@ def distrust(client: Client, unstored: Iterable[int]) -> None:
         if (file := client.inodes.file(ino)) is not None:
             file.fail(error)
             file.rolled_back = True
-    for ino in client.locks.locked():
-        for record in client.locks.of(ino).values():
-            record.reported = _UNKNOWN
+    client.locks.inherit()
 
 
 async def settle(client: Client, locks: Locking) -> None:
@@ -197,8 +189,6 @@ async def settle(client: Client, locks: Locking) -> None:
         await client.session.mutate(shard, meta.Release(inos=()), deadline=deadline)
 
     async def restore_locks(ino: int) -> None:
-        with suppress(FsError):  # recalls another client's WRITE lease, which would refuse them
-            await locks.getlk(ino, 0, 0, 0, int(LockKind.READ))
         await client.locks.settle(ino, deadline)
         await locks.drop_orphaned(ino)
 

@@ -51,6 +51,8 @@ from cfs.net.log import LOG
 from cfs.net.tasks import try_start
 
 _NONE = int(LockKind.NONE)
+_UNKNOWN = (Range(0, OFFSET_MAX, _NONE, 0),)
+"""Stands for the shard's record of an owner's locks, and differs from any real one."""
 
 USES_MIN = 4
 """Number of lock requests on a file after which the client tries to grant locks itself.
@@ -132,6 +134,16 @@ class LockTable:
     def inherit_blanket(self, ino: int) -> None:
         """Take note of a blanket lock that a killed process may have left, for `settle` to end."""
         self._blankets[ino] = _Blanket([])
+
+    def inherit(self) -> None:
+        """Have all locks of a killed process reported again, because the shards may differ.
+
+        Such a report may meet another client's lock or WRITE lease. The file then has no blanket
+        lock, so the shard has granted or been told of every lock, and the refusal changes nothing.
+        """
+        for ino in self.locked():
+            for record in self.of(ino).values():
+                record.reported = _UNKNOWN
 
     def locked(self) -> list[int]:
         """Return the inodes that have lock records on this client."""
@@ -215,30 +227,42 @@ class LockTable:
     def report(self, ino: int, lane: Lane) -> list[PendingOp]:
         """Queue the operations that report a file's locally granted locks to its metadata shard.
 
-        The locks are lost if the shard refuses them.
+        The locks are lost if the shard refuses them, unless it has them already (`inherit`).
         """
         shard = shard_of(Ino(ino))
         expiries = self.expiries[shard]
 
         def on_reply(waiting: PendingOp) -> None:
             self._reporting.discard(waiting)
-            if waiting.failure is not None and expiries == self.expiries[shard]:
-                LOG.warning("locks_not_taken_over", ino=ino, error=str(waiting.failure))
-                if waiting.op.kind != _NONE:
-                    self._give_up(ino)
+            failure, op = waiting.failure, waiting.op
+            if failure is None or expiries != self.expiries[shard]:
+                return
+            if (op.flock, op.owner) in inherited and self.rival(failure) is not None:
+                return
+            LOG.warning("locks_not_taken_over", ino=ino, error=str(failure))
+            if op.kind != _NONE:
+                self._give_up(ino)
 
-        ops: list[Lock] = []
+        inherited = {key for key, record in self.of(ino).items() if record.reported is _UNKNOWN}
+        weaker: list[Lock] = []  # these go first: one owner may have what another has released
+        others: list[Lock] = []
         for (flock, owner), record in list(self.of(ino).items()):
             if record.reported == record.ranges:
                 continue
             unlock_all = Lock(ino=ino, owner=owner, kind=_NONE, flock=flock, held=True)
-            ops += restoring(unlock_all, record.ranges)
+            for op in restoring(unlock_all, record.ranges):
+                (weaker if _weakens(op, record.reported) else others).append(op)
             record.reported = record.ranges
             self.tidy(ino, (flock, owner), record)
-        ops.sort(key=lambda op: op.kind != _NONE)  # one owner may have what another has released
-        queued = [lane.enqueue(op, on_reply=on_reply) for op in ops]
+        weaker.sort(key=lambda op: op.kind != _NONE)
+        queued = [lane.enqueue(op, on_reply=on_reply) for op in (*weaker, *others)]
         self._reporting.update(queued)
         return queued
+
+    def rival(self, refusal: CfsError) -> int | None:
+        """Return the other session whose lock or lease made the shard refuse a lock, if any."""
+        session: int | None = refusal.detail.get("keeper") or refusal.detail.get("session")
+        return None if refusal.errno != errno.EAGAIN or session == self._session.id else session
 
     async def settle(self, ino: int, deadline: float) -> None:
         """Report a file's local locks to the shard and wait, before its lease is released.
@@ -455,6 +479,14 @@ class LockTable:
 
 def _blanket_locks(ino: int, kind: int) -> list[Lock]:
     return [Lock(ino=ino, owner=BLANKET, kind=kind, flock=f, waits=True) for f in (False, True)]
+
+
+def _weakens(op: Lock, held: tuple[Range, ...]) -> bool:
+    """Return whether an operation unlocks, or turns part of a write lock into a read lock."""
+    return op.kind == _NONE or (
+        op.kind == LockKind.READ
+        and any(file_locks.overlaps(r, op.start, op.end, op.kind) for r in held)
+    )
 
 
 def restoring(op: Lock, ranges: tuple[Range, ...]) -> Iterator[Lock]:

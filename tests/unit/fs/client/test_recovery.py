@@ -16,10 +16,11 @@ import pytest
 import trio
 
 from cfs.core import levels
+from cfs.core.api import meta
 from cfs.core.api.meta import LockKind
 from cfs.core.errors import FsError
 from cfs.core.levels import Newer
-from cfs.core.meta import file_locks
+from cfs.core.meta import commands, file_locks
 from cfs.fs.client import recovery, recovery_log
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
@@ -336,5 +337,42 @@ def test_a_process_that_has_lost_a_lock_stays_barred_from_its_journal(memory, la
         a = await mount.replace(*later)
         a.handles.is_elsewhere = operator.ne
         assert [a.handles.is_barred(pid, attr.ino) for pid in (7, 8)] == [True, False]
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("rival", ["lease", "read lock"])
+def test_a_successor_keeps_its_locks_whatever_another_client_holds(memory, rival) -> None:
+    async def scenario(world: World) -> None:
+        mount, b = Mount(world, memory), await world.client("b")
+        a = await mount.start()
+        ino = (await b.write_file("/f", b"old", sync=True)).ino
+        fh, theirs = await a.open(ino, os.O_RDWR), await b.open(ino, os.O_RDWR)
+        for start in (0, 10):
+            await a.setlk(ino, start, start, start + 9, LockKind.WRITE, 7, wait=False, fh=fh)
+        if rival == "lease":
+            await b.write(theirs, 50, b"new")
+            world.hold_recall = trio.Event()  # or it has the lease again at once
+        state = mount.kill()
+        if rival == "read lock":  # the shard has applied a downgrade, whose reply is lost
+            op = meta.Lock(ino=ino, owner=10, kind=LockKind.READ, start=10, end=19, pid=7)
+            await (
+                world.services[1]
+                .shard_leader(0)
+                .propose(
+                    commands.ClientOps(
+                        session=state.session, first_seq=state.numbering[0], acked=0, ops=(op,)
+                    )
+                )
+            )
+            state.numbering[0] += 1
+            await b.setlk(ino, 2, 10, 19, LockKind.READ, 8, wait=False)
+        with trio.fail_after(1):
+            a = await mount.start(state)
+        world.hold_recall = None
+        await a.write(fh, 0, b"x")
+        for start in (0, 10):
+            taking = b.setlk(ino, 2, start, start, LockKind.WRITE, 8, wait=False)
+            assert await errors_of(taking) == [errno.EAGAIN]
 
     run(scenario, seeds=1)
