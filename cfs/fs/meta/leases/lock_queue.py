@@ -5,10 +5,11 @@ between polls, for a few seconds after the last contact. Each poll carries the t
 so a new leader rebuilds the same order. When its turn comes, the client takes the lock with a
 numbered operation; until then its position reserves the lock.
 
-It is a waiter's turn when no other owner holds a conflicting lock and no earlier waiter requests
-one. An earlier waiter that transitively waits for this owner's locks is ignored, since it could not
-go first. So only held locks can form a cycle, and a cycle of POSIX locks is refused with EDEADLK.
-`lock_graph` finds cycles across shards.
+It is a waiter's turn when no other owner holds a conflicting lock, and no earlier waiter that could
+go now requests one. As on Linux, a waiter that a held lock blocks delays no other request: the
+holder may be waiting for that request, as a job does for a step that shares its lock. So only held
+locks can form a cycle, and a cycle of POSIX locks is refused with EDEADLK. `lock_graph` finds
+cycles across shards.
 
 A blocking session that is presumed dead is expired, which releases its locks (`revocations`). A
 client with WRITE on the file may have granted locks locally, so that lease is recalled before the
@@ -187,9 +188,7 @@ class LockQueue:
             holders = list(self._holders(waiter))
             if not holders and not self._is_behind(waiter):
                 return True
-            if waiter.deadlocked or (
-                not waiter.flock and self._waits_for(waiter.key, waiter.key, queued=False)
-            ):
+            if waiter.deadlocked or (not waiter.flock and self._waits_for_itself(waiter.key)):
                 self._remove(waiter)
                 self.changed(waiter.ino)
                 raise FsError(errno.EDEADLK, "waiting for this lock would cause a deadlock")
@@ -218,17 +217,7 @@ class LockQueue:
         """Return the first known lock that conflicts with a `GetLock` request."""
         state, ino, session = self._group.state, request.ino, request.session
         if not request.others:
-            conflicts = read.conflicting_locks(
-                state,
-                ino,
-                session,
-                request.owner,
-                request.start,
-                request.end,
-                request.kind,
-                flock=request.flock,
-            )
-            return next(conflicts, None)
+            return next(self._conflicts(session, request), None)
         now = trio.current_time()
         requested = (
             w.requested_lock
@@ -252,21 +241,9 @@ class LockQueue:
 
     async def expire_dead_holders(self, session: int, ops: Iterable[Any]) -> None:
         """Expire the dead client sessions whose file locks block the given lock requests."""
-        state = self._group.state
         for op in ops:
             if _acquires(op):
-                await self._expire_dead(
-                    read.conflicting_locks(
-                        state,
-                        op.ino,
-                        op.host or session,
-                        op.owner,
-                        op.start,
-                        op.end,
-                        op.kind,
-                        flock=op.flock,
-                    )
-                )
+                await self._expire_dead(self._conflicts(op.host or session, op))
 
     def applied(self, session: int, op: Lock) -> None:
         """Update a file lock's wait queue after a lock or unlock; wake waiters that can proceed."""
@@ -367,15 +344,18 @@ class LockQueue:
         self._by_volume[waiter.volume] -= 1
 
     def _holders(self, waiter: Waiter) -> Iterator[LockHolder]:
+        return self._conflicts(waiter.session, waiter)
+
+    def _conflicts(self, session: int, wanted: Waiter | Lock | GetLock) -> Iterator[LockHolder]:
         return read.conflicting_locks(
             self._group.state,
-            waiter.ino,
-            waiter.session,
-            waiter.owner,
-            waiter.start,
-            waiter.end,
-            waiter.kind,
-            flock=waiter.flock,
+            wanted.ino,
+            session,
+            wanted.owner,
+            wanted.start,
+            wanted.end,
+            wanted.kind,
+            flock=wanted.flock,
         )
 
     def _is_held(self, waiter: Waiter) -> bool:
@@ -390,14 +370,14 @@ class LockQueue:
                 yield other
 
     def _is_behind(self, waiter: Waiter) -> bool:
-        return any(
-            not self._waits_for(w.key, waiter.key, queued=True) for w in self._earlier(waiter)
-        )
+        return not all(map(self._is_held, self._earlier(waiter)))
 
     def _overtakes(self, session: int, op: Lock) -> bool:
         """Return whether a lock operation would jump ahead of a conflicting waiter.
 
-        A non-blocking attempt yields only to a waiter that no held lock blocks.
+        Every request yields to a waiter that no held lock blocks. A blocking request that has to
+        wait anyway yields to all, or an unlock just ahead of it in the log would let it pass them.
+        So does a blanket lock outside a turn, which no program has asked for.
         """
         now = trio.current_time()
         key = (session, op.flock, op.owner)
@@ -408,17 +388,16 @@ class LockQueue:
                 continue
             if waiter.expired(now) or not waiter.conflicts(op):
                 continue
-            if self._waits_for(waiter.key, key, queued=True):
-                continue
-            if op.waits or not self._is_held(waiter):
+            if not self._is_held(waiter):
+                return True
+            if op.waits and (op.owner == BLANKET or any(self._conflicts(session, op))):
                 return True
         return False
 
-    def _waits_for(self, start: Key, goal: Key, *, queued: bool) -> bool:
-        """Return whether one file lock owner waits for another, directly or transitively.
+    def _waits_for_itself(self, start: Key) -> bool:
+        """Return whether a lock owner's wait is part of a cycle of held locks.
 
-        Follows held locks and, with `queued`, earlier waiters. A search that grows too large
-        returns False; a later poll finds the cycle.
+        A search that grows too large returns False; a later poll finds the cycle.
         """
         seen = {start}
         stack = [start]
@@ -428,9 +407,7 @@ class LockQueue:
                 if waiter.expired(now):
                     continue
                 keys = [(h.session, h.flock, h.owner) for h in self._holders(waiter)]
-                if queued:
-                    keys += [w.key for w in self._earlier(waiter)]
-                if goal in keys:
+                if start in keys:
                     return True
                 fresh = [key for key in keys if key not in seen]
                 seen.update(fresh)

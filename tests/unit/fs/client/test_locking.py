@@ -8,7 +8,9 @@ import random
 
 import pytest
 import trio
+from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api.locking import OFFSET_MAX
 from cfs.core.errors import FsError
 from cfs.core.meta import file_locks, read
@@ -92,8 +94,8 @@ def test_waiters_are_served_in_order_and_readers_together() -> None:
             await trio.sleep(5)
             assert order == []
             await a.setlk(ino, 1, 0, 99, NONE, 1, wait=False)
-        assert sorted(order[:2]) == ["r1", "r2"]
-        assert order[2:] == ["w3", "r4", "w5"]
+        assert sorted(order[:3]) == ["r1", "r2", "r4"]  # w3 is blocked, so it delays nobody
+        assert order[3:] == ["w3", "w5"]
         assert await held(world, ino) == []
 
     run(scenario)
@@ -177,6 +179,50 @@ def test_upgrade_does_not_queue_behind_its_own_waiters() -> None:
         assert await held(world, ino) == [(2, 0, 9, WRITE)]
 
     run(scenario)
+
+
+@pytest.mark.parametrize("level", [levels.OLDEST, levels.newest()])
+@pytest.mark.parametrize("is_remote", [False, True])
+@pytest.mark.parametrize(
+    ("flock", "outer", "inner"),
+    [
+        (True, (0, 9, READ), (0, 9, READ)),
+        (False, (0, 9, READ), (5, 20, READ)),
+        (False, (0, 9, WRITE), (10, 19, WRITE)),
+    ],
+)
+def test_a_request_that_no_held_lock_blocks_passes_a_waiter(level, is_remote, flock, outer, inner):
+    async def scenario(world: World) -> None:
+        world.map = replace(world.map, level=level)
+        a, b, ino, _, _ = await two_clients(world)
+        step = b if is_remote else a
+        await a.setlk(ino, 1, *outer, 1, wait=True, flock=flock)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: b.setlk(ino, 2, 0, 99, WRITE, 1, wait=True, flock=flock))
+            await trio.sleep(0.5)
+            with trio.fail_after(1):
+                await step.setlk(ino, 3, *inner, 1, wait=True, flock=flock)
+            await step.setlk(ino, 3, 0, 99, NONE, 1, wait=False, flock=flock)
+            await a.setlk(ino, 1, 0, 99, NONE, 1, wait=False, flock=flock)
+        assert [lock[0] for lock in await held(world, ino, flock=flock)] == [2]
+
+    run(scenario, seeds=1)
+
+
+def test_a_downgrade_is_reported_before_the_read_lock_that_it_allowed() -> None:
+    async def scenario(world: World) -> None:
+        a = await world.client("a")
+        directory = await a.mkdir(1, b"d", 0o755)
+        fh, attr = await a.create_file(directory.ino, b"f", 0o644, os.O_RDWR)
+        await a.setlk(attr.ino, 1, 20, 29, READ, 1, wait=False, fh=fh)
+        await a.setlk(attr.ino, 2, 0, 9, WRITE, 1, wait=False, fh=fh)
+        await held(world, attr.ino)
+        for owner in (2, 1):
+            await a.setlk(attr.ino, owner, 0, 9, READ, 1, wait=False, fh=fh)
+        assert all(r.reported != r.ranges for r in a.client.locks.of(attr.ino).values())
+        assert await held(world, attr.ino) == [(1, 0, 9, READ), (1, 20, 29, READ), (2, 0, 9, READ)]
+
+    run(scenario, seeds=1)
 
 
 def test_two_shared_flocks_may_both_become_exclusive_in_turn() -> None:
