@@ -106,7 +106,7 @@ class Hammer:
             return
 
         def allowed():  # the limit that docs/posix.md states
-            return {ENOENT} if time.monotonic() - began > LINGER_S else ()
+            return {ENOENT, errno.ESTALE} if time.monotonic() - began > LINGER_S else ()
 
         if self.rng.random() < 0.5:
             self.call("unlink", {ENOENT}, os.unlink, name)

@@ -13,12 +13,12 @@ from contextlib import suppress
 
 from cfs.core.api.meta import Attr
 from cfs.core.api.volumes import DIRECTORY
-from cfs.core.errors import FsError
+from cfs.core.errors import FsError, suppress_errno
 from cfs.core.ids import ALL_VOLUMES
 from cfs.fs.client.contents import Contents
 from cfs.fs.client.directories import Directories
 from cfs.fs.client.listing import Listed
-from cfs.fs.client.names import Names
+from cfs.fs.client.names import LOOKUP_ATTEMPTS_MAX, Names
 from cfs.fs.client.reader import Reader
 
 LINKS_MAX = 40
@@ -43,8 +43,7 @@ class Paths:
 
     async def read_file(self, path: str | bytes) -> bytes:
         """Return the entire content of a file."""
-        attr = await self.walk(path)
-        fh = await self._contents.open(attr.ino, os.O_RDONLY)
+        fh = await self._open(path)
         try:
             pieces = []
             offset = 0
@@ -54,6 +53,14 @@ class Paths:
             return b"".join(pieces)
         finally:
             await self._contents.release(fh)
+
+    async def _open(self, path: str | bytes) -> int:
+        """Open a file for reading, even if a rename replaces it after its lookup."""
+        for _ in range(LOOKUP_ATTEMPTS_MAX):
+            attr = await self.walk(path)
+            with suppress_errno(errno.ENOENT):
+                return await self._contents.open(attr.ino, os.O_RDONLY)
+        raise FsError(errno.ESTALE, f"{os.fsdecode(path)} keeps being replaced; try again")
 
     async def write_file(
         self, path: str | bytes, data: bytes, *, mode: int = 0o644, sync: bool = False

@@ -338,7 +338,7 @@ class Mutations:
                 case meta.Unlink() | meta.Rmdir() | meta.Rename():
                     for attr in answer.attrs:
                         if attr.nlink == 0 and attr.ino not in gone:
-                            leader.orphaned(attr.ino, lingers=leader.may_linger(attr))
+                            leader.orphaned(attr.ino, lingers=_lingers(leader, op, attr))
 
 
 def _join_queues(
@@ -461,9 +461,17 @@ def _last_names(leader: ShardLeader, ops: Sequence[Any]) -> list[int]:
             case _:
                 continue
         attr = entry.attr if entry is not None else None
-        if attr is not None and attr.nlink == 1 and not leader.may_linger(attr):
+        if attr is not None and attr.nlink == 1 and not _lingers(leader, op, attr):
             inos.append(attr.ino)
     return inos
+
+
+def _lingers(leader: ShardLeader, op: Any, attr: meta.Attr) -> bool:
+    """Return whether an inode that has lost its last name stays for calls that have just found it.
+
+    A replaced directory always does: it is empty, and a mount cannot have such a call repeated.
+    """
+    return (type(op) is meta.Rename and stat.S_ISDIR(attr.mode)) or leader.may_linger(attr)
 
 
 def _entry(state: Reader, parent: int, name: bytes) -> meta.Entry | None:

@@ -17,7 +17,7 @@ from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.kernel import whiteout
 from cfs.fs.meta.shard.leader import LINGER_S
-from tests.unit.fs.client.world import World, run
+from tests.unit.fs.client.world import World, reclaim_at_once, run
 
 
 async def replace_forever(files: Files, top: int) -> None:
@@ -105,3 +105,26 @@ def test_rename_can_leave_a_whiteout(taken: bool) -> None:  # noqa: FBT001
         assert refused.value.errno == errno.EEXIST
 
     run(scenario)
+
+
+def test_a_file_that_is_read_by_its_path_is_never_missing_under_a_quota(monkeypatch) -> None:
+    reclaim_at_once(monkeypatch)
+
+    async def scenario(world: World) -> None:
+        a, b = await world.client("a"), await world.client("b")
+        await a.write_file("/file", b"old", sync=True)
+        await a.write_file("/new", b"new", sync=True)
+        walk = b._paths.walk
+
+        async def walk_and_lose_the_race(path: str) -> meta.Attr:
+            b._paths.walk = walk
+            attr = await walk(path)
+            await a.rename(ROOT_INO, b"new", ROOT_INO, b"file")
+            await a.sync()
+            await trio.sleep(5)  # for the reaper of a new leader
+            return attr
+
+        b._paths.walk = walk_and_lose_the_race
+        assert await b.read_file("/file") == b"new"
+
+    run(scenario, seeds=1)

@@ -24,7 +24,6 @@ import trio
 
 from cfs.core.api.meta import Caller
 from cfs.core.errors import CfsError, FsError
-from cfs.fs.client.names import is_gone
 from cfs.fs.client.receive_buffer import SlabSlice
 from cfs.fs.gateway.fuse.callers import Creator
 from cfs.fs.gateway.fuse.invalidate import PAGE
@@ -78,6 +77,7 @@ class Contents(Handlers):
     def _opened(self, fh: int, ino: int, flags: int, thread: int) -> bytes:
         self.files.handle(fh).opener = thread
         self.replies.journals.opened(fh, ino)
+        self.replaced.opened(thread)
         reply_flags = 0
         flags &= self.open_flags
         self.files.handle(fh).flags &= self.open_flags
@@ -92,24 +92,11 @@ class Contents(Handlers):
         ino = request.node
         flags, fuse_flags = request.fields  # an append-only file opens only with O_APPEND
         caller = self.caller(request)
-        again = self.reopening.arrived(request.pid) == ino
         filled = self.prefetcher.busy(ino) and flags & _CHANGING
         fh = None if filled else self.files.try_open(ino, flags, caller=caller)
         if fh is not None:
             return self._opened(fh, ino, flags, request.pid)
-        opening = self._open(ino, flags, fuse_flags, caller, request.pid)
-        # the same inode again: it is opened by its descriptor, and no lookup will find another
-        return opening if again else self._open_or_refuse(opening, ino, request.pid)
-
-    async def _open_or_refuse(self, opening: PendingReply, ino: int, thread: int) -> bytes:
-        """Open a file; if it was deleted, reply ESTALE so that the kernel repeats the lookup."""
-        try:
-            return await opening
-        except FsError as error:
-            if not is_gone(error):
-                raise
-            self.reopening.refused(thread, ino)
-            raise FsError(errno.ESTALE) from error
+        return self._open(ino, flags, fuse_flags, caller, request.pid)
 
     async def _open(
         self, ino: int, flags: int, fuse_flags: int, caller: Caller | None, thread: int
@@ -127,7 +114,6 @@ class Contents(Handlers):
         """Handle the FUSE CREATE request."""
         flags, mode, umask, _ = request.fields
         flags &= self.open_flags
-        self.reopening.arrived(request.pid)
         creator = self.creator(request, mode)
         created = self.files.try_create_file(
             request.node, request.names[0], mode, flags, umask=umask, **creator

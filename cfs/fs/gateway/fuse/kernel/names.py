@@ -17,7 +17,6 @@ from cfs.fs.client.names import LOOKUP_ATTEMPTS_MAX, RENAME_EXCHANGE, RENAME_NOR
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.gateway.fuse.kernel import message, whiteout
 from cfs.fs.gateway.fuse.kernel.message import FORGET_ONE, Request
-from cfs.fs.gateway.fuse.kernel.reopening import RETRY_S
 from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult, Handlers
 from cfs.fs.gateway.fuse.permissions import Name
 
@@ -31,8 +30,9 @@ class Names(Handlers):
         """Handle the FUSE LOOKUP request."""
         parent, name = request.node, request.names[0]
         caller = self.caller(request)
-        if self.reopening.expects(request.pid):
-            return self._lookup(self._find_and_keep, parent, name, caller, request.pid)
+        if self.replaced.needs_pins(request.pid):
+            find = functools.partial(self._find_and_pin, request.pid)
+            return self._lookup(find, parent, name, caller, request.pid)
         if self.aliases.expects_retry(request.pid):
             return self._lookup(self.files.lookup, parent, name, caller, request.pid)
         if caller is None and self.files.is_absent(parent, name):
@@ -51,14 +51,16 @@ class Names(Handlers):
         entry = functools.partial(self.entry, attr, parent, name, thread=request.pid)
         return self.sized_reply(attr, entry)
 
-    async def _find_and_keep(self, parent: int, name: bytes, *, caller: Caller | None) -> Attr:
-        """Look a name up, and keep a file from being reclaimed before it is opened."""
+    async def _find_and_pin(
+        self, thread: int, parent: int, name: bytes, *, caller: Caller | None
+    ) -> Attr:
+        """Look a name up, and keep a file from being reclaimed before it is used."""
         for _ in range(LOOKUP_ATTEMPTS_MAX):
             attr = await self.files.lookup(parent, name, caller=caller)
-            if not stat.S_ISREG(attr.mode) or attr.ino >= SNAPSHOT_BIT:
+            if stat.S_ISDIR(attr.mode) or attr.ino >= SNAPSHOT_BIT:
                 break
             try:
-                await self.files.keep(attr.ino, RETRY_S)
+                await self.replaced.pin(thread, attr.ino)
                 return await self.files.getattr(attr.ino)
             except FsError as error:
                 if not is_gone(error):

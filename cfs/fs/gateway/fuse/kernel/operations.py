@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
+from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.attachment import device_of
@@ -18,9 +19,11 @@ from cfs.fs.gateway.fuse.kernel.directories import Directories
 from cfs.fs.gateway.fuse.kernel.entries import Entries
 from cfs.fs.gateway.fuse.kernel.flags import Init
 from cfs.fs.gateway.fuse.kernel.handover import State
+from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.names import Names
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
-from cfs.fs.gateway.fuse.kernel.replies import Handler, Replies
+from cfs.fs.gateway.fuse.kernel.replaced_files import AFTER_LOOKUP
+from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingReply, Replies
 from cfs.fs.gateway.fuse.kernel.revalidation import with_revalidation
 from cfs.fs.gateway.fuse.kernel.spans import Spans
 from cfs.fs.gateway.fuse.known_inodes import Inodes
@@ -133,7 +136,23 @@ class Operations:
             Opcode.STATX: attributes.statx,
             Opcode.COPY_FILE_RANGE_64: spans.copy_file_range,
         }
+        table |= {opcode: self._after_lookup(table[opcode]) for opcode in AFTER_LOOKUP}
         return with_revalidation(table, self.replies.entries, self._start)
+
+    def _after_lookup(self, handler: Handler) -> Handler:
+        """Wrap a handler whose inode may have been replaced; only one that waits can find that."""
+
+        async def finish(request: Request, work: PendingReply) -> bytes:
+            try:
+                return await work
+            except FsError as error:
+                raise await self.replies.replaced.error_for(request, error) from None
+
+        def handle(request: Request) -> HandlerResult:
+            reply = handler(request)
+            return reply if reply is None or isinstance(reply, bytes) else finish(request, reply)
+
+        return handle
 
     def _start(self, function: Callable[..., Awaitable[None]], *arguments: object) -> None:
         try_start(self.replies.files.client.nursery, function, *arguments)

@@ -29,7 +29,7 @@ from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.moved_directories import MovedDirectories
 from cfs.fs.gateway.fuse.kernel.overlay import Overlay
 from cfs.fs.gateway.fuse.kernel.prefetch import RegionPrefetcher
-from cfs.fs.gateway.fuse.kernel.reopening import Reopening
+from cfs.fs.gateway.fuse.kernel.replaced_files import ReplacedFiles
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.fs.gateway.fuse.permissions import Permissions
 
@@ -54,10 +54,10 @@ class Replies:
         self.prefetcher = RegionPrefetcher(files, invalidator)
         self.permissions = Permissions(files, inodes, Callers())
         self.control = ControlService(files, self.permissions)
-        self.reopening = Reopening()
         self.journals = Journals(files)
         self.failed_writes = FailedWrites(files)
         self.aliases = Aliases()
+        self.replaced = ReplacedFiles(files, lambda ino: self.aliases.name_of(ino) is not None)
         self.moves = MovedDirectories(files, self.aliases)
         self.renumber = False
         """The mount option that gives inodes from before feature level 6 distinct low bits."""
@@ -175,7 +175,7 @@ class Handlers:
         self.invalidator = replies.invalidator
         self.entries = replies.entries
         self.prefetcher = replies.prefetcher
-        self.reopening = replies.reopening
+        self.replaced = replies.replaced
         self.aliases = replies.aliases
         self.permissions = replies.permissions
         self.caller, self.creator = self.permissions.caller, self.permissions.creator

@@ -93,12 +93,6 @@ Either one prevents older releases from taking the mount over.
 
 _INIT_OUT = Struct("=IIIIHHIIHHIIH22x")
 _DISCONNECTED = frozenset({errno.ENODEV, errno.ECONNABORTED, errno.EBADF})
-_LOOKED_UP = frozenset({Opcode.READLINK})
-"""Requests that report an inode removed since its lookup as ESTALE instead of ENOENT.
-
-The kernel then repeats the lookup, so an entry that other clients keep replacing never appears
-absent. For OPEN see `reopening`.
-"""
 _READ_AGAIN = frozenset({errno.ENOENT, errno.EINTR})
 
 
@@ -300,8 +294,6 @@ class Session:
     def _reply_error(self, opcode: int, unique: int, error: Exception) -> None:
         if isinstance(error, CfsError):
             number = errno_of(error)
-            if number == errno.ENOENT and opcode in _LOOKED_UP:
-                number = errno.ESTALE
             if number in LOGGED_ERRNOS:
                 _LOG.warning("fuse_error", operation=_name(opcode), error=str(error))
         else:

@@ -157,16 +157,6 @@ def test_a_file_from_create_to_forget() -> None:
     run(scenario)
 
 
-def test_an_inode_removed_after_its_lookup_is_stale() -> None:
-    async def scenario(_world: World, kernel: Kernel, _operations: Any) -> None:
-        await kernel.call(Opcode.INIT, init())
-        for opcode, error in ((Opcode.OPEN, errno.ESTALE), (Opcode.GETATTR, errno.ENOENT)):
-            unique = kernel.send(opcode, bytes(16), node=4711)
-            assert (await kernel.answer(unique))[0] == error
-
-    run(scenario)
-
-
 def test_listing_in_small_pages() -> None:
     async def scenario(_world: World, kernel: Kernel, operations: Any) -> None:
         names = {b"name%04d" % number for number in range(300)}
