@@ -58,6 +58,8 @@ STALLS = 6
 """From this level, a silent client loses only the leases that others need, and keeps its locks."""
 WRITE_GRACE = 8
 """From this level, a silent client keeps its WRITE leases for as long as its locks."""
+CLOSING_LOCKS = 8
+"""From this level, a lock's holder is asked to finish its closes before a request is refused."""
 TURNS = 7
 """From this level, clients take turns on contended inodes, and may call `meta.entry_changes`."""
 SITES = 2

@@ -122,6 +122,8 @@ class GetLock(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     flock: bool = False
     others: bool = False
     """Whether to report any file lock that another client session holds or waits for."""
+    awaits_closes: bool = False
+    """Whether the holders first release the locks of files that their programs have closed."""
 
 
 class GetLockReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -144,6 +144,8 @@ class Recall(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
     downgraded: tuple[int, ...] = ()
     """The write-leased files on which the leader records a READ lease when it gets the reply."""
+    closing: int = 0
+    """Instead of `leases`, a file whose completed closes must have released their locks."""
 
 
 class Empty(msgspec.Struct, frozen=True, array_like=True):

@@ -165,6 +165,9 @@ class Files:
     async def on_recall(self, context: Any, request: meta.Recall, payload: Any) -> meta.Empty:
         """Handle a lease recall; register this for `client.recall` with the connection pool."""
         del context, payload
+        if request.closing:
+            await self._handles.finish_closes(request.closing)
+            return meta.Empty()
         client = self.client
         client.recalls_received += 1
         is_single = len(request.leases) == 1 and client.has_compounds

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 
 import msgspec
 
@@ -44,6 +44,8 @@ class Handle(msgspec.Struct):
     fence: str = ""
     """Why all I/O through this handle fails; empty unless a lock was lost."""
     fence_reported: bool = False
+    may_be_closed: bool = False
+    """Whether a program has closed one of the handle's descriptors, perhaps the last."""
     next_at_fence: int = 0
     """The number of the first handle that was opened after this one was fenced."""
 
@@ -107,6 +109,11 @@ class Handles:
         """Callback that returns whether a thread is known to belong to another process than `pid`.
 
         A mount sets it.
+        """
+        self.finish_closes: Callable[[int], Awaitable[None]] = _closed_at_once
+        """Callback that waits until a file's closed descriptors have released their locks.
+
+        A mount sets it, because it learns of a close after the call has returned.
         """
         self.barred: dict[int, set[int]] = {}
         """For each handle that has lost a POSIX lock, the processes that held it."""
@@ -241,3 +248,7 @@ class Handles:
     def is_written(self, ino: int) -> bool:
         """Return whether a file is open for writing on this client."""
         return any(handle.writes and handle.file.ino == ino for handle in self.files.values())
+
+
+async def _closed_at_once(_ino: int) -> None:
+    """Do nothing: without a kernel in between, a close releases its locks before it returns."""

@@ -182,6 +182,7 @@ class Handover:
                 log=client.recovery_log,
                 opener=opened.opener,
                 database=opened.database,
+                may_be_closed=True,
             )
             if opened.fenced:
                 handles.fence(opened.fh)

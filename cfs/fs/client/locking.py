@@ -24,6 +24,7 @@ import itertools
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.locking import OFFSET_MAX
 from cfs.core.api.meta import Lock, LockHolder, LockKind, LockWait
@@ -208,15 +209,19 @@ class Locking:
                 if conflict is None
                 else (conflict.start, conflict.end, conflict.kind, conflict.pid)
             )
-        holder = await self._find_conflict(ino, owner, start, end, kind, flock=flock)
+        holder = await self._find_conflict(ino, owner, start, end, kind, flock=flock, wait=False)
         if holder is None:
             return None
         pid = holder.pid if holder.session == client.session.id else 0
         return holder.start, holder.end, holder.kind, pid
 
     async def _find_conflict(
-        self, ino: int, owner: int, start: int, end: int, kind: int, *, flock: bool
+        self, ino: int, owner: int, start: int, end: int, kind: int, *, flock: bool, wait: bool
     ) -> LockHolder | None:
+        """Return a conflicting lock, once the client that grants locks locally has reported them.
+
+        Unless the caller will `wait` for it, that is not the lock of a file that has been closed.
+        """
         client = self.client
         shard = shard_of(Ino(ino))
         request = meta.GetLock(
@@ -228,11 +233,15 @@ class Locking:
             start=start,
             end=min(end, OFFSET_MAX),
             flock=flock,
+            awaits_closes=not wait and self._can_await_closes(),
         )
         reply: meta.GetLockReply = await client.session.read(
             shard, META_GETLOCK, request, deadline=client.deadline()
         )
         return reply.holder
+
+    def _can_await_closes(self) -> bool:
+        return self.client.session.level() >= levels.CLOSING_LOCKS
 
     def holds_locks(self, ino: int, owner: int | None = None) -> bool:
         """Return whether the POSIX `owner`, or any local owner, may hold locks on a file."""
@@ -326,7 +335,7 @@ class Locking:
         A conflict returns False with `wait`, and raises EAGAIN without it.
         """
         deadline = self.client.deadline()
-        pause_s = PAUSE_MIN_S
+        pause_s, is_final = PAUSE_MIN_S, wait or not self._can_await_closes()
         while True:
             try:
                 await self._request(op, record, deadline)
@@ -337,9 +346,12 @@ class Locking:
                 if op.kind == LockKind.WRITE and rival is not None:
                     self.client.locks.conflicted(op.ino)
                 if "keeper" in error.detail:
-                    await self._recall_local_locks(op, deadline)
+                    await self._ask_holders(op, deadline)
                     await trio.sleep(pause_s)
-                    pause_s = min(PAUSE_MAX_S, 2 * pause_s)
+                    pause_s, is_final = min(PAUSE_MAX_S, 2 * pause_s), True
+                    continue
+                if rival is not None and not is_final and not await self._ask_holders(op, deadline):
+                    is_final = True
                     continue
                 if op.flock and record.ranges:
                     # per flock(2), a refused or blocked conversion drops the old lock
@@ -376,13 +388,15 @@ class Locking:
         record.ranges = set_range(record.ranges, op.start, op.end, op.kind, op.pid)
         record.reported = set_range(record.reported, op.start, op.end, op.kind, op.pid)
 
-    async def _recall_local_locks(self, op: Lock, deadline: float) -> None:
-        """Force the client that manages a file's locks locally to report them to the shard."""
+    async def _ask_holders(self, op: Lock, deadline: float) -> LockHolder | None:
+        """Have other clients update the shard's record of their locks; return a conflict."""
         if trio.current_time() >= deadline:
             raise DeadlineExceeded(
                 f"inode {op.ino}: timed out waiting for other clients to release its lease"
             )
-        await self._find_conflict(op.ino, op.owner, op.start, op.end, op.kind, flock=op.flock)
+        return await self._find_conflict(
+            op.ino, op.owner, op.start, op.end, op.kind, flock=op.flock, wait=op.waits
+        )
 
     async def _wait_and_take(self, op: Lock, record: OwnerLocks) -> None:
         client = self.client

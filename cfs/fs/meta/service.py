@@ -95,6 +95,7 @@ from cfs.fs.meta.leases import lock_graph
 from cfs.fs.meta.leases.client_losses import ClientLosses
 from cfs.fs.meta.leases.holders import contended, holders
 from cfs.fs.meta.leases.leases import Session
+from cfs.fs.meta.leases.lock_closes import await_closes
 from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.shard import (
     access_times,
@@ -455,7 +456,13 @@ class MetaService:
                 holder = msgspec.structs.replace(holder, name=name)
             return meta.GetLockReply(at=leader.group.applied, holder=holder)
 
-        return leader.serve_read(now)
+        async def after_closes() -> Any:
+            await leader.group.read_barrier()
+            await await_closes(request, leader.locks, leader.table)
+            reply = leader.serve_read(now)
+            return await reply if hasattr(reply, "__await__") else reply
+
+        return after_closes() if request.awaits_closes else leader.serve_read(now)
 
     async def _lockwait(
         self, context: Context, request: meta.LockWait, _payload: Any

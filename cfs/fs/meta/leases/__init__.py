@@ -7,6 +7,7 @@ entry_history  the names that changed in shared directories, from one turn to th
 revocations    takes leases and locks from clients that do not answer
 latch          in-process locks on directory entries and inodes
 lock_queue     wait queues for file locks
+lock_closes    asks the holders of locks to finish their closes
 lock_graph     detects file lock deadlocks across shards
 contention     counts how often inodes change hands, and lists the requests that wait
 holders        lists an inode's leases, locks and waiters for `cfs explain`

@@ -317,6 +317,7 @@ class Contents(Handlers):
     def flush(self, request: Request) -> HandlerResult:
         """Handle FUSE FLUSH: one descriptor closes, releasing its process's POSIX locks."""
         fh, _, _, owner = request.fields
+        self.files.handle(fh).may_be_closed = True
         if self.files.try_flush(fh, owner):
             return DONE
         return done(self.files.flush(fh, owner))

@@ -188,6 +188,7 @@ def build(
         agreed=operations.agreed,
         on_io_error=files.client.count_io_error,
     )
+    files.handles.finish_closes = functools.partial(operations.finish_closes, session.catch_up)
     if isinstance(session, SyncingSession) and native is not None:
         session.share(files, native, operations.replies.prefetcher, meter)
         if adapter is None:  # a burst would bypass it

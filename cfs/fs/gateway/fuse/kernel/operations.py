@@ -85,6 +85,17 @@ class Operations:
         )
         self.on_agreed()
 
+    async def finish_closes(self, catch_up: Callable[[], Awaitable[None]], ino: int) -> None:
+        """Wait until a file's closed descriptors have released their locks.
+
+        `catch_up` waits for the requests that the kernel has queued, which may include a RELEASE.
+        """
+        files = self.replies.files
+        fhs = (fh for record in files.client.locks.of(ino).values() for fh in record.fhs)
+        if any(fh in files.handles.files and files.handle(fh).may_be_closed for fh in fhs):
+            await catch_up()
+        await self._contents.released(ino)
+
     def table(self) -> dict[int, Handler]:
         """Return the FUSE handlers by opcode. Opcodes without a handler fail with ENOSYS."""
         attributes, names, directories = self._attributes, self._names, self._directories

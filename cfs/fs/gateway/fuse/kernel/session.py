@@ -17,6 +17,7 @@ from __future__ import annotations
 import errno
 import mmap
 import os
+import select
 from collections.abc import Awaitable, Callable
 from struct import Struct
 
@@ -54,6 +55,9 @@ JOINED_BYTES_MAX = 1 << 14
 """Replies up to this size are copied after their header, which is cheaper than writev."""
 REQUESTS_MAX = 4096
 """Maximum number of blocked requests, one per caller; the rest queue in the kernel."""
+CATCH_UP_POLL_S = 0.001
+CATCH_UP_POLLS = 100
+"""Ends the wait for a queue that is never empty. The loop serves a burst between two polls."""
 INTERRUPT_S = 2.0
 """Interval for checking whether an interrupted request's caller is being killed."""
 
@@ -180,6 +184,18 @@ class Session:
     def pause(self) -> None:
         """Read no more FUSE requests until `serve` is called again."""
         self._reading.cancel()
+
+    async def catch_up(self) -> None:
+        """Wait until the requests that the kernel has queued so far have been dispatched."""
+        for _ in range(CATCH_UP_POLLS):
+            if not self._has_unread():
+                return
+            await trio.sleep(CATCH_UP_POLL_S)
+
+    def _has_unread(self) -> bool:
+        poll = select.poll()
+        poll.register(self._device, select.POLLIN)
+        return bool(poll.poll(0))
 
     async def settle(self, deadline: float) -> None:
         """Wait for in-flight requests, then cancel lock waits without answering them.

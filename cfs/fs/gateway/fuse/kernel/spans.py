@@ -40,12 +40,11 @@ class Spans(Handlers):
     def getlk(self, request: Request) -> HandlerResult:
         """Handle the FUSE GETLK request: find a conflicting lock."""
         _, owner, start, end, kind, pid, _, _ = request.fields
-        return self._getlk(
-            self._optional_method("getlk")(request.node, owner, start, end, kind, pid)
-        )
+        query = self._optional_method("getlk")(request.node, owner, start, end, kind, pid)
+        return self._getlk(request.node, query)
 
-    @staticmethod
-    async def _getlk(query: Awaitable[Any]) -> bytes:
+    async def _getlk(self, ino: int, query: Awaitable[Any]) -> bytes:
+        await self._contents.released(ino)
         conflict = await query
         if conflict is None:
             return message.LOCK_OUT.pack(0, 0, F_UNLCK, 0)

@@ -82,6 +82,9 @@ class SharedSession(Relay):
             engine.close()
         return paused
 
+    def _has_unread(self) -> bool:
+        return self._turn is not None or super()._has_unread()  # the engine may hold one
+
     def _read(self, request: Request) -> HandlerResult:
         if not self._offer(request):
             return self._read_in_python(request)

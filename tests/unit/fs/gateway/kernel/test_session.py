@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import os
 import random
 import socket
@@ -86,6 +87,7 @@ async def serving(
         wanted=WANTED,
         agreed=operations.agreed,
     )
+    files.handles.finish_closes = functools.partial(operations.finish_closes, served.catch_up)
     with ours, theirs:
         async with trio.open_nursery() as nursery:
             invalidator.start(nursery)

@@ -1,0 +1,36 @@
+"""Asks the holders of conflicting locks whether their programs have closed the file.
+
+A flock or OFD lock ends with the last close(2) of its descriptor, but the kernel tells a mount only
+after that call has returned. A request from another machine could arrive first and be refused. So
+before a client refuses one, it has the holders finish the closes that their kernels have queued.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+import trio
+
+from cfs.core.api import meta
+from cfs.core.api.methods import CLIENT_RECALL
+from cfs.core.errors import DeadlineExceeded, Unavailable
+from cfs.fs.meta.leases.leases import LeaseTable
+from cfs.fs.meta.leases.lock_queue import LockQueue
+
+CLOSING_S = 2.0
+"""How long a request that must not block waits for the holders; their locks then count as held."""
+
+
+async def await_closes(request: meta.GetLock, locks: LockQueue, table: LeaseTable) -> None:
+    """Return once no lock conflicts with a request, or one is known to be still in use."""
+    asked = {request.session}
+    with trio.move_on_after(CLOSING_S), contextlib.suppress(Unavailable, DeadlineExceeded):
+        while (holder := locks.first_conflict(request)) is not None and holder.session not in asked:
+            asked.add(holder.session)
+            entry = table.sessions.get(holder.session)
+            if entry is None or entry.trusted_until() <= trio.current_time():
+                return
+            message = meta.Recall(
+                shard=request.shard, session=holder.session, at=0, leases=(), closing=request.ino
+            )
+            await entry.peer.call(CLIENT_RECALL, message, timeout_s=CLOSING_S)
