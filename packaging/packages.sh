@@ -39,10 +39,15 @@ as_root=""
 if [ "${1:-}" = test ] && ! command -v promtool >/dev/null && [ ! -x .venv/bin/promtool ]; then
   echo "fetching: prometheus"
   fetched=$(mktemp -d)
-  fetch() { (cd "$fetched" && apt-get download -qq -o APT::Sandbox::User=root prometheus); }
+  # Debian 13 has promtool in a package of its own.
+  fetch() {
+    promtool=$(apt-cache search --names-only '^promtool$' | cut -d' ' -f1)
+    # shellcheck disable=SC2086
+    (cd "$fetched" && apt-get download -qq -o APT::Sandbox::User=root prometheus $promtool)
+  }
   fetch 2>/dev/null || { $as_root apt-get update -qq && fetch; }
-  dpkg-deb --fsys-tarfile "$fetched"/*.deb |
-    tar -x -C .venv/bin --strip-components=3 ./usr/bin/prometheus ./usr/bin/promtool
+  for deb in "$fetched"/*.deb; do dpkg-deb --extract "$deb" "$fetched/root"; done
+  mv "$fetched/root/usr/bin/prometheus" "$fetched/root/usr/bin/promtool" .venv/bin
   rm -r "$fetched"
 fi
 
