@@ -2,7 +2,8 @@
 
 An operator assigns, changes and removes classes while clients write, link and rename. After the
 usual checks, every inode must have the class of its directory, and every chunk must be in the
-strongest class of its files, on the nodes of that class.
+strongest class of its files, on the nodes of that class. The name of a scenario can stand in place
+of a seed.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Any
 
 import trio
 
+from cfs.core.api.volumes import WHOLE_CLUSTER
 from cfs.core.errors import CfsError, NotFound
 from cfs.core.ids import ROOT_INO, class_of_segment, shard_of
 from cfs.core.meta import keys, read
@@ -23,6 +25,8 @@ from cfs.core.meta.records import ENTRIES
 from tests.sim import checks, run
 from tests.sim.cluster import Shape
 from tests.sim.faults import Fault
+from tests.sim.tenants import Scene, noise, run_scenario
+from tests.sim.tier_scene import until
 from tests.sim.versions import set_in_all_versions
 
 WORK_S = 8.0
@@ -112,12 +116,14 @@ class ClassRun(run.Run):
         states = [leaders[number].state for number in sorted(leaders)]
         parities = {0: root.cluster().profile.parity}
         parities |= {c.number: c.profile.parity for c in known.values()}
-        wanted = {}
-        for ino, inode, inherited in _tree(states, ROOT_INO, ""):
+        wanted, inodes, inherited = {}, {}, defaultdict(set)
+        for ino, inode, name in _tree(states, ROOT_INO, ""):
+            inodes[ino] = inode
+            inherited[ino].add(name)
+        for ino, inode in inodes.items():
             name = inode.storage_class
-            is_linked = stat.S_ISREG(inode.mode) and inode.nlink > 1
-            if name != inherited and not (inode.assigned or is_linked):
-                return f"inode {ino} has the class {name!r} in a directory of {inherited!r}"
+            if name not in inherited[ino] and not inode.assigned:
+                return f"inode {ino} has the class {name!r} in directories of {inherited[ino]}"
             if name in known and known[name].descend_after_s:
                 name = known[name].descend_to
             wanted[ino] = known[name].number if name in known else 0
@@ -178,6 +184,83 @@ def among_faults(seed: int) -> None:
     print(f"seed {seed} held:", *faults, f"({report.counts['chunks in their class']} chunks)")
 
 
+async def _prepare(scene: Scene) -> dict[str, int]:
+    """Make a directory for each of three classes, and return their inodes."""
+
+    async def make(files: Any) -> dict[str, int]:
+        return {name: (await files.mkdir(ROOT_INO, name.encode(), 0o755)).ino for name in CLASSES}
+
+    directories = await scene.client(WHOLE_CLUSTER, make)
+    for name, fields in CLASSES.items():
+        await scene.command("class_create", name=name, **fields | {"disks": "any"})
+        await _assign(scene, name, name)
+    return directories
+
+
+async def _assign(scene: Scene, directory: str, name: str) -> None:
+    job = await scene.command("class_assign", path=f"/{directory}", name=name)
+    assert await scene.cluster.operator.follow(job["id"]) == "done"
+
+
+def _class_of(scene: Scene, ino: int) -> set[str]:
+    """Return the classes of the segments that a file refers to."""
+    state = sorted(checks.leaders(scene.cluster).items())[shard_of(ino)][1].state
+    names = {c.number: c.name for c in scene.cluster.root().cluster().classes}
+    segments = {bytes(key[1:17]) for key, _ in state.scan(b"r", b"s")}
+    used = (s for s in segments if any(user == ino for user, _ in read.referrers(state, s)))
+    return {names.get(class_of_segment(segment), "") for segment in used}
+
+
+async def a_waiting_class_delays_no_other(scene: Scene) -> None:
+    directories = await _prepare(scene)
+
+    async def make(files: Any) -> int:
+        await files.mkdir(ROOT_INO, b"more", 0o755)
+        for path in "/more/file", "/thesis":
+            await files.write_file(path, noise(200_000, path), sync=True)
+        return (await files.walk("/thesis")).ino
+
+    ino = await scene.client(WHOLE_CLUSTER, make)
+    machine = scene.cluster.storages()[0]
+    scene.cluster.held_down.add(machine.name)
+    machine.kill()
+    await trio.sleep(15)
+    job = await scene.command("class_assign", path="/more", name="safe")
+    await trio.sleep(10)
+    await scene.client(
+        WHOLE_CLUSTER, lambda f: f.rename(ROOT_INO, b"thesis", directories["brief"], b"thesis")
+    )
+    await until(lambda: _class_of(scene, ino) == {"brief"}, 40)
+    assert "waiting for" in (await scene.command("job_get", id=job["id"]))["job"]["message"]
+
+
+async def hard_links_follow_their_strongest_directory(scene: Scene) -> None:
+    directories = await _prepare(scene)
+
+    async def make(files: Any) -> list[int]:
+        inos = []
+        for name, other in ("inside", "safe"), ("shared", "fast"), ("kept", ""):
+            await files.write_file(f"/safe/{name}", noise(200_000, name), sync=True)
+            inos.append((await files.walk(f"/safe/{name}")).ino)
+            await files.link(inos[-1], directories.get(other, ROOT_INO), f"{name}.1".encode())
+        return inos
+
+    inside, shared, kept = await scene.client(WHOLE_CLUSTER, make)
+    await _assign(scene, "fast", "safe")
+    await _assign(scene, "safe", "brief")
+    assert _class_of(scene, inside) == {"brief"}
+    await until(lambda: _class_of(scene, kept) in ({"brief"}, {""}), 40)
+    assert _class_of(scene, shared) == {"safe"}
+
+
+SCENARIOS = {
+    scenario.__name__: scenario
+    for scenario in (a_waiting_class_delays_no_other, hard_links_follow_their_strongest_directory)
+}
+
 if __name__ == "__main__":
     for word in sys.argv[1:]:
-        among_faults(int(word))
+        if word in SCENARIOS:
+            run_scenario(SCENARIOS[word])
+        else:
+            among_faults(int(word))

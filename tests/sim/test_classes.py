@@ -6,15 +6,16 @@ import sys
 
 import pytest
 
+from tests.sim.classes import SCENARIOS
 from tests.unit.seeds import rare
 
 SEEDS = [1, *rare(*range(2, 13))]
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_classes_change_among_faults(seed):
+@pytest.mark.parametrize("case", [*SEEDS, *SCENARIOS])
+def test_data_reaches_its_class(case):
     done = subprocess.run(
-        [sys.executable, "-m", "tests.sim.classes", str(seed)],
+        [sys.executable, "-m", "tests.sim.classes", str(case)],
         env={**os.environ, "PYTHONHASHSEED": "0"},
         capture_output=True,
         text=True,

@@ -5,8 +5,9 @@ class as it is. A top-down *walk* finds such inodes, and those below a directory
 changed. It stops at every directory that must change, so that the directory passes on the new class
 before its entries are read.
 
-A file with several links can be in directories of several classes. It never changes to a class with
-less parity, and to one with equal parity only on an operator's command, so it cannot alternate.
+A file with several links can be in directories of several classes. One link changes it only to a
+class with more parity, or with equal parity on an operator's command, so it cannot alternate. The
+other links are reported, and the caller changes a file once it has seen all its links elsewhere.
 """
 
 from __future__ import annotations
@@ -64,6 +65,8 @@ class Walked(msgspec.Struct, array_like=True, kw_only=True):
     sizes: dict[str, int] = {}
     """The bytes of the visited files, by class. Each link counts its share of a file."""
     visited: int = 0
+    links: list[tuple[int, int, str]] = []
+    """The links that do not change their file: its inode and link count, and their own class."""
 
 
 def assign(draft: Draft, command: AssignClass) -> Done:
@@ -142,6 +145,8 @@ def _visit(query: Walk, result: Walked, ino: int, inode: Inode, inherited: str) 
     if is_stale and is_file and inode.nlink > 1:
         gain = query.parities.get(inherited, -1) - query.parities.get(name, -1)
         is_stale = gain > 0 or (gain == 0 and query.ordered)
+        if not is_stale:
+            result.links.append((ino, inode.nlink, inherited))
     if is_stale:
         name = inherited
         result.stale.setdefault(name, []).append(ino)
@@ -151,4 +156,5 @@ def _visit(query: Walk, result: Walked, ino: int, inode: Inode, inherited: str) 
 
 
 def _is_full(result: Walked) -> bool:
-    return result.visited >= WORK_MAX or sum(map(len, result.stale.values())) >= STALE_MAX
+    changes = len(result.links) + sum(map(len, result.stale.values()))
+    return result.visited >= WORK_MAX or changes >= STALE_MAX

@@ -5,13 +5,15 @@
     classify       the job of `cfs class assign`: the same for one tree, at once and at full speed
     remove-class   closes a class, moves its data out, and deletes it when its groups are empty
 
-The worker waits while a job exists, so pausing the job stops all moves between classes. After a
+The worker waits while a job exists, so pausing the job stops all moves between classes. A job that
+has to wait does the worker's walks meanwhile, and its passes move the data of all classes. After a
 cancelled job, the worker does the rest slowly. A secondary site receives its inodes with their
 classes' names, and only moves data.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from typing import Any
 
@@ -99,6 +101,10 @@ class StorageClasses:
         self._outcome = Outcome()
         self._settled: object = None
         """The state of the shards and classes in which the worker last found nothing left."""
+        self._surveyed: object = None
+        """That state at the start of the last complete walk."""
+        self._survey_at = 0.0
+        """The earliest time for the next walk by a waiting job."""
         self._moved = 0
         self.feature = Feature(
             commands={**self._commands.table, **self._labeller.table},
@@ -150,6 +156,7 @@ class StorageClasses:
     async def _run(self) -> None:
         """Run the workers whenever the cluster has storage classes."""
         self._commands.census, self._commands.assigned, self._settled = None, {}, None
+        self._surveyed = None
         while True:
             self._outcome = Outcome()
             await self._until(lambda: bool(self._replica.cluster().classes))
@@ -190,7 +197,7 @@ class StorageClasses:
         basis = await self._basis()
         if basis == self._settled:
             return
-        await self._survey(ask)
+        await self._follow_changes(ask, basis)
         detector = self._detector
         pace = ClusterPace(
             lambda: default_rate(self._replica.state, "quiet_rate"),
@@ -204,7 +211,13 @@ class StorageClasses:
             self._worker.progress = f"{amount(self._moved)} moved between storage classes so far"
 
         self._outcome = await self._sorter.run(ask, Pacing(pace.spend, pace.spend_at, moved))
-        self._settled = None if self._outcome.waiting or self._outcome.unreadable else basis
+        is_left = self._outcome.waiting or self._outcome.unreadable or self._surveyed != basis
+        self._settled = None if is_left else basis
+
+    async def _follow_changes(self, ask: tree.Queries, basis: object) -> None:
+        """Give renamed and linked inodes their new class, unless no shard has changed."""
+        if basis != self._surveyed and not (await self._survey(ask)).skipped:
+            self._surveyed = basis
 
     async def _basis(self) -> object:
         """Return a value that changes whenever a pass may find new work."""
@@ -249,18 +262,39 @@ class StorageClasses:
             if len(stack) <= DEPTH_MAX:
                 context.advance(0, cursor=msgspec.msgpack.encode(stack) if stack else _WALKED)
 
-        if context.cursor != _WALKED and not self._runtime.view.map.follows:
+        async def walk() -> bool:
+            """Go on from the cursor, and return whether every inode now has its class."""
+            if context.cursor == _WALKED or self._runtime.view.map.follows:
+                return True
             stack = [Frame(spec.ino)]
             if context.cursor:
                 stack = msgspec.msgpack.decode(context.cursor, type=list[Frame])
-            await tree.walk(ask, self._replica.cluster, stack, ordered=True, progress=progress)
+            cluster = self._replica.cluster
+            census = await tree.walk(ask, cluster, stack, ordered=True, progress=progress)
+            return not census.skipped
+
+        is_walked = False
         while True:
+            is_walked = is_walked or await walk()
             outcome = await self._sort(ask, context)
             chain = classes.descent(self._replica.cluster(), classes.stored(spec.name))
-            if not any(c.name in outcome.waiting for c in chain):
+            if not is_walked:
+                context.message = "waiting for clients that are writing some of the files"
+            elif not any(c.name in outcome.waiting for c in chain):
                 context.total = context.done
                 return {"bytes": context.done}
-            await trio.sleep(RETRY_S)
+            await self._wait()
+
+    async def _wait(self) -> None:
+        """Pause a job that cannot finish yet, and stand in for the worker, which waits for it."""
+        await trio.sleep(RETRY_S)
+        if trio.current_time() >= self._survey_at and not self._held():
+            self._survey_at = math.inf
+            try:
+                ask = tree.Queries(self._runtime.shards, QUERY_TIME_SHARE)
+                await self._follow_changes(ask, await self._basis())
+            finally:
+                self._survey_at = trio.current_time() + PERIOD_S
 
     async def _sort(self, ask: tree.Queries, context: JobContext) -> Outcome:
         """Run a pass for a job, and show in its message what has to wait."""
@@ -303,7 +337,7 @@ class StorageClasses:
                 break
             if not outcome.waiting:
                 context.message = "waiting for the collector"
-            await trio.sleep(RETRY_S)
+            await self._wait()
         await replica.propose(commands.DropClass(name=name))
         context.total = context.done
         return {"bytes": context.done}

@@ -21,7 +21,7 @@ import trio
 
 from cfs.core.api.cluster import Profile, StorageClass
 from cfs.core.api.repack import Source
-from cfs.core.errors import Unavailable
+from cfs.core.errors import NoSpace, Unavailable
 from cfs.core.ids import class_of_segment
 from cfs.core.meta.misplaced import Misplaced, MisplacedPage, Rules, WantedPart, Wants, WantsPage
 from cfs.core.place import classes
@@ -52,6 +52,11 @@ class Outcome:
     reasons: dict[str, str] = field(default_factory=dict)
     unreadable: str = ""
     """The last error of a segment that could not be read."""
+
+    def defer(self, target: StorageClass, size: int, reason: str) -> None:
+        """Leave some data to a later pass, and with it all further data for that class."""
+        self.waiting[target.name] += size
+        self.reasons[target.name] = reason
 
 
 @dataclass(slots=True)
@@ -156,12 +161,15 @@ class Sorter:
         batch: list[Source],
     ) -> None:
         size = sum(source.size for source in batch)
-        if reason := self._obstacle(target):
-            outcome.waiting[target.name] += size
-            outcome.reasons[target.name] = reason
+        if reason := outcome.reasons.get(target.name) or self._obstacle(target):
+            outcome.defer(target, size, reason)
             return
         await pacing.total(2 * size)
-        copied = await self._relocator.move(batch, target.name, pacing.node)
+        try:
+            copied = await self._relocator.move(batch, target.name, pacing.node)
+        except (NoSpace, Unavailable) as error:  # the other classes need not wait for this one
+            outcome.defer(target, size, str(error))
+            return
         if any(class_of_segment(ref.segment) != target.number for ref in copied.all_refs()):
             raise Unavailable(f"the storage class {target.name} was closed meanwhile")
         await self._relocator.switch(copied, lambda name: segments[name].shards)

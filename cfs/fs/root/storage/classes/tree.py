@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from cfs.core.api.methods import META_INTERNAL, Internal
+from cfs.core.errors import DeadlineExceeded, Retryable
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.core.meta import commands, queries
 from cfs.core.meta.classes import Frame, Walk, Walked
@@ -23,8 +24,10 @@ from cfs.fs.root.runtime.sweep import Shards
 _T = TypeVar("_T")
 
 CALL_TIMEOUT_S = 10.0
-MARK_S = 60.0
-"""The timeout for changing the class of some inodes, which includes recalling their leases."""
+MARK_S = 10.0
+"""How long a walk waits for the leases of inodes whose class changes; it then goes on."""
+LINKED_MAX = 250_000
+"""The files of which a walk has seen some links but not all; about 50 MB."""
 ASSIGNED_MAX = 10_000
 REST_S_MAX = 15.0
 
@@ -53,6 +56,26 @@ class Census:
     assigned: dict[int, str] = field(default_factory=dict)
     """The class of each directory that has one of its own, by inode."""
     sizes: Counter[str] = field(default_factory=Counter)
+    skipped: str = ""
+    """The last error that kept inodes in their class. Another walk must follow."""
+
+
+class _Links:
+    """Finds the files that have all their links in directories of other classes."""
+
+    def __init__(self) -> None:
+        self._seen: dict[int, tuple[int, str]] = {}
+        """The number of links seen so far, and their strongest class, by inode."""
+
+    def add(self, step: Walked, parities: dict[str, int]) -> None:
+        """Count the links of a step, and add the files that they complete to its stale inodes."""
+        for ino, nlink, name in step.links:
+            count, other = self._seen.pop(ino, (0, name))
+            strongest = max(other, name, key=lambda name: parities.get(name, -1))
+            if count + 1 >= nlink:
+                step.stale.setdefault(strongest, []).append(ino)
+            elif len(self._seen) < LINKED_MAX:
+                self._seen[ino] = count + 1, strongest
 
 
 async def walk(
@@ -65,20 +88,25 @@ async def walk(
     progress: Callable[[Census, list[Frame]], None] = lambda _census, _stack: None,
 ) -> Census:
     """Walk from `stack` to the end. `progress` gets the stacks at which the walk can resume."""
-    census = Census()
+    census, links = Census(), _Links()
     while stack:
         known = classes.all_classes(cluster())
         parities = {c.name: c.profile.parity for c in known if not c.closed}
         query = Walk(stack=tuple(stack), parities=parities, ordered=ordered)
         shard = shard_of(Ino(stack[-1].ino))
         step = await ask.ask(shard, query, Walked)
+        links.add(step, parities)
         for name, inos in () if read_only else step.stale.items():
             command = commands.InheritClass(inos=tuple(inos), storage_class=name)
-            await ask.shards.command(group_of(shard), command, timeout_s=MARK_S)
+            try:
+                await ask.shards.command(group_of(shard), command, timeout_s=MARK_S)
+            except (Retryable, DeadlineExceeded) as error:  # a client may be unable to flush them
+                census.skipped = str(error)
         stack = step.stack
         census.visited += step.visited
         census.sizes.update(step.sizes)
         if len(census.assigned) < ASSIGNED_MAX:
             census.assigned |= step.assigned
-        progress(census, stack)
+        if not census.skipped:
+            progress(census, stack)
     return census
