@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+from functools import partial
 from pathlib import Path
 
 from cfs.cli.mount_calls import MountCalls
 from cfs.cli.mounted import MountedPath
+from cfs.fs.trash.allowance import Allowance
 from cfs.fs.trash.directories import copy_attributes, create_directory
 
 _OPEN = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
@@ -23,8 +25,8 @@ def recreate_parents(place: MountedPath, former: Path) -> None:
     ]
     if not missing:
         return
-    calls = MountCalls(place.root)
-    with contextlib.ExitStack() as stack:
+    calls = MountCalls(place.in_volume()[0])
+    with Allowance(calls) as allowance, contextlib.ExitStack() as stack:
         top = missing[-1][0].parent
         directory = os.open(place.root, os.O_PATH)
         stack.callback(os.close, directory)
@@ -32,6 +34,8 @@ def recreate_parents(place: MountedPath, former: Path) -> None:
             directory = os.open(name, _OPEN | os.O_PATH, dir_fd=directory)
             stack.callback(os.close, directory)
         for path, model in reversed(missing):
-            directory = create_directory(calls, path.name, directory, stat.S_IRWXU)
+            create = partial(create_directory, calls, path.name, directory, stat.S_IRWXU)
+            directory = allowance.run(create)
             stack.callback(os.close, directory)
-            stack.callback(copy_attributes, calls, model, directory, outdated=True)
+            finish = partial(copy_attributes, calls, model, directory, outdated=True)
+            stack.callback(allowance.run, finish)

@@ -84,6 +84,8 @@ SHARD_GROWTH = 5
 """The feature level for adding shards and for spreading directories automatically."""
 META_PROCESSES = 5
 """The feature level from which a metadata node can run several processes."""
+TRASH_ALLOWANCE = 8
+"""From this level, the trash does not count against a volume's quota during a recovery."""
 UNDO_SNAPSHOTS = 7
 """From this level, a snapshot restore keeps what it replaces in a snapshot until it ends."""
 TRUSTED_TIME = 6

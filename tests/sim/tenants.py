@@ -24,6 +24,7 @@ from cfs.core.api import meta
 from cfs.core.api.loads import GetStanding, Standing
 from cfs.core.api.store import FindChunks, GetFragment, PublishChunks, PutFragment
 from cfs.core.api.tier import ReadTiered
+from cfs.core.api.trees import CloneTree
 from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER, Scope
 from cfs.core.errors import CfsError, FsError, Malformed, NotFound, Refused
 from cfs.core.ids import (
@@ -36,6 +37,7 @@ from cfs.core.ids import (
 from cfs.core.meta import read
 from cfs.core.meta.chunk_search import ref_of
 from cfs.fs.data.uploader import Run
+from cfs.fs.root.namespace.quotas import ALLOWANCE_S
 from cfs.fs.store import volume_space
 from cfs.net import meter
 from cfs.net.tasks import run_all
@@ -520,7 +522,95 @@ async def a_quota_implies_a_limit_of_stored_bytes(scene: Scene) -> None:
     assert (await scene.red())["stored_bytes_allowed"] == 68 << 30
 
 
+async def free_space_follows_the_nearer_limit(scene: Scene) -> None:
+    async def space(files: Any) -> tuple[int, int]:
+        totals = await files.statfs(files.client.root)
+        return totals.capacity, totals.available
+
+    await scene.command("volume_set", name="red", bytes=8 * MIB, stored_bytes=3 * MIB)
+    assert await scene.client(RED, space) == (2 * MIB, 2 * MIB)
+    await scene.client(RED, partial(write, path="/file", data=noise(MIB)))
+    await trio.sleep(5)
+    assert 0.9 * MIB < (await scene.client(RED, space))[1] <= MIB
+    await scene.command("volume_set", name="red", stored_bytes=300 * MIB)
+    assert (await scene.client(RED, space))[0] == 8 * MIB
+
+
+async def fits(scene: Scene, size: int) -> bool:
+    """Return whether the quota of `red` admits one more file of a size."""
+
+    async def grow(files: Any) -> bool:
+        try:
+            attr, _ = await files.create(files.client.root, b"%f" % trio.current_time(), 0o100644)
+            await files.setattr(attr.ino, size=size)
+        except FsError as error:
+            if error.errno != errno.EDQUOT:
+                raise
+            return False
+        return True
+
+    return await scene.client(RED, grow)
+
+
+async def a_restore_that_fits_succeeds_whatever_the_trash_holds(scene: Scene) -> None:
+    await scene.command("volume_set", name="red", bytes=100 * KIB, inodes=9)
+    await scene.command("trash_keep", keep_s=3600)
+    paths = [f"/work/{number}" for number in range(3)]
+
+    async def make(files: Any) -> tuple[int, int]:
+        work = await files.mkdir(files.client.root, b"work", 0o755)
+        for path in paths:
+            await files.write_file(path, noise(20 * KIB, path), sync=True)
+        return files.client.root, work.ino
+
+    async def ruin(files: Any) -> None:
+        await files.write_file("/earlier", noise(35 * KIB), sync=True)
+        await files.unlink(root, b"earlier")
+        for name in b"0", b"1", b"2":
+            await files.rename(work, name, work, name + b".locked")
+
+    async def restore(files: Any) -> None:
+        source = (await files.walk("/.snapshots/monday/work")).ino
+        where = {"source": source, "parent": root, "name": b"work", "path": "/work"}
+        job = await files.take_tree(CloneTree(**where, restore=True, remove=True, caller=None))
+        assert await scene.cluster.operator.follow(job["id"]) == "done"
+        for path in paths:
+            assert await files.read_file(path) == noise(20 * KIB, path)
+        assert len(await files.trash_of(root).listing(0, 99)) >= 4
+
+    root, work = await scene.client(RED, make)
+    await scene.command("snapshot_create", name="monday", scope=root, path="/.volumes/red")
+    await scene.client(RED, ruin)
+    await scene.client(RED, restore)
+    assert not await fits(scene, 10 * KIB)
+
+
+async def an_allowance_is_bounded_and_ends_also_with_its_leader(scene: Scene) -> None:
+    await scene.command("volume_set", name="red", bytes=100 * KIB)
+    await scene.command("trash_keep", keep_s=3600)
+
+    async def discard(files: Any, size: int = 90 * KIB) -> None:
+        await files.write_file("/file", noise(size), sync=True)
+        await files.unlink(files.client.root, b"file")
+        await files.trash_of(files.client.root).set_allowance(is_wanted=True)
+
+    await scene.client(RED, discard)
+    assert not await fits(scene, 101 * KIB)
+    await trio.sleep(ALLOWANCE_S + 5)
+    assert not await fits(scene, 20 * KIB)
+    await scene.client(RED, partial(discard, size=0))
+    await scene.client(RED, discard)
+    assert not await fits(scene, 30 * KIB)
+    (meta_node,) = scene.cluster.metas()
+    meta_node.kill()
+    await trio.sleep(10)
+    assert not await fits(scene, KIB)
+
+
 QUICK = (
+    free_space_follows_the_nearer_limit,
+    a_restore_that_fits_succeeds_whatever_the_trash_holds,
+    an_allowance_is_bounded_and_ends_also_with_its_leader,
     foreign_segments_and_entries_look_missing,
     a_tenant_stores_only_sound_fragments_under_its_own_ids,
     a_reused_chunk_id_neither_reads_nor_poisons,

@@ -222,6 +222,28 @@ def reopened(source, mount):
         os.close(top)
 
 
+def test_a_tree_comes_back_at_the_limit_of_inodes(cluster, mounts):
+    admin(cluster, "volume", "create", "small", "--inodes", 8)
+    work = mounts["all"] / ".volumes/small/work"
+    (work / "below").mkdir(parents=True)
+    (work / "below/first").write_text("data")
+    os.link(work / "below/first", work / "link")
+    with pytest.raises(OSError, match="quota"):
+        list(map(Path.touch, (work / str(number) for number in range(9))))
+    before = sorted(work.rglob("*"))
+    admin(cluster, "snapshot", "create", "full", "--volume", "small")
+    shutil.rmtree(work / "below")
+    cfs("undelete", work / "below")
+    assert sorted(work.rglob("*")) == before
+    shutil.rmtree(work)
+    cfs("snapshot", "restore", "full", work / "below")
+    cfs("snapshot", "restore", "full", work)
+    assert sorted(work.rglob("*")) == before
+    with pytest.raises(OSError, match="quota"):
+        (work / "more").touch()
+    admin(cluster, "volume", "remove", "small", "--yes")
+
+
 @pytest.mark.parametrize("binding", ["kernel", "pyfuse3"])
 def test_a_file_handle_opens_on_another_mount_of_the_volume(cluster, mounts, binding):
     (mounts["red"] / "a/b").mkdir(parents=True, exist_ok=True)

@@ -340,6 +340,7 @@ META_SORTED_NAMES = _row(
 META_LIMITS = _row(55, "meta.limits", quota.GetLimits, quota.GetLimitsReply, _READERS, _OWN)
 ROOT_ROOM = _row(56, "root.room", quota.RequestQuota, quota.RequestQuotaReply, _metas)
 ROOT_QUOTA = _row(57, "root.quota", quota.GetQuota, quota.GetQuotaReply, _READERS, _OWN)
+ROOT_TRASH_ALLOWANCE = _row(58, "root.trash_allowance", quota.SetTrashAllowance, _E, _writers, _OWN)
 
 # storage
 STORE_PUT = _row(60, "store.put", store.PutFragment, _E, _writers | {_STORAGE}, _OWN)

@@ -78,6 +78,13 @@ class RequestQuotaReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     made: bool
 
 
+class SetTrashAllowance(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Raise a volume's quota by the usage of its trash for a recovery, or end that."""
+
+    volume: int
+    is_wanted: bool
+
+
 class GetQuota(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask for the quota limits and usage of a directory tree, or else of a volume."""
 

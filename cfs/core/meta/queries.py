@@ -162,6 +162,7 @@ Query = (
     | totals.UsageOf
     | totals.UsagePage
     | totals.CountPage
+    | totals.TrashPage
     | live.Live
     | classes.Walk
     | misplaced.Misplaced
@@ -336,6 +337,7 @@ _HANDLERS: dict[type, Callable[[Reader, Any], Any]] = {
     totals.UsageOf: totals.usage_of,
     totals.UsagePage: totals.usage_page,
     totals.CountPage: totals.count_page,
+    totals.TrashPage: totals.trash_page,
     referenced.ListReferenced: referenced.page,
     chunk_search.UsersOf: chunk_search.users_of,
     chunk_search.ChunksIn: chunk_search.chunks_in,

@@ -6,9 +6,9 @@ import itertools
 
 import msgspec
 
-from cfs.core.api.quota import Domain
+from cfs.core.api.quota import UNLIMITED, VOLUME, Domain
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import keys, quota, read
+from cfs.core.meta import keys, quota, read, trash
 from cfs.core.meta.records import INODE
 
 INODES_MAX = 2048
@@ -35,6 +35,9 @@ class UsageRow(msgspec.Struct, frozen=True, array_like=True):
     bytes: int
     inodes: int
     held: int = 0
+    cap_bytes: int = UNLIMITED
+    cap_inodes: int = UNLIMITED
+    """The shard's share of the limits; only `UsageOf` reports it."""
 
 
 class UsageRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -64,12 +67,36 @@ class CountRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     changes: int
 
 
+class TrashPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="trashpage"):
+    """Ask for a volume's usage in the next trash entries after the key `after`."""
+
+    volume: int
+    after: bytes = b""
+
+
+class TrashUsage(msgspec.Struct, frozen=True, array_like=True):
+    """A volume's usage in a batch of trash entries, and the next cursor (empty at the end)."""
+
+    size: int
+    inodes: int
+    after: bytes
+
+
+def trash_page(kv: Reader, query: TrashPage) -> TrashUsage:
+    """Count the quota usage of one volume in one batch of the trash."""
+    rows = list(trash.listing(kv, query.after, INODES_MAX))
+    sums = quota.count_all(filter(None, (read.inode(kv, row.ino) for row in rows)))
+    after = keys.trashed(rows[-1].stamp, rows[-1].ino) if len(rows) == INODES_MAX else b""
+    return TrashUsage(*sums.get(Domain(VOLUME, query.volume), (0, 0)), after)
+
+
 def usage_of(kv: Reader, query: UsageOf) -> UsageRows:
     """Return the stored quota usage of the requested directory trees, users and groups."""
     rows = []
     for domain in query.domains:
         usage = quota.usage(kv, domain)
-        rows.append(UsageRow(domain, usage.bytes, usage.inodes, usage.held))
+        caps = usage.cap_bytes, usage.cap_inodes
+        rows.append(UsageRow(domain, usage.bytes, usage.inodes, usage.held, *caps))
     state = read.totals(kv)
     return UsageRows(rows=tuple(rows), changes=state.changes, counted=state.counted == quota.ALL)
 

@@ -278,7 +278,10 @@ class Attributes:
             attr = await self._names.getattr(client.root)
         if attr is None:
             return totals
-        return await client.quotas.cap_totals(totals, attr, client.deadline())
+        totals = await client.quotas.cap_totals(totals, attr, client.deadline())
+        if not attr.volume:
+            return totals
+        return await client.volume_space.cap_totals(totals, attr.volume, client.deadline())
 
     # --- extended attributes
 

@@ -16,6 +16,8 @@ The directory's extended attributes describe entries in JSON and accept commands
     user.cfs.purge                  write only: space-separated inode numbers to delete
     user.cfs.note                   write only: `DIRECTORY NAME`; leave a note for the entry NAME,
                                     created in DIRECTORY, before its file is restored elsewhere
+    user.cfs.allowance              write only: 1 lets a recovery disregard the trash in the
+                                    volume's quota, for a minute at most; 0 ends that
 
 The first position is `0.0.0`; appending `.PARENT` selects only entries removed from that directory.
 Memory use is independent of the size of the trash, except for the table of removed directories.
@@ -45,7 +47,8 @@ from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api.meta import Attr
-from cfs.core.api.methods import META_FIND_TRASH, META_PURGE, META_TRASH
+from cfs.core.api.methods import META_FIND_TRASH, META_PURGE, META_TRASH, ROOT_TRASH_ALLOWANCE
+from cfs.core.api.quota import SetTrashAllowance
 from cfs.core.api.trash import (
     FindTrash,
     FindTrashReply,
@@ -55,7 +58,7 @@ from cfs.core.api.trash import (
     TrashEntry,
 )
 from cfs.core.errors import FsError
-from cfs.core.ids import DEFAULT_VOLUME, ROOT_INO, Ino, ShardId, group_of, shard_of
+from cfs.core.ids import DEFAULT_VOLUME, ROOT_GROUP, ROOT_INO, Ino, ShardId, group_of, shard_of
 from cfs.core.meta import keys, link_notes
 from cfs.core.meta.quota import is_top
 from cfs.fs.client.listing import Listed
@@ -92,6 +95,7 @@ INODE = b"user.cfs.inode."
 CHILDREN = b"user.cfs.children."
 PURGE = b"user.cfs.purge"
 NOTE = b"user.cfs.note"
+ALLOWANCE = b"user.cfs.allowance"
 NAME_BYTES = 240
 """Maximum length of a trash entry name, so that with its prefix it is a valid xattr name."""
 PATHS_MAX = 100_000
@@ -278,16 +282,25 @@ class Trash:
         return value
 
     async def run_command(self, attribute: bytes, value: bytes) -> None:
-        """Permanently delete the trashed inodes listed in an xattr value, ignoring missing ones.
-
-        Raises EINVAL.
-        """
+        """Set the allowance, or purge the listed inodes and ignore missing ones. Raises EINVAL."""
+        if attribute == ALLOWANCE:
+            if value not in {b"0", b"1"}:
+                raise FsError(errno.EINVAL)
+            await self.set_allowance(is_wanted=value == b"1")
+            return
         if attribute != PURGE:
             raise FsError(errno.EROFS, "the attributes of the trash are read-only")
         inos = _numbers(value.split())
         if inos is None or any(shard_of(Ino(i)) >= self._router.shards() for i in inos):
             raise FsError(errno.EINVAL)
         await self._purge(inos)
+
+    async def set_allowance(self, *, is_wanted: bool) -> None:
+        """Have the volume's quota disregard the trash during a recovery, or count it again."""
+        if self._router.level() >= levels.TRASH_ALLOWANCE and (volume := await self.volume()):
+            request = SetTrashAllowance(volume=volume, is_wanted=is_wanted)
+            deadline = self._deadline()
+            await self._router.call(ROOT_GROUP, ROOT_TRASH_ALLOWANCE, request, deadline=deadline)
 
     async def _purge(self, inos: list[int]) -> None:
         by_shard: dict[int, list[int]] = {}

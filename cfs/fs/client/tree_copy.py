@@ -14,7 +14,8 @@ tree has its own links directory.
 
 For a restore only the final state has to fit a quota. If a second copy does not fit, the file is
 overwritten in place. Files that still do not fit are deferred to a second pass, after all removals
-and truncations have freed their space.
+and truncations have freed their space. If that is not enough, a volume's quota disregards its trash
+until the restore ends.
 
 A restore sets the immutable and append-only flags last, and clears none. A protected inode in the
 target is skipped if it matches the source; otherwise the restore stops and reports its path. Files
@@ -31,6 +32,7 @@ afterwards.
 from __future__ import annotations
 
 import errno
+import math
 import os
 import stat
 from collections.abc import Awaitable, Callable
@@ -191,6 +193,9 @@ class TreeCopy:
         self._restore_quota = restore_quota
         self._guard = guard or Guard()
         self._temporary_count = 0
+        self._allowing = trio.Lock()
+        self._allowed_at = -math.inf
+        """When the restore last asked the volume's quota to disregard the trash."""
         self._unlisted: dict[int, int] = {}
         """The hard-linked files that a tree copy tracks only in memory, with their copies.
 
@@ -227,11 +232,11 @@ class TreeCopy:
             await self._file(Listed(name, source, 0, 0, attr), parent)
             return
         if not attr.nlink:  # in the trash, and empty: `parent` has taken its place
-            await self._finish(attr, parent)
+            await self._within_quota(lambda: self._finish(attr, parent))
             return
         if source < SNAPSHOT_BIT:
             await self._check_apart(source, parent)
-        await self._enter(Listed(name, source, 0, 0, attr), parent)
+        await self._within_quota(lambda: self._enter(Listed(name, source, 0, 0, attr), parent))
 
     async def resume(self, cursor: bytes) -> None:
         """Resume a tree copy from the position that an earlier attempt saved."""
@@ -262,6 +267,9 @@ class TreeCopy:
                     raise
                 stack.pop()
                 self._unvisited.pop()
+        if not stack and self._allowed_at > -math.inf:
+            await self._files.sync()
+            await self._files.trash_of(self._files.client.root).set_allowance(is_wanted=False)
         return bool(stack)
 
     async def _is_complete(self, links: int) -> bool:
@@ -273,19 +281,27 @@ class TreeCopy:
 
         Raises EDQUOT.
         """
-        cursor, until = self.cursor, trio.current_time() + FREED_S
+        cursor, until = self.cursor, math.inf
         while True:
+            tried_at = trio.current_time()
             try:
                 await change()
             except FsError as error:
-                if error.errno != errno.EDQUOT or not self._restore or trio.current_time() > until:
+                if error.errno != errno.EDQUOT or not self._restore or tried_at > until:
                     raise
-                if cursor.stack and cursor.passes != _LAST_PASS:
-                    self._plan_second_pass()
-                    return
-                await trio.sleep(FREED_POLL_S)
             else:
                 return
+            if cursor.stack and cursor.passes != _LAST_PASS:
+                self._plan_second_pass()
+                return
+            if until < math.inf:
+                await trio.sleep(FREED_POLL_S)
+            async with self._allowing:
+                if self._allowed_at <= tried_at:  # or a concurrent change has just asked
+                    trash = self._files.trash_of(self._files.client.root)
+                    await trash.set_allowance(is_wanted=True)
+                    self._allowed_at = trio.current_time()
+            until = min(until, trio.current_time() + FREED_S)
 
     def _plan_second_pass(self) -> None:
         """Schedule a second pass of a tree copy over the whole directory tree.
@@ -499,7 +515,8 @@ class TreeCopy:
         if len(self.cursor.stack) == 1:
             for source, ino in self._unlisted.items():
                 await self._flag(source, ino)
-        await self._finish(await self._files.getattr(frame.source), frame.target)
+        wanted = await self._files.getattr(frame.source)
+        await self._within_quota(lambda: self._finish(wanted, frame.target))
         self.cursor.stack.pop()
         self._unvisited.pop()
 

@@ -25,6 +25,7 @@ from cfs.core.api.annex import TRASHED_PREFIX
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.client.numbers import inode_of
 from cfs.fs.trash import journals
+from cfs.fs.trash.allowance import Allowance
 from cfs.fs.trash.calls import FileCalls, Node, Place
 from cfs.fs.trash.directories import admits_more, copy_attributes, create_directory
 from cfs.fs.trash.entries import Entry, oldest_first, purge, removed_in, scan
@@ -133,6 +134,7 @@ class _Undelete:
         """`search` finds the rest of the trash, if `entries` are only those related to the path."""
         self._search = search
         self._calls = place.calls
+        self._allowance = Allowance(place.calls)
         self._root = place.calls.root
         self._top = place.inside
         self._entries = entries
@@ -155,10 +157,11 @@ class _Undelete:
     def run(self) -> Outcome:
         self._omit_obsolete_journals()
         order = sorted(self._plan)
-        self._walk((n for n in order if not self._plan[n].is_note), finish=False)
-        again = (n for n in order if self._plan[n].is_note or self._plan[n].is_directory)
-        self._walk(again, finish=True)
-        self._purge()
+        with self._allowance:
+            self._walk((n for n in order if not self._plan[n].is_note), finish=False)
+            again = (n for n in order if self._plan[n].is_note or self._plan[n].is_directory)
+            self._walk(again, finish=True)
+            self._purge()
         return self._outcome
 
     def _choose(self, inside: str) -> dict[_Names, Entry]:
@@ -229,11 +232,11 @@ class _Undelete:
                     "move it away and undelete again"
                 )
             elif not entry.is_directory:
-                self._file(entry, names[-1])
+                self._allowance.run(lambda: self._file(entry, names[-1]))
             elif finish:
                 self._enter(names)
             else:
-                self._directory(names)
+                self._allowance.run(lambda: self._directory(names))
         except (FileExistsError, NotADirectoryError):
             self._outcome.left += not entry.is_directory
         except (OSError, Refused) as error:
@@ -298,7 +301,9 @@ class _Undelete:
                             entry.trash_path, "", directory.descriptor, destination=entry.path
                         )
                 finally:
-                    copy_attributes(self._calls, entry.trash_path, directory.descriptor)
+                    self._allowance.run(
+                        lambda: copy_attributes(self._calls, entry.trash_path, directory.descriptor)
+                    )
                 self._outcome.restored += 1
         except (OSError, Refused) as error:
             self._fail(entry, error)

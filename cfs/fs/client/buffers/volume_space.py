@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 import trio
+from msgspec.structs import replace
 
 from cfs.core.api.loads import GetStanding, Standing
 from cfs.core.api.methods import ROOT_STANDING
@@ -21,7 +22,7 @@ from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.place import classes
 from cfs.fs.client.buffers.file import File
-from cfs.fs.client.buffers.space import AMPLE, STORED_MAX
+from cfs.fs.client.buffers.space import AMPLE, STORED_MAX, Totals
 from cfs.fs.client.shards.router import Router
 
 VALID_S = 1.0
@@ -88,17 +89,33 @@ class VolumeSpace:
         if room.free < count:
             raise FsError(errno.EDQUOT, "the volume is at its limit of stored bytes")
 
+    async def cap_totals(self, totals: Totals, volume: int, deadline: float) -> Totals:
+        """Return the space under a volume's limit of stored bytes if it is less than `totals`."""
+        standing = await self._standing(volume, deadline)
+        capacity, free = self._space(standing)
+        if free >= totals.available:
+            return totals
+        left = max(0, int(free))
+        return replace(totals, capacity=int(capacity), free=left, available=left)
+
+    async def _standing(self, volume: int, deadline: float) -> Standing:
+        request = GetStanding(volume=volume)
+        return await self._router.call(ROOT_GROUP, ROOT_STANDING, request, deadline=deadline)
+
+    def _space(self, standing: Standing) -> tuple[float, float]:
+        """Return the limit and the free space in bytes of file data; infinite without a limit."""
+        limit = standing.limits.stored_bytes or math.inf
+        expansion = classes.expansion(self._router.cluster_map())
+        return limit / expansion, (limit - standing.stored_bytes) / expansion
+
     async def _fetch(self, volume: int, room: _Room, count: int) -> None:
         asked_at = trio.current_time()
         try:
-            standing: Standing = await self._router.call(
-                ROOT_GROUP, ROOT_STANDING, GetStanding(volume=volume), deadline=asked_at + TIMEOUT_S
-            )
+            standing = await self._standing(volume, asked_at + TIMEOUT_S)
         except CfsError:
             pass  # the storage nodes still enforce the limit
         else:
-            limit = standing.limits.stored_bytes or math.inf
-            free = (limit - standing.stored_bytes) / classes.expansion(self._router.cluster_map())
+            limit, free = self._space(standing)
             room.free = min(free, room.free) if standing.is_partial and limit < math.inf else free
         while room.flushed and room.flushed[0][0] < asked_at - LAG_S:
             room.flushed.popleft()

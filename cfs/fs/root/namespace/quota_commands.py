@@ -9,8 +9,10 @@ from typing import Any
 import msgspec
 import trio
 
+from cfs.core import levels
 from cfs.core.api import admin
-from cfs.core.api.methods import ROOT_QUOTA, ROOT_ROOM
+from cfs.core.api.meta import Empty
+from cfs.core.api.methods import ROOT_QUOTA, ROOT_ROOM, ROOT_TRASH_ALLOWANCE
 from cfs.core.api.quota import (
     NAMES,
     TREE,
@@ -22,6 +24,7 @@ from cfs.core.api.quota import (
     GetQuotaReply,
     RequestQuota,
     RequestQuotaReply,
+    SetTrashAllowance,
 )
 from cfs.core.api.volumes import Scope
 from cfs.core.errors import CfsError, FsError, Malformed, Refused, suppress_errno
@@ -66,6 +69,7 @@ class QuotaCommands:
         self.handlers: Mapping[str, Handler] = {
             **handles(ROOT_ROOM, self._request_capacity),
             **handles(ROOT_QUOTA, self._quota_of),
+            **handles(ROOT_TRASH_ALLOWANCE, self._set_allowance),
         }
         """The handlers of the quota RPCs that metadata shard leaders and clients call."""
 
@@ -339,6 +343,14 @@ class QuotaCommands:
     ) -> RequestQuotaReply:
         self._replica.require()
         return RequestQuotaReply(made=await self._worker.grant_capacity(request))
+
+    async def _set_allowance(
+        self, context: Context, request: SetTrashAllowance, _payload: Any
+    ) -> Empty:
+        levels.require(levels.TRASH_ALLOWANCE, self._replica.require().level, "a trash allowance")
+        if context.peer.scope.covers(request.volume):
+            await self._worker.set_allowance(request.volume, is_wanted=request.is_wanted)
+        return Empty()
 
     async def _quota_of(self, context: Context, request: GetQuota, _payload: Any) -> GetQuotaReply:
         await self._replica.read()

@@ -10,19 +10,23 @@ their term.
 Clients keep each shard's list of limited domains until its version changes, so every new limit is
 announced with a higher version than all before it. A limit on a directory that no client uses yet
 needs no freeze.
+
+A volume's quota counts its trash, but only the result of a restore or an undelete has to fit. Such
+a recovery asks for an *allowance*, which raises the limits by the usage of the trash. That is at
+most the quota again, which bounds what a tenant can gain by asking without a recovery.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import structlog
 import trio
 
 from cfs.core.api.methods import META_INTERNAL, Internal, ReplyT
-from cfs.core.api.quota import UNLIMITED, Domain, QuotaNeed, RequestQuota
+from cfs.core.api.quota import UNLIMITED, VOLUME, Domain, QuotaNeed, RequestQuota
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.core.meta import commands as shard_commands
@@ -50,8 +54,16 @@ FREEZE_ID_BASE = 1 << 40
 
 It is above every snapshot epoch, so they never collide.
 """
+ALLOWANCE_S = 60.0
+"""The time after which an allowance ends by itself; a longer recovery asks again."""
 
 WhileFrozen = Callable[[int, Callable[[], Awaitable[None]]], Awaitable[None]]
+
+
+class _Allowance(NamedTuple):
+    usage: tuple[int, int]
+    """The bytes and inodes of a volume's trash."""
+    until: float
 
 
 class Quotas:
@@ -76,6 +88,8 @@ class Quotas:
         self._sharing = trio.Lock()
         self._announcing = trio.Lock()
         self._enforced: dict[Domain, tuple[int, int]] = {}
+        self._allowances: dict[Domain, _Allowance] = {}
+        self._counting = trio.Lock()
         self._idle_at = -1
         """The log index at which no quota had a soft limit. Each volume may have a quota."""
 
@@ -111,7 +125,7 @@ class Quotas:
     async def _announce(self, record: QuotaRecord, *, freeze: bool) -> None:
         version = get_counters(self._replica.state).quota_version
         epoch = FREEZE_ID_BASE + version if freeze else 0
-        limits = quotas.limits(record, self._now_ms())
+        limits = self._limits(record)
 
         async def set_caps() -> None:
             async with self._sharing:
@@ -156,7 +170,7 @@ class Quotas:
         for answer in await self._query_all(query, totals.UsageRows):
             taken += answer.rows[0].bytes + answer.rows[0].held
             inodes += answer.rows[0].inodes
-        limits = quotas.limits(record, self._now_ms())
+        limits = self._limits(record)
         return (limits[0] == UNLIMITED or not want.bytes or taken + want.bytes <= limits[0]) and (
             limits[1] == UNLIMITED or not want.inodes or inodes + want.inodes <= limits[1]
         )
@@ -170,7 +184,7 @@ class Quotas:
         self, record: QuotaRecord, shard: int, want: QuotaNeed | None
     ) -> Sequence[CappedRow]:
         domain = record.domain
-        limits = quotas.limits(record, self._now_ms())
+        limits = self._limits(record)
         keep = [Cap(domain=domain)] * self._count
         rows = await self._set(domain, keep)
         wanted = _caps(domain, limits, rows, shard, want)
@@ -195,6 +209,68 @@ class Quotas:
         self._enforced[domain] = limits
         return rows
 
+    def _limits(self, record: QuotaRecord) -> tuple[int, int]:
+        """Return the bytes and inodes that the caps of all shards may add up to."""
+        limits = quotas.limits(record, self._now_ms())
+        if (allowance := self._allowances.get(record.domain)) is None:
+            return limits
+        size, inodes = (
+            limit if limit == UNLIMITED else min(limit + min(limit, more), quotas.LIMIT_MAX)
+            for limit, more in zip(limits, allowance.usage, strict=True)
+        )
+        return size, inodes
+
+    # --- the allowance for the trash
+
+    async def set_allowance(self, volume: int, *, is_wanted: bool) -> None:
+        """Begin or end a volume's allowance; the caps follow before this returns."""
+        domain = Domain(VOLUME, volume)
+        record = quotas.find(self._replica.state, domain)
+        if record is None or record.phase != QuotaPhase.ACTIVE:
+            self._allowances.pop(domain, None)
+            return
+        usage = await self._trash_usage(volume) if is_wanted else (0, 0)
+        # An ended allowance stays until the caps are lowered, so that the worker repeats a failure.
+        until = trio.current_time() + ALLOWANCE_S * is_wanted
+        self._allowances[domain] = allowance = _Allowance(usage, until)
+        async with self._sharing:
+            record = quotas.find(self._replica.state, domain)
+            if record is not None and record.phase == QuotaPhase.ACTIVE:
+                await self._share(record, -1, None)
+        if not is_wanted and self._allowances.get(domain) is allowance:
+            del self._allowances[domain]
+
+    async def _trash_usage(self, volume: int) -> tuple[int, int]:
+        pages: list[totals.TrashUsage] = []
+
+        async def count(shard: int) -> None:
+            after = b""
+            while True:
+                query = totals.TrashPage(volume=volume, after=after)
+                pages.append(page := await self.query(shard, query, totals.TrashUsage))
+                if not (after := page.after):
+                    return
+
+        async with self._counting:
+            await self._for_all_shards(count)
+        return sum(page.size for page in pages), sum(page.inodes for page in pages)
+
+    async def _end_allowances(self) -> None:
+        for domain, allowance in list(self._allowances.items()):
+            if allowance.until <= trio.current_time():
+                await self.set_allowance(domain.id, is_wanted=False)
+
+    async def _find_allowances(self) -> None:
+        """Take over, as ended, the allowances that an earlier leader has left in the caps."""
+        records = [r for r in quotas.read_all(self._replica.state) if r.domain.kind == VOLUME]
+        query = totals.UsageOf(domains=tuple(record.domain for record in records))
+        answers = await self._query_all(query, totals.UsageRows) if records else []
+        for number, record in enumerate(records):
+            rows = [answer.rows[number] for answer in answers]
+            caps = sum(row.cap_bytes for row in rows), sum(row.cap_inodes for row in rows)
+            if any(0 <= limit < cap for limit, cap in zip(self._limits(record), caps, strict=True)):
+                self._allowances.setdefault(record.domain, _Allowance((0, 0), 0.0))
+
     # --- usage
 
     async def used(self, domains: Sequence[Domain]) -> dict[Domain, tuple[int, int, int]]:
@@ -208,12 +284,20 @@ class Quotas:
     # --- the worker
 
     async def run(self) -> None:
-        """Monitor soft limits until cancelled."""
+        """Monitor soft limits and allowances until cancelled."""
         self._enforced.clear()
-        self._idle_at = -1
-        await run_periodically(
-            self._check_soft_limits, POLL_S, worker=self._worker, failure_event="quotas_failed"
-        )
+        self._allowances.clear()
+        self._idle_at, is_new = -1, True
+
+        async def step() -> None:
+            nonlocal is_new
+            if is_new:
+                await self._find_allowances()
+                is_new = False
+            await self._end_allowances()
+            await self._check_soft_limits()
+
+        await run_periodically(step, POLL_S, worker=self._worker, failure_event="quotas_failed")
 
     async def _check_soft_limits(self) -> None:
         applied = self._replica.require().applied
@@ -232,7 +316,7 @@ class Quotas:
             if after != record:
                 after = await self.put(after)
                 _LOG.info("quota_soft", of=record.name, over=bool(after.bytes_over_ms))
-            if quotas.limits(after, now_ms) != self._enforced.get(record.domain):
+            if self._limits(after) != self._enforced.get(record.domain):
                 await self.renew(after)
 
     # --- shard calls
