@@ -599,8 +599,9 @@ async def an_allowance_is_bounded_and_ends_also_with_its_leader(scene: Scene) ->
     await trio.sleep(ALLOWANCE_S + 5)
     assert not await fits(scene, 20 * KIB)
     await scene.client(RED, partial(discard, size=0))
-    await scene.client(RED, discard)
-    assert not await fits(scene, 30 * KIB)
+    for _ in range(2):
+        await scene.client(RED, discard)
+    assert not await fits(scene, 40 * KIB)
     (meta_node,) = scene.cluster.metas()
     meta_node.kill()
     await trio.sleep(10)

@@ -735,7 +735,8 @@ class TreeCopy:
         if wanted.nlink < 2 or not self.cursor.stack:
             return
         quota_root, owner = self._quota_root(), self._user or Caller()
-        if flagged(await self._files.getattr(quota_root.target)):
+        is_tight = self.cursor.passes == _LAST_PASS  # the links directory might not fit the quota
+        if is_tight or flagged(await self._files.getattr(quota_root.target)):
             self._unlisted[wanted.ino] = ino
             return
         try:

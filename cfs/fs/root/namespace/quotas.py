@@ -13,7 +13,8 @@ needs no freeze.
 
 A volume's quota counts its trash, but only the result of a restore or an undelete has to fit. Such
 a recovery asks for an *allowance*, which raises the limits by the usage of the trash. That is at
-most the quota again, which bounds what a tenant can gain by asking without a recovery.
+most twice the quota: enough for a full trash and the recovery's own temporary files, and a bound on
+what a tenant can gain by asking without a recovery.
 """
 
 from __future__ import annotations
@@ -215,7 +216,7 @@ class Quotas:
         if (allowance := self._allowances.get(record.domain)) is None:
             return limits
         size, inodes = (
-            limit if limit == UNLIMITED else min(limit + min(limit, more), quotas.LIMIT_MAX)
+            limit if limit == UNLIMITED else min(limit + min(2 * limit, more), quotas.LIMIT_MAX)
             for limit, more in zip(limits, allowance.usage, strict=True)
         )
         return size, inodes
