@@ -8,6 +8,7 @@ Commands and output
 Reaching the cluster
     location        finds the identity directory that a command uses
     calls           sends one request to the root leader
+    survivor_check  checks that the quorum is lost before it is recovered
     quorum_probe    fails a request early if the cluster has no quorum
     waiting         polls until a transient condition has passed
     index_calls     queries the file index

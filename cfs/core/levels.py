@@ -46,6 +46,8 @@ TABLE = {
 }
 INVENTORIES = 8
 """The feature level for unverified nodes, reports of missing fragments, and accepted losses."""
+INCARNATIONS = 8
+"""The feature level for `node.check`, and for noticing copied and reverted nodes."""
 OFFICE = 7
 """From this level, one gateway runs Samba, with `fruit`, and NFS lock owners have an address."""
 VOLUMES = 7

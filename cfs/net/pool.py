@@ -175,13 +175,15 @@ class Pool:
         return max((peer.data_at for peer in peers), default=-math.inf)
 
     def close_old(self) -> None:
-        """Disconnect peers that are too old for the cluster feature level.
+        """Disconnect peers that are revoked, or too old for the cluster feature level.
 
         Call after a cluster map change.
         """
         for link in self._links.values():
             if link.peer is not None and link.peer.is_old:
                 link.peer.close_outdated()
+            elif link.peer is not None and self._refused(link.peer.serial):
+                link.peer.close("its certificate is revoked")
 
     async def call(
         self,

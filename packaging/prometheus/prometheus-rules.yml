@@ -194,6 +194,12 @@ groups:
         annotations:
           summary: "A node is running, but other nodes cannot reach it"
           description: "check its listen address and the firewall; cfs status shows the details"
+      - alert: CfsNodeCopied
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="node_copied"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="node_copied"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A second process with the identity of a running node was refused"
+          description: "find the copy of the machine, and empty its directory and disks; cfs status shows the details"
       - alert: CfsClockWrong
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="clock_wrong"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="clock_wrong"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 5m

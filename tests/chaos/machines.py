@@ -50,7 +50,7 @@ class Process:
         return crashes
 
     def expect_end(self) -> None:
-        """Excuse the end of the current run, unless it has already ended by itself."""
+        """Excuse the end of the current run, unless it has already ended."""
         with self._lock:
             if self.running is not None and not self.alive and not self._end_is_known:
                 self._crashes.append(self.running.returncode)

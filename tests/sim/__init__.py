@@ -35,6 +35,8 @@ lan           counts the round trips of a client's operations
 wan           counts the round trips between two distant sites
 pairs         runs that combine features, and scenarios for everything that deletes data
 journals      scripted scenarios for fsync journals
+copies        scripted scenarios of reverted, copied and removed machines
+images        snapshots of machines
 everyday      a fault-free run that detects buffers in reference cycles
 command       the command line and its process pool
 kept          minimised regression seeds

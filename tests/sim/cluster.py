@@ -345,6 +345,8 @@ class Cluster:
             await machine.life.ended.wait()
             if machine.name not in self.machines:
                 return
+            if machine.excluded and all(n.name != machine.name for n in self.newest_map().nodes):
+                return  # it was removed before it learned that it had left its groups
             early = machine.outdated and not self.level_raise_requested
             if machine.failures and (early or not machine.exit_explained):
                 raise AssertionError(f"{machine.name} exited unexpectedly: {machine.failures[-1]}")

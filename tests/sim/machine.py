@@ -175,6 +175,8 @@ class Machine:
         configuration: Configuration | None = None,
     ) -> None:
         self.name = name
+        self.member_name = name
+        """The name in the certificate. A copy of a machine has that of the original."""
         self.role = role
         self.serial = serial
         self.scope = DEFAULT_SCOPE
@@ -253,6 +255,11 @@ class Machine:
     def outdated(self) -> bool:
         """Whether the node exited because the cluster's feature level is too new for it."""
         return self.version is THIS and any(f.startswith("Newer") for f in self.failures[-1:])
+
+    @property
+    def excluded(self) -> bool:
+        """Whether the node exited because it was removed, or is a copy of a running one."""
+        return any(failure.startswith("Excluded") for failure in self.failures[-1:])
 
     @property
     def misses_disk(self) -> bool:

@@ -128,7 +128,7 @@ class SimTransport:
         self.network = network
         self.process = process
         self.role = process.role
-        self.name = process.name
+        self.name = getattr(process, "member_name", process.name)
         self.serial = process.serial
         self.scope = process.scope
 

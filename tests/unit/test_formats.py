@@ -76,6 +76,7 @@ LITERAL = re.compile(
 ELSEWHERE = {
     "cfs.fs.client.recovery_log": "test_recovery",
     "cfs.fs.membership.moves": "test_address_moves",
+    "cfs.fs.store.history": "test_history",
     "cfs.fs.node.time_note": "test_trusted_time",
     "cfs.fs.meta.state.tracker": "test_recovery_point",
     "cfs.fs.backup.manifest": "test_repository",

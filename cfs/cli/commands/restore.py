@@ -14,6 +14,7 @@ from cfs.cli.mounted import locate
 from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.meter import Meter
 from cfs.cli.output.report import Events, report
+from cfs.cli.survivor_check import require_lost_quorum
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
@@ -139,7 +140,7 @@ def recover_meta(
 
     Use this only if a majority of the metadata nodes is permanently lost. Stop the survivor first.
     It becomes the only voter of its Raft groups, and acknowledged changes that had not reached it
-    are lost.
+    are lost. The command refuses while enough of the other nodes answer to form a quorum.
     """
     with acting_as_owner(directory):
         _recover(directory, confirmed=confirmed, as_json=as_json)
@@ -152,6 +153,7 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
         raise Refused(f"{member.name} is running: stop it first")
     with open_survivor(node_directory) as survivor:
         replicas = survivor.replicas
+        require_lost_quorum(directory)
         if not as_json:
             typer.echo(f"{member.name} has {len(replicas)} groups:")
         for number, replayed in sorted(replicas.items()):

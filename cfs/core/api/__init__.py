@@ -38,6 +38,7 @@
     xattr         reading extended attributes
     ranges        range copies and unnamed files
     lease_operations  acquiring and releasing WRITE leases; reserving inode numbers
+    incarnations  the runs of a node, and the positions of its disks
     insight       diagnostics: lease holders, request statistics, state export
     drills        crashing a node on purpose (administrator -> node)
     chunks        finding chunks by id, and replacing lost ones

@@ -30,6 +30,7 @@ from cfs.core.api import (
     entry_checks,
     garbage,
     gateways,
+    incarnations,
     insight,
     journal,
     layout,
@@ -368,6 +369,7 @@ STORE_ORPHANS = _row(177, "store.orphans", garbage.FindOrphans, garbage.Orphans,
 STORE_REPACK = _row(176, "store.repack", repack.Repack, repack.Repacked, _metas)
 STORE_DRAIN_DISK = _row(240, "store.drain_disk", disks.DrainDisk, disks.DrainedDisk, _metas)
 NODE_USAGE = _row(79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | _admins)
+NODE_CHECK = _row(280, "node.check", incarnations.CheckNode, incarnations.NodeCheck, _metas)
 NODE_CRASH = _row(225, "node.crash", drills.Crash, _E, _admins)
 
 # tiering

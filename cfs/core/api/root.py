@@ -12,6 +12,7 @@ import msgspec
 from cfs.core.api.audit import Actor
 from cfs.core.api.cluster import ClusterMap, MapDelta
 from cfs.core.api.gateways import AddressStatus, Exports, GatewayStatus
+from cfs.core.api.incarnations import IncarnationReport
 from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.api.s3 import Access
 from cfs.core.api.smb import Table as SmbTable
@@ -254,6 +255,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The address to which the node has moved, until the cluster map has it."""
     unapplied: tuple[str, ...] = ()
     """Describes each key of the node's configuration file that has no effect."""
+    incarnation: IncarnationReport | None = None
+    """From feature level 8. The cluster status does not repeat it."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -271,6 +274,10 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """None from a release that reports only `ahead_ms`."""
     lock_grace_s: float = LOCK_GRACE_S
     """The cluster setting, which shard leaders apply."""
+    is_recorded: bool = False
+    """Whether the root group stores the openings of the caller's disks."""
+    runs_at: str = ""
+    """If the caller is a copy and must end, the address at which its node runs."""
 
 
 class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -120,6 +120,7 @@ def answer_pre_vote(replica: Replica, message: PreVote, *, willing: bool) -> Non
     granted = (
         willing
         and message.term > replica.term
+        and message.last_index >= replica.floor
         and replica.log.is_current(message.last_index, message.last_term)
     )
     replica.send(
@@ -142,6 +143,7 @@ def answer_vote(replica: Replica, message: Vote, *, willing: bool, silent_ms: in
     granted = (
         willing
         and message.term == replica.term
+        and message.last_index >= replica.floor
         and replica.leader is None
         and replica.vote in (0, message.sender)
         and replica.log.is_current(message.last_index, message.last_term)

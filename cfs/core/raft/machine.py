@@ -35,6 +35,7 @@ from cfs.core.raft.message import (
     Effect,
     Entry,
     Event,
+    Floor,
     HardState,
     PreVote,
     PreVoteReply,
@@ -161,6 +162,8 @@ class Machine(View):
             case Transfer(peer=peer):
                 if leadership is not None:
                     leadership.transfer(peer)
+            case Floor(index=index):
+                self._replica.floor = index
             case _:
                 raise AssertionError(event)
         if self._leadership is not None and self._leadership.resigned:
@@ -233,6 +236,8 @@ class Machine(View):
         campaign = self._campaign
         assert campaign is not None
         match campaign.outcome():
+            case Outcome.WON if campaign.pre and self.last_index < self._replica.floor:
+                self._follow(self._replica.term, None)
             case Outcome.WON if campaign.pre:
                 self._start_campaign(pre=False)
             case Outcome.WON:
@@ -259,6 +264,10 @@ class Machine(View):
                 if self._in_own_term(message) and leadership is not None:
                     leadership.append_answered(message)
             case Beat():
+                if self._has_gone_back(message):
+                    self._follow(message.term, None)
+                    self._follower.forget()
+                    replica.doubt(self._timer.terms_lost_max())
                 if self._from_leader(message):
                     self._follower.beat(message)
             case BeatReply():
@@ -285,6 +294,17 @@ class Machine(View):
                 self._timeout_now(message)
             case _:
                 assert_never(message)
+
+    def _has_gone_back(self, beat: Beat) -> bool:
+        """Return whether the leader holds an acknowledgement that this replica has forgotten.
+
+        A heartbeat's commit index is at most what its receiver has acknowledged in that term. So a
+        replica that lacks the term or the entry was reverted, which is a lost tail like any other.
+        """
+        replica = self._replica
+        if replica.doubtful or not beat.commit or beat.term < replica.term:
+            return False
+        return beat.term > replica.term or beat.commit > replica.log.last_index
 
     def _in_own_term(self, reply: AnyMessage) -> bool:
         """Return whether a Raft reply is from the current term; step down if it is newer."""

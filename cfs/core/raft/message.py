@@ -300,6 +300,16 @@ class Transfer(Event, frozen=True, kw_only=True):
     peer: int
 
 
+class Floor(Event, frozen=True, kw_only=True):
+    """The input event that keeps a replica from voting for any log that ends before `index`.
+
+    With an index that is known to be committed, it never hinders a rightful leader. It stops a
+    majority that has gone back in time from electing one of its own. It is not stored.
+    """
+
+    index: int
+
+
 # --- effects: what the machine asks of the host -------------------------------------------------
 
 

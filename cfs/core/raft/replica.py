@@ -64,6 +64,8 @@ class Replica:
 
         See `election`.
         """
+        self.floor = 0
+        """The lowest last index of a log for which this replica votes; see `message.Floor`."""
         self.now_ms = 0
         self.save_number = 0
         self.notices: list[Effect] = []

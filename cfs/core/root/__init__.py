@@ -19,6 +19,7 @@ volume_removal     their removal
 volume_copies      volumes from the other site or from a backup
 class_commands     the storage class commands
 classes            storage classes and disk labels
+incarnations       the last known process and disk marks of each node
 jobs               background job records
 restore_hold       the hold on deletions after a metadata restore
 events             the cluster's event log

@@ -24,6 +24,7 @@ from cfs.core.root.class_commands import DropClass as DropClass
 from cfs.core.root.class_commands import LabelDisks as LabelDisks
 from cfs.core.root.class_commands import SetClass as SetClass
 from cfs.core.root.command import Command
+from cfs.core.root.incarnations import NoteIncarnations as NoteIncarnations
 from cfs.core.root.notes import CloseFindings as CloseFindings
 from cfs.core.root.notes import NoteEvent as NoteEvent
 from cfs.core.root.notes import NoteFindings as NoteFindings
@@ -494,6 +495,7 @@ AnyCommand = (
     | MarkUnverified
     | MarkNodeCleaned
     | MarkFullyEncoded
+    | NoteIncarnations
     | RemoveNode
     | SetProfile
     | AddClass

@@ -126,6 +126,12 @@ FINDING = _derived("finding", "scrub", "{} {}: {}")
 LEADER = Wording("leader", "leader", "{} leads the root group")
 MAINTENANCE_STARTED = Wording("maintenance_started", "node", "{} is in maintenance for {}, by {}")
 MAINTENANCE_ENDED = Wording("maintenance_ended", "node", "the maintenance of {} has ended")
+GONE_BACK = Wording(
+    "gone_back", "node", "a disk of {} has gone back in time, as after a revert to a snapshot"
+)
+COPY_REFUSED = Wording(
+    "copy_refused", "node", "a second process with the identity of {} was refused (address {})"
+)
 BACKUP_RESTORED = Wording("backup_restored", "backup", "{} was restored")
 RESTORE_ABORTED = Wording("restore_aborted", "backup", "the restore of {} was aborted")
 REPLICATION_BEGUN = Wording("replication_begun", "site", "replication from {} to {} begins")

@@ -14,7 +14,7 @@ from cfs.core.api.cluster import Node, NodeState, Profile, Role, ShardPlacement
 from cfs.core.errors import Malformed, NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
 from cfs.core.place import classes
-from cfs.core.root import commands, records
+from cfs.core.root import commands, incarnations, records
 from cfs.core.root.records import (
     ClusterRecord,
     Counters,
@@ -217,6 +217,7 @@ def remove_node(kv: Writer, command: commands.RemoveNode) -> int:
         raise Refused(f"{node.name} still holds metadata: drain it first")
     for node_id in removed:
         kv.delete(number_key(records.NODE_PREFIX, node_id))
+        incarnations.forget(kv, node_id)
     for certificate in records.get_all(kv, records.CertificateRecord, records.CERTIFICATE_PREFIX):
         if certificate.node_id == node.node_id:
             records.put_certificate(kv, msgspec.structs.replace(certificate, revoked=True))

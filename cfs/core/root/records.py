@@ -6,6 +6,7 @@ with a default). Keys, all big endian:
     "c"                       ClusterRecord     written once
     "x"                       Counters          rises only
     "n" node u32              NodeRecord
+    "N" node u32              Incarnation       see `incarnations`
     "g" Raft group u32        ShardPlacement
     "p" placement group u32   PlacementRecord
     "t" token id              TokenRecord
@@ -53,6 +54,7 @@ VERSION = _FORMAT.version
 CLUSTER_KEY = b"c"
 COUNTERS_KEY = b"x"
 NODE_PREFIX = b"n"
+INCARNATION_PREFIX = b"N"
 GROUP_PREFIX = b"g"
 PLACEMENT_PREFIX = b"p"
 TOKEN_PREFIX = b"t"

@@ -8,6 +8,7 @@ map_delta         differences between versions of the cluster map
 trusted_clock     the cluster's time, for schedules, expiry and retention
 leader            calls to the current root leader
 heartbeat         reports this node's state to the root leader twice a second
+incarnation       tells this process apart from earlier runs and copies of its node
 load_reporter     reports the load and stored bytes of volumes to the root leader
 audit             sends audit entries to the root leader
 by_address        calls the root leader without a cluster map

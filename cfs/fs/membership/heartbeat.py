@@ -1,7 +1,7 @@
 """Sends this node's liveness and statistics to the cluster leader once or twice a second.
 
 A node whose software is too old for the cluster's feature level exits, because its peers no longer
-accept its connections.
+accept its connections. So does a process that the leader finds to be a copy of a running node.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from cfs.core.api.root import GroupLoad, Heartbeat, HeartbeatReply, RequestTotal
 from cfs.core.api.store import StoreStat
 from cfs.core.api.workers import WorkerStatus, for_heartbeat
 from cfs.core.errors import CfsError
+from cfs.fs.membership.incarnation import ThisIncarnation
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.view import ClusterView
 from cfs.net import native
@@ -77,7 +78,9 @@ class HeartbeatSender:
         connections: Callable[[], dict[str, int] | None] = lambda: None,
         workers: Callable[[], Iterable[WorkerStatus]] = tuple,
         unapplied: Callable[[], tuple[str, ...]] = tuple,
+        incarnation: ThisIncarnation | None = None,
     ) -> None:
+        self._incarnation = incarnation
         self._unapplied = unapplied
         self._node_id = node_id
         self._view = view
@@ -103,7 +106,7 @@ class HeartbeatSender:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Send heartbeats periodically. A failed heartbeat is dropped, never queued.
 
-        Raises Newer if the cluster's feature level is too high for this software.
+        Raises Newer if the cluster's feature level is too high for this software, and Excluded.
         """
         task_status.started()
         due = self._last_reply_at = trio.current_time()
@@ -121,8 +124,17 @@ class HeartbeatSender:
                 self._on_reply()
             except (CfsError, OSError) as error:
                 self._on_failure(error)
+                reply = HeartbeatReply(epoch=0)
             due = max(due + period_s(len(self._view.map.nodes)), trio.current_time())
-            await trio.sleep_until(due)
+            if (incarnation := self._incarnation) is None:
+                await trio.sleep_until(due)
+                continue
+            if reply.runs_at:
+                raise incarnation.duplicate_error(reply.runs_at)
+            incarnation.answered(is_recorded=reply.is_recorded)
+            with trio.move_on_at(due):
+                await incarnation.first_write()
+                due = trio.current_time()
 
     @property
     def is_rejected(self) -> bool:
@@ -205,6 +217,7 @@ class HeartbeatSender:
             workers=for_heartbeat(self._workers()),
             address=self._view.own_move,
             unapplied=self._unapplied(),
+            incarnation=self._incarnation.report() if self._incarnation is not None else None,
         )
 
 

@@ -10,7 +10,7 @@ also probes whether the other nodes are reachable.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import trio
 from msgspec.structs import replace
@@ -28,6 +28,7 @@ from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls, Threads, WallClock
 from cfs.net.supervision import keep_running
 from cfs.net.system import SystemClock
+from cfs.net.tasks import run_all
 
 CALL_TIMEOUT_S = 2.0
 """Timeout for fetching the map from one metadata node."""
@@ -244,6 +245,19 @@ class ClusterView:
                 await self._persist()
             except CfsError as error:
                 LOG.debug("map_refresh_failed", error=str(error))
+
+    async def ask_all(self) -> None:
+        """Ask every metadata node for its map once, in case some of them were removed.
+
+        Removed nodes that reach no member of the cluster still serve their own old map.
+        """
+
+        async def ask(node: int) -> None:
+            if self._calls is not None:
+                with suppress(CfsError):
+                    await self._fetch_from(self._calls, node)
+
+        await run_all(ask, self.meta_nodes())
 
     async def hold(self, epoch: int) -> None:
         """Ensure that a cluster map of at least this epoch is on disk. Raises Unavailable."""

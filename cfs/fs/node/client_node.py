@@ -92,6 +92,7 @@ class ClientNode:
             await self._disk.start(nursery)
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
+        nursery.start_soon(process.view.ask_all)
         nursery.start_soon(process.renew)
         # A remount inherits open files, so it waits at a limit like any running client.
         with nullcontext() if adopt else process.pool.starting():

@@ -56,6 +56,7 @@ from cfs.fs.node.audited_methods import report_denial, with_audit
 from cfs.fs.node.client_node import connect
 from cfs.fs.node.ports import Ports, SystemPorts
 from cfs.fs.node.process import Process
+from cfs.fs.node.roll_call import RollCall
 from cfs.fs.node.shard_supervisor import ShardSupervisor
 from cfs.fs.node.site_link import SiteLinks
 from cfs.fs.node.version import VERSION
@@ -87,6 +88,9 @@ class MetaNode:
             directory, handlers=handles(CLIENT_RECALL, self._recall), ports=ports
         )
         node = process.member.node_id
+        self._incarnation = process.incarnate(
+            committed=lambda: {number: group.commit for number, group in self.host.groups.items()}
+        )
         begins_empty = process.node_directory.begins_empty()
         self._open(directory, rebuilt=begins_empty)
         begin_empty(self.log, self.state, process.node_directory.rebuilding())
@@ -266,6 +270,7 @@ class MetaNode:
             unapplied=process.unapplied_keys,
             older_mounts=lambda: _older_mounts(server.peers),
             peers=lambda: server.peers,
+            incarnation=self._incarnation,
         )
         self._cluster = ClusterMetrics(self.root_server)
         await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))
@@ -273,6 +278,8 @@ class MetaNode:
         await nursery.start(time_note.TimeNote(note, process.time, process.threads).run)
         await nursery.start(process.pool.run)
         await nursery.start(process.view.run)
+        roll_call = RollCall(process, self._incarnation, self.host)
+        await nursery.start(roll_call.run)
         await nursery.start(self.host.run)
         bootstrap.start_groups(self.host, process.node_directory)
         await nursery.start(self.service.run)

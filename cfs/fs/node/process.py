@@ -12,15 +12,17 @@ import importlib
 import os
 import signal
 import tempfile
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import trio
 
 from cfs.core.api.cluster import Role
+from cfs.core.api.incarnations import ID_BYTES, DiskMark
 from cfs.core.errors import NotFound, Unavailable, cause_of
 from cfs.fs.membership.directory import Membership
+from cfs.fs.membership.incarnation import EXCLUDED_NAME, ThisIncarnation, require_not_excluded
 from cfs.fs.membership.leader import RootLeader
 from cfs.fs.membership.load_reporter import LoadReporter
 from cfs.fs.membership.renewal import Renewal
@@ -130,6 +132,26 @@ class Process:
         transport.on_reload.append(update)
         self.view.watch(update)
         return trust
+
+    def incarnate(
+        self,
+        *,
+        histories: Callable[[], Sequence[Sequence[DiskMark]]] = tuple,
+        committed: Callable[[], Mapping[int, int]] = dict,
+    ) -> ThisIncarnation:
+        """Begin a run of a node, and let `listen` answer for it. Raises Excluded."""
+        note = self.ports.note(EXCLUDED_NAME)
+        require_not_excluded(note, self.node_directory.path)
+        incarnation = ThisIncarnation(
+            process=self.entropy.random_bytes(ID_BYTES),
+            member=self.member,
+            view=self.view,
+            note=note,
+            histories=histories,
+            committed=committed,
+        )
+        self.extra_handlers.update(incarnation.handlers)
+        return incarnation
 
     def unapplied_keys(self) -> tuple[str, ...]:
         """Describe the keys of a node's configuration that have no effect."""

@@ -59,6 +59,8 @@ class StorageNode:
             ledger=Ledger(process.ports.note(FILE_NAME), str(directory)),
             is_writer=self._is_writer,
         )
+        self._incarnation = process.incarnate(histories=self.service.histories)
+        self.service.on_written = self._incarnation.note_write
         self._loads = self.service.space.totals = process.load_reporter(self.service.space.stored)
 
         self.fragment_server = None
@@ -124,6 +126,7 @@ class StorageNode:
             connections=process.connections,
             workers=process.workers.statuses,
             unapplied=process.unapplied_keys,
+            incarnation=self._incarnation,
         )
 
     async def run(self, nursery: trio.Nursery) -> None:

@@ -177,6 +177,7 @@ class RootServer:
             view=runtime.view,
             vault=runtime.vault,
             detector=self.detector,
+            incarnations=cluster.incarnations,
             status=self.status,
             clock=runtime.clock,
             repairer=self.storage.stripes.repairer,

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cfs.core import levels
 from cfs.core.api import admin as api
 from cfs.core.api import audit, meta, root, scrub
-from cfs.core.api.cluster import Role
+from cfs.core.api.cluster import Node, Role
 from cfs.core.api.methods import (
     ROOT_ENROL,
     ROOT_FINDINGS,
@@ -57,6 +57,7 @@ from cfs.fs.root.access.smb import SMB
 from cfs.fs.root.cluster.health import audiences, skew
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.cluster.incarnations import Incarnations, Verdict
 from cfs.fs.root.cluster.keys import admission, web_names
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
@@ -105,6 +106,7 @@ class RootService:
         view: ClusterView,
         vault: Vault,
         detector: Detector,
+        incarnations: Incarnations,
         status: StatusBuilder,
         clock: WallClock,
         repairer: Callable[[bytes], int] = lambda _segment: 0,
@@ -136,6 +138,7 @@ class RootService:
         self._median_clock = skew.MajorityClock(view)
         self._vault = vault
         self._detector = detector
+        self._incarnations = incarnations
         self._status_builder = status
         self._clock = clock
         self._joining = trio.Lock()
@@ -410,12 +413,29 @@ class RootService:
         node = self._view.node(request.node_id)
         if node is None or (node.member_name, node.role) != (context.peer.name, context.peer.role):
             raise Refused(f"{context.peer.role} {context.peer.name} is not node {request.node_id}")
-        now = trio.current_time()
+        if (report := request.incarnation) is None:
+            return self._answer(node, request, Verdict(counts=True))
+        if verdict := self._incarnations.judge_now(node, context.peer, report):
+            return self._answer(node, request, verdict)
+
+        async def judged() -> root.HeartbeatReply:
+            verdict = await self._incarnations.judge(node, context.peer, report)
+            reply = self._answer(node, request, verdict)
+            return reply if isinstance(reply, root.HeartbeatReply) else await reply
+
+        return judged()
+
+    def _answer(
+        self, node: Node, request: root.Heartbeat, verdict: Verdict
+    ) -> root.HeartbeatReply | Awaitable[root.HeartbeatReply]:
+        """Record a heartbeat if it counts, and reply to it."""
         clock_ms = request.now_ms
-        if node.parent:  # a node's clock counts once for the median
-            request = msgspec.structs.replace(request, now_ms=0)
-        self._detector.beat(now, request)
-        self._median_clock.note(now, node.node_id, request.now_ms)
+        if verdict.counts:
+            now = trio.current_time()
+            counted_ms = 0 if node.parent else clock_ms  # a node's clock counts once for the median
+            beat = msgspec.structs.replace(request, now_ms=counted_ms, incarnation=None)
+            self._detector.beat(now, beat)
+            self._median_clock.note(now, node.node_id, counted_ms)
         time = self._view.time
         reply = root.HeartbeatReply(
             epoch=self._view.epoch,
@@ -423,9 +443,11 @@ class RootService:
             avoid_leaders=self._avoid_leaders(),
             time=time.describe(),
             lock_grace_s=read_settings(self._replica.state).lock_grace_s,
+            is_recorded=verdict.is_recorded,
+            runs_at=f"{node.host}:{node.port}" if verdict.is_copy else "",
         )
-        if request.address is not None and not node.parent:
-            return self._move(node.node_id, *request.address, reply)
+        if verdict.counts and not node.parent and (address := request.address or verdict.address):
+            return self._move(node.node_id, *address, reply)
         return reply
 
     async def _move(

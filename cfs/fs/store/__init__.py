@@ -30,6 +30,7 @@
     scan       reads a log record by record, skipping damage and holes
     volume     the append-only log files
     identity   the file that ties a disk to its cluster and node
+    history    the recent openings of a disk, which reveal a revert
     layout     the directory layout of a disk, and opening its index
 
 The record format is `cfs.core.segment.record`; files come from `cfs.fs.disk`.

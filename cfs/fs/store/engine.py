@@ -23,6 +23,7 @@ counts as a corrupt read. The operator replaces a fenced disk or reopens it.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import functools
 import threading
@@ -30,12 +31,14 @@ from collections.abc import Sequence
 
 import lmdb
 
+from cfs.core.api.incarnations import DiskMark
 from cfs.core.api.moving import Encoding
 from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Unavailable
 from cfs.core.levels import Newer
 from cfs.core.segment.record import ALIGNMENT, HEADER_BYTES_MAX, Record, Tombstone, blocks_match
 from cfs.fs.disk.port import Directory
 from cfs.fs.store.entry import Entry
+from cfs.fs.store.history import History
 from cfs.fs.store.index import PENDING_MAX, FragmentIndex, IndexDamaged
 from cfs.fs.store.jobs import (
     Buffer,
@@ -105,6 +108,7 @@ class Disk:
         self._rebuilding = False
         total, _ = directory.usage()
         self.reserve_bytes = reserve_of(total) if reserve_bytes is None else reserve_bytes
+        self.history = History(directory, disk_id)
         self._log = VolumeLog(directory, disk_id, volume_bytes_max=volume_bytes_max)
         try:
             self._open()
@@ -112,6 +116,7 @@ class Disk:
             if hasattr(self, "_index"):
                 self._index.close()
             raise
+        self._synced = self._log.position
 
     # --- reading -------------------------------------------------------------------------------
 
@@ -224,6 +229,10 @@ class Disk:
         """Return the disk's fragment index for reading usage counters, even during a rebuild."""
         return self._index
 
+    def marks(self) -> list[DiskMark]:
+        """Return the end of each recent opening of the disk, and last its synced position."""
+        return self.history.marks(self._synced)
+
     def allocated(self) -> int:
         """Return the bytes of disk space that the logs occupy."""
         return self._log.allocated()
@@ -294,6 +303,11 @@ class Disk:
                 self._index.note_loss(at_ms or self._now_ms())
             self._checkpoint()
 
+    def begin_opening(self, opening: bytes) -> None:
+        """Add this process's opening to the disk's history; a failure leaves that as it was."""
+        with self._write_lock, contextlib.suppress(OSError):
+            self.history.begin(opening, self._synced)
+
     def rebuild(self) -> None:
         """Rebuild a damaged fragment index from the logs. Blocks for a long time."""
         with self._checkpointing, self._write_lock:
@@ -329,6 +343,7 @@ class Disk:
             locations = self._store(fresh)
             if (self._log.active, self._log.end) != began:
                 self._log.sync()
+                self._synced = self._log.position
         except (CfsError, OSError):
             # No job of the group is acknowledged. Truncate it, so that the next open sees only
             # durable data.

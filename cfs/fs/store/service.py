@@ -25,6 +25,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
+from cfs.core.api.incarnations import ID_BYTES, DiskMark
 from cfs.core.api.meta import Empty
 from cfs.core.api.methods import (
     STORE_DELETE,
@@ -133,7 +134,7 @@ class StorageService:
             **handles(STORE_STAT, lambda _context, _request, _payload: self.stat()),
         }
         self._node_id = node_id
-        self._threads, self._clock = threads, clock
+        self._threads, self._clock, self._entropy = threads, clock, entropy
         self._cluster_map = cluster_map
         self._opener = DiskOpener(
             node_id=node_id,
@@ -154,6 +155,8 @@ class StorageService:
         self._draining_until = math.inf
         self.on_changed: Callable[[bytes], None] = lambda _segment: None
         """A callback for each segment that is written or deleted; set it before `run`."""
+        self.on_written: Callable[[], None] = lambda: None
+        """A callback for the same changes, which does not learn the segment."""
         self.on_removed: Callable[[], None] = lambda: None
         """A callback for closing the files of a disk that was removed."""
         self.just_read = SegmentQueue()
@@ -209,6 +212,10 @@ class StorageService:
         """Return the node's statistics, at the cost of a few system calls per disk."""
         stat = stat_of(self._committers, self._opener.failed.values())
         return msgspec.structs.replace(stat, disks=self._removed + stat.disks)
+
+    def histories(self) -> list[list[DiskMark]]:
+        """Return the marks of each open disk; see `Disk.marks`."""
+        return [committer.disk.marks() for committer in self._committers]
 
     def location(self, segment: bytes, index: int) -> tuple[str, int, int] | None:
         """Return the file, offset and length of a fragment's payload, or None if unavailable."""
@@ -440,12 +447,25 @@ class StorageService:
                 self.mark_draining(None)
             if self._opener.has_pending:
                 await self._open_disks(nursery)
+            await self._begin_openings([c.disk for c in self._committers])  # after an upgrade
+
+    async def _begin_openings(self, disks: Sequence[Disk]) -> None:
+        cluster_map = self._cluster_map()
+        if cluster_map is None or cluster_map.level < levels.INCARNATIONS:
+            return
+        for disk in disks:
+            if disk.usable and not disk.history.has_begun:
+                await self._threads.run(disk.begin_opening, self._entropy.random_bytes(ID_BYTES))
+
+    def _note_change(self, segment: bytes) -> None:
+        self.on_changed(segment)
+        self.on_written()
 
     async def _open_disks(self, nursery: trio.Nursery) -> None:
         """Open all available disks and start their committers."""
-        opened = [
-            Committer(disk, self._threads, self.on_changed) for disk in await self._opener.open()
-        ]
+        disks = await self._opener.open()
+        await self._begin_openings(disks)
+        opened = [Committer(disk, self._threads, self._note_change) for disk in disks]
         self._committers = sorted([*self._committers, *opened], key=_order)
         for committer in opened:
             nursery.start_soon(committer.serve)

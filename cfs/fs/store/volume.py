@@ -95,6 +95,11 @@ class VolumeLog:
         Recovery sets it after truncating the tail.
         """
 
+    @property
+    def position(self) -> int:
+        """The end of the log as one number, which rises with every append."""
+        return self.active << 40 | self.end
+
     def numbers(self) -> list[int]:
         """List the numbers of the disk's fragment log files."""
         return sorted(self._numbers)

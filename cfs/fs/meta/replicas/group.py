@@ -383,7 +383,7 @@ class Group:
                 self._tick_ms = max(self._tick_ms, event.now_ms)
         try:
             barrier = 0
-            for effect in self.machine.step_many(events):
+            for effect in self._decide(events):
                 kind = type(effect)
                 if kind is raft.Save:
                     assert isinstance(effect, raft.Save)
@@ -406,6 +406,14 @@ class Group:
         if self.doubtful and not self.machine.doubtful:
             self._caught_up()
         self._notice_role()
+
+    def _decide(self, events: list[raft.Event]) -> list[raft.Effect]:
+        """Step the Raft machine, and log a new doubt before the effects are saved."""
+        effects = self.machine.step_many(events)
+        if self.machine.doubtful and not self.doubtful:
+            self.doubtful = True
+            self._host.note_doubt(self)
+        return effects
 
     def _caught_up(self) -> None:
         """End recovery from a lost Raft log tail, unless fsync journal records may be lost too.

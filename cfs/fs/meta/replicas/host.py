@@ -267,6 +267,11 @@ class Host:
         self._token += 1
         return self._token
 
+    def note_doubt(self, group: Group) -> None:
+        """Record, before whatever it saves next, that a Raft replica has gone back in time."""
+        self.writer.add(Record(Kind.DOUBT, group.group, True))
+        self._doubt_report.opened(group, "the leader knows entries that this node has forgotten")
+
     def lift_doubt(self, group: Group) -> None:
         """Record in the write-ahead log that a Raft replica has recovered its lost log tail."""
         self.writer.add(Record(Kind.DOUBT, group.group, False))

@@ -3,6 +3,7 @@
 features  declares this package to the runtime
 genesis   creates the cluster at its first election
 nodes     lists nodes, and changes their records
+incarnations  refuses copies of nodes, and notices disks that have gone back in time
 members   reconciles this node's Raft groups with the cluster map
 settings  lists and changes the cluster settings
 audit     records administrative commands in the audit log

@@ -13,6 +13,7 @@ from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import GatewayStates, StatusBuilder
 from cfs.fs.root.cluster.health.watcher import NodeWatcher
 from cfs.fs.root.cluster.hold import RestoreHold
+from cfs.fs.root.cluster.incarnations import Incarnations
 from cfs.fs.root.cluster.keys.enrolment import EnrolmentCommands
 from cfs.fs.root.cluster.keys.master import MasterKey
 from cfs.fs.root.cluster.keys.rotation import RotationCommands
@@ -55,8 +56,12 @@ class Cluster:
         maintenance = Maintenance(
             replica, windows, status, gateways=gateways, upgrading=self.rollouts.in_progress
         )
+        self.incarnations = Incarnations(
+            node_id=runtime.member.node_id, replica=replica, detector=detector, calls=runtime.calls
+        )
         self.features = (
             _health(runtime, detector, status, windows),
+            self.incarnations.feature,
             maintenance.feature,
             Feature(
                 commands=NodeRecordCommands(replica).table,

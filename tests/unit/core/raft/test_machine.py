@@ -552,3 +552,28 @@ def test_the_log_is_kept_for_a_slow_follower_within_the_bound():
     machine.step(m.Saved(number=4))
     machine.step(m.Compact(index=machine.applied))
     assert machine.first_index == 92, "forty entries of 100 bytes, and no more"
+
+
+@pytest.mark.parametrize(
+    ("term", "commit", "has_gone_back"), [(1, 2, False), (2, 0, False), (1, 3, True), (2, 1, True)]
+)
+def test_a_follower_that_has_forgotten_an_acknowledgement_is_recovering(
+    term: int, commit: int, *, has_gone_back: bool
+):
+    entries = [_command(1, 1), _command(2, 1)]
+    machine = _machine(2, state=m.HardState(term=1), entries=entries)
+    beat = m.Beat(group=7, sender=1, receiver=2, term=term, commit=commit, round=1)
+    effects = machine.step(_got(beat))
+    assert machine.doubtful is has_gone_back
+    assert (machine.term > term) is has_gone_back
+    assert not (has_gone_back and _of(effects, m.Apply))
+
+
+@pytest.mark.parametrize(("last_index", "granted"), [(4, False), (5, True)])
+def test_a_replica_votes_for_no_log_below_its_floor(last_index: int, *, granted: bool):
+    machine = _machine(2)
+    machine.step_many([m.Floor(index=5), m.Tick(now_ms=0), m.Tick(now_ms=10_000)])
+    request = {"group": 7, "sender": 1, "receiver": 2, "term": 1, "last_term": 1}
+    for kind, reply in ((m.PreVote, m.PreVoteReply), (m.Vote, m.VoteReply)):
+        (sent,) = _sent(machine.step(_got(kind(**request, last_index=last_index))), reply)
+        assert sent.message.granted is granted

@@ -29,6 +29,7 @@ from cfs.fs.root.bootstrap import Plan, create_cluster
 from cfs.fs.root.cluster.health.conditions import watermarks
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.cluster.incarnations import Incarnations
 from cfs.fs.root.cluster.keys.enrolment import EnrolmentCommands
 from cfs.fs.root.cluster.keys.rotation import RotationCommands
 from cfs.fs.root.cluster.nodes import NodeRecordCommands
@@ -108,6 +109,9 @@ class Cluster:
             view=self.view,
             vault=self.vault,
             detector=self.detector,
+            incarnations=Incarnations(
+                node_id=1, replica=self.replica, detector=self.detector, calls=self.calls
+            ),
             status=status,
             clock=self.clock,
         )

@@ -130,6 +130,10 @@ class Detector:
         beat = self.beats.get(node_id)
         return now - max(self._since, beat.at if beat is not None else 0.0)
 
+    def is_silent(self, node_id: int) -> bool:
+        """Return whether, as of the last poll, a node has been silent long enough to be down."""
+        return self.silent_s(self._polled_at, node_id) >= self._limits.silence_s
+
     def poll(
         self, now: float, nodes: list[NodeRecord], domains_needed: int
     ) -> tuple[StateChange, ...]:

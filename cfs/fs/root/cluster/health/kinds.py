@@ -156,6 +156,13 @@ NODE_UNREACHABLE = Kind(
     fact="a node is running, but other nodes cannot reach it",
     action="check its listen address and the firewall",
 )
+NODE_COPIED = Kind(
+    name="node_copied",
+    severity=WARNING,
+    after_s=0,
+    fact="a second process with the identity of a running node was refused",
+    action="find the copy of the machine, and empty its directory and disks",
+)
 CLOCK_WRONG = Kind(
     name="clock_wrong",
     severity=WARNING,

@@ -1,0 +1,82 @@
+"""Messages that tell the runs of a node apart, and show how far its disks have got (level 8).
+
+An *incarnation* is one run of a node's process. An *opening* is one use of a disk by such a run.
+Both have random ids, so a copy of a machine diverges from the original as soon as either starts.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import msgspec
+
+from cfs.core.levels import INCARNATIONS
+
+ID_BYTES = 8
+
+
+class DiskMark(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A point in the history of a storage disk."""
+
+    LEVEL: ClassVar[int] = INCARNATIONS
+
+    disk_id: bytes
+    opening: bytes
+    position: int
+    """The synced end of the fragment log. It only rises."""
+
+
+class Incarnation(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A node's process and the state of its disks."""
+
+    LEVEL: ClassVar[int] = INCARNATIONS
+
+    process: bytes
+    address: tuple[str, int]
+    """The address in the node's own configuration."""
+    disks: tuple[DiskMark, ...] = ()
+
+
+class IncarnationReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The part of a heartbeat that describes its sender."""
+
+    incarnation: Incarnation
+    number: int
+    """Counts the heartbeats of the process."""
+    earlier: tuple[DiskMark, ...] = ()
+    """Where the disks' earlier openings ended; sent until the leader has recorded the new ones."""
+    copy_at: str = ""
+    """The address of a copy of the node that has called this process."""
+
+
+class CheckNode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Ask a node which process it is, and whether it knows the calling node."""
+
+    caller: int
+    process: bytes = b""
+    moves_to: str = ""
+    """With `process`, describes a caller that looks for itself at its former address."""
+
+
+class NodeCheck(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The reply to `CheckNode`."""
+
+    node_id: int
+    process: bytes
+    epoch: int
+    knows_caller: bool
+    """Whether the caller is in the node's cluster map of that epoch."""
+    committed: dict[int, int] = {}
+    """The commit index of each Raft group that has a replica here."""
+
+
+def gone_back(known: Incarnation, report: IncarnationReport) -> list[bytes]:
+    """Return the ids of the reported disks whose history does not include their known marks."""
+    disks = report.incarnation.disks
+    present = {mark.disk_id for mark in disks}
+    ends = {(mark.disk_id, mark.opening): mark.position for mark in (*report.earlier, *disks)}
+    return [
+        mark.disk_id
+        for mark in known.disks
+        if mark.disk_id in present and ends.get((mark.disk_id, mark.opening), -1) < mark.position
+    ]

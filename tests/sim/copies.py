@@ -1,0 +1,275 @@
+"""Scenarios of reverted, copied and removed machines: `python -m tests.sim.copies [NAME...]`."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any
+
+import trio
+
+from cfs.core.api.root import GetStatus
+from cfs.core.root import events, incarnations
+from cfs.fs.meta.log.wal import Wal
+from cfs.fs.meta.state.state import State
+from cfs.fs.recovery.quorum import Survivor
+from tests.sim.cluster import Cluster, Shape
+from tests.sim.disks import SimStore
+from tests.sim.engine import simulate
+from tests.sim.images import Image
+from tests.sim.machine import Machine
+from tests.sim.run import tracing
+from tests.sim.tier_scene import Scene, until
+
+
+@contextlib.asynccontextmanager
+async def stopped(cluster: Cluster, *machines: Machine) -> AsyncIterator[None]:
+    """Keep machines down during a block, and wait until they run again."""
+    for machine in machines:
+        cluster.held_down.add(machine.name)
+        machine.kill()
+    yield
+    cluster.held_down -= {machine.name for machine in machines}
+    await until(lambda: all(machine.node for machine in machines))
+
+
+def record_of(cluster: Cluster, name: str) -> Any:
+    return next(record for record in cluster.root().nodes() if record.node.name == name)
+
+
+def leader_of(cluster: Cluster) -> Machine:
+    return next(m for m in cluster.metas() if m.node and m.node.root_server.replica.leads)
+
+
+def suspicions(cluster: Cluster, name: str) -> int:
+    return record_of(cluster, name).suspected if cluster.root() else 0
+
+
+async def assert_repaired(scene: Scene, name: str, *, times: int) -> None:
+    """Check that a node was suspected so often, and that it can stand in for another again."""
+    cluster = scene.cluster
+    await until(lambda: suspicions(cluster, name) >= times, 20)
+    await cluster.wait_healthy(120)
+    assert suspicions(cluster, name) == times
+    other = next(machine for machine in cluster.storages() if machine.name != name)
+    async with stopped(cluster, other):
+        await scene.verify()
+    await cluster.wait_healthy(120)
+
+
+async def start_copy(cluster: Cluster, copy: Machine) -> None:
+    """Start a node that is no member, so that neither the supervisor nor the watch follows it."""
+
+    async def main(machine: Machine, life: Any) -> None:
+        kind = "meta_node.MetaNode" if machine.role == "meta" else "storage_node.StorageNode"
+        life.node = life.process(machine, kind)
+        async with trio.open_nursery() as nursery:
+            await life.node.run(nursery)
+
+    await copy.start(cluster.nursery, main)
+
+
+# --- reverts
+
+
+async def restarts_are_no_reverts(scene: Scene) -> None:
+    cluster, machine = scene.cluster, scene.cluster.machines["storage1"]
+    for number, end in enumerate((machine.kill, lambda: machine.cut_power(machine.rng))):
+        await scene.write(f"/file{number}")
+        end()
+        leader_of(cluster).kill()
+        await trio.sleep(5.0)
+        await cluster.wait_healthy(60)
+    assert not any(record.suspected for record in cluster.root().nodes())
+
+
+async def storage_reverted(scene: Scene) -> None:
+    """The snapshot is of a running node, which is reverted right after a burst of writes."""
+    cluster, machine = scene.cluster, scene.cluster.machines["storage3"]
+    await scene.write("/old")
+    await trio.sleep(2.0)
+    image = Image(machine)
+    await scene.write("/new")
+    async with stopped(cluster, machine):
+        image.restore(machine)
+    await assert_repaired(scene, "storage3", times=1)
+    logged = events.read_events(cluster.root().state, 0, 1000)
+    assert [event.arguments for event in logged if event.code == "gone_back"] == [("storage3",)]
+
+
+async def disk_reverted_under_a_new_leader(scene: Scene) -> None:
+    cluster, machine = scene.cluster, scene.cluster.machines["storage3"]
+    image = Image(machine)
+    await scene.write("/new")
+    await trio.sleep(2.0)
+    async with stopped(cluster, machine, leader_of(cluster)):
+        image.restore_disk(machine)
+    await assert_repaired(scene, "storage3", times=1)
+
+
+async def metadata_reverted(scene: Scene) -> None:
+    """A reverted follower of idle groups catches up, and its vote does not count meanwhile."""
+    cluster = scene.cluster
+    machine = min(
+        cluster.metas(), key=lambda m: sum(g.is_leader for g in m.node.host.groups.values())
+    )
+    image = Image(machine)
+    await scene.write("/new")
+    await trio.sleep(2.0)
+    async with stopped(cluster, machine):
+        image.restore(machine)
+    await until(lambda: machine.node.host.groups[1].doubtful, 5)
+    await cluster.wait_healthy(60)
+    await until(lambda: not machine.node.host.groups[1].doubtful)
+
+
+async def metadata_majority_reverted(scene: Scene) -> None:
+    """Two reverted nodes do not outvote the one that has the newer entries, even if it is slow."""
+    cluster = scene.cluster
+    intact, *reverted = cluster.metas()
+    images = [Image(machine) for machine in reverted]
+    await scene.write("/new")
+    await trio.sleep(2.0)
+    async with stopped(cluster, *reverted):
+        await trio.sleep(5.0)
+        for image, machine in zip(images, reverted, strict=True):
+            image.restore(machine)
+    await trio.sleep(0.5)
+    intact.freeze()
+    await trio.sleep(10.0)
+    assert cluster.root() is None
+    intact.thaw()
+    await cluster.wait_healthy(60)
+
+
+# --- copies
+
+
+async def copies_are_refused(scene: Scene) -> None:
+    cluster = scene.cluster
+    for original in (cluster.machines["storage3"], leader_of(cluster)):
+        copy = Image(original).clone(cluster, f"copy-of-{original.name}")
+        await start_copy(cluster, copy)
+        await scene.write(f"/beside-{original.name}")
+        await until(lambda copy=copy: copy.excluded, 10)
+        await scene.until_reported(f"identity of {original.name} was refused (address {copy.name}")
+        async with stopped(cluster, original):  # the copy does not use this chance
+            await start_copy(cluster, copy)
+            await trio.sleep(5.0)
+            assert "to start it nevertheless" in copy.failures[-1]
+        await cluster.wait_healthy(60)
+        assert record_of(cluster, original.name).node.host == original.name
+    assert suspicions(cluster, "storage3") == 0
+
+
+async def original_returns(scene: Scene) -> None:
+    """A copy has replaced a stopped node. The original gets its address back, and is repaired."""
+    cluster, original = scene.cluster, scene.cluster.machines["storage3"]
+    copy = Image(original).clone(cluster, "copy")
+    await scene.write("/only-on-original1", "/only-on-original2", "/only-on-original3")
+    async with stopped(cluster, original):
+        await start_copy(cluster, copy)
+        await until(lambda: record_of(cluster, "storage3").node.host == "copy")
+        await until(lambda: record_of(cluster, "storage3").verified == 1)
+        await scene.write("/only-on-copy")
+        await trio.sleep(1.0)
+        copy.kill()
+    await until(lambda: record_of(cluster, "storage3").node.host == "storage3")
+    await assert_repaired(scene, "storage3", times=2)
+    node_id = record_of(cluster, "storage3").node.node_id
+    assert incarnations.read(cluster.root().state, node_id).address[0] == "storage3"
+
+
+# --- removed nodes
+
+
+async def recover(cluster: Cluster) -> tuple[Machine, list[Machine]]:
+    """Lose two metadata nodes, and emulate `cfs node recover-meta` on the third."""
+    *lost, survivor = cluster.metas()
+    await trio.sleep(2.0)
+    for machine in lost:
+        cluster.lose(machine)
+    async with stopped(cluster, survivor):
+        state = State(SimStore(survivor.pairs, SimpleNamespace(alive=True)))
+        node_id = survivor.home.membership().node_id
+        Survivor({node_id: (Wal(survivor.disk), state)}, {}).make_sole_voter()
+    await until(cluster.root)
+    await until(lambda: all(m.node.process.view.map.revoked for m in cluster.storages()))
+    return survivor, lost
+
+
+def has_leader(machines: list[Machine]) -> bool:
+    return any(g.is_leader for m in machines if m.node for g in m.node.host.groups.values())
+
+
+async def removed_nodes_reach_only_storage(scene: Scene) -> None:
+    cluster = scene.cluster
+    survivor, lost = await recover(cluster)
+    async with stopped(cluster, survivor, *cluster.storages()[1:]):
+        for machine in lost:
+            await start_copy(cluster, machine)
+        for _ in range(100):
+            assert not has_leader(lost)
+            await trio.sleep(0.1)
+        assert all("according to storage1" in machine.failures[-1] for machine in lost)
+
+
+async def removed_nodes_learn_it_later(scene: Scene) -> None:
+    """Removed nodes that had elected a leader in isolation end once a real member answers."""
+    cluster = scene.cluster
+    survivor, lost = await recover(cluster)
+    async with stopped(cluster, survivor, *cluster.storages()):
+        for machine in lost:
+            await start_copy(cluster, machine)
+        await until(lambda: has_leader(lost))
+        await trio.sleep(10.0)
+    await until(lambda: all(machine.excluded for machine in lost), 10)
+    await scene.write("/after")
+    status = await cluster.operator.call("root.status", GetStatus())
+    assert [node.name for node in status.nodes if node.role == "meta"] == [survivor.name]
+
+
+SCENARIOS = {
+    scenario.__name__: scenario
+    for scenario in (
+        restarts_are_no_reverts,
+        storage_reverted,
+        disk_reverted_under_a_new_leader,
+        metadata_reverted,
+        metadata_majority_reverted,
+        copies_are_refused,
+        original_returns,
+        removed_nodes_reach_only_storage,
+        removed_nodes_learn_it_later,
+    )
+}
+
+
+def run_scenario(scenario: Any, shape: Shape, *, show: bool) -> None:
+    """Run a scenario on a new cluster at the newest feature level, then read all its files."""
+
+    async def main(clock: Any) -> None:
+        trace = tracing(clock, show=show)
+        scene = Scene(Cluster(seed=scenario.__name__, shape=shape, clock=clock, trace=trace))
+        async with trio.open_nursery() as nursery:
+            with trio.fail_after(900):
+                await scene.start(nursery)
+                await trio.sleep(6.0)  # the disks begin their histories
+                await scenario(scene)
+                await scene.verify()
+            assert not scene.cluster.watch.violations, scene.cluster.watch.violations
+            nursery.cancel_scope.cancel()
+
+    simulate(main, 1)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser()
+    parser.add_argument("names", nargs="*", default=list(SCENARIOS))
+    parser.add_argument("--show", action="store_true")
+    arguments = parser.parse_args()
+    for name in arguments.names:
+        run_scenario(SCENARIOS[name], Shape(shards=1, groups=2), show=arguments.show)
+        print("held:", name, flush=True)

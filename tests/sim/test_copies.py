@@ -1,0 +1,28 @@
+"""Runs the scenarios of reverted, copied and removed machines, which change global state."""
+
+import subprocess
+import sys
+
+import pytest
+
+EVERYDAY = (
+    "storage_reverted",
+    "metadata_reverted",
+    "copies_are_refused",
+    "removed_nodes_reach_only_storage",
+)
+FURTHER = (
+    "restarts_are_no_reverts",
+    "disk_reverted_under_a_new_leader",
+    "metadata_majority_reverted",
+    "original_returns",
+    "removed_nodes_learn_it_later",
+)
+
+
+@pytest.mark.parametrize("names", [EVERYDAY, pytest.param(FURTHER, marks=pytest.mark.acceptance)])
+def test_the_cluster_notices_reverted_copied_and_removed_machines(names: tuple[str, ...]) -> None:
+    command = [sys.executable, "-m", "tests.sim.copies", *names]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=1800, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr[-4000:]
+    assert done.stdout.count("held:") == len(names)
