@@ -14,6 +14,7 @@ session_numbers  generation of unique session ids
 kv               the ordered key-value interface
 machine          the interface between a replicated log and a state machine
 raft             Raft consensus: events in, effects out
+leases           the lease protocol of clients and shard leaders
 meta             the state machine of a metadata shard
 root             the state machine of the root group: cluster map, tokens, garbage collection
 place            placement of fragments and metadata replicas

@@ -62,6 +62,8 @@ WRITE_GRACE = 8
 """From this level, a silent client keeps its WRITE leases for as long as its locks."""
 CLOSING_LOCKS = 8
 """From this level, a lock's holder is asked to finish its closes before a request is refused."""
+NUMBERED_GRANTS = 8
+"""From this level, a release of WRITE leases names the grants that it ends."""
 TURNS = 7
 """From this level, clients take turns on contended inodes, and may call `meta.entry_changes`."""
 SITES = 2

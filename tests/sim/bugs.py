@@ -17,6 +17,8 @@ from cfs.core import levels
 from cfs.core.api.locking import Lock, LockKind
 from cfs.core.api.session import SHORT_TURN_MS, Empty
 from cfs.core.errors import CfsError
+from cfs.core.leases.client import ClientLease
+from cfs.core.leases.leader import LeaderLease
 from cfs.core.meta import (
     collection,
     file_locks,
@@ -39,10 +41,9 @@ from cfs.fs.client.buffers import journal as client_journal
 from cfs.fs.client.buffers.writeback import Writeback
 from cfs.fs.client.client import Client
 from cfs.fs.client.files import Files
+from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.leases import lock_table
 from cfs.fs.client.leases.recall import Recalls as ClientRecalls
-from cfs.fs.client.leases.replies import Replies
-from cfs.fs.client.leases.states import Leases as ClientLeases
 from cfs.fs.client.loans import Loan
 from cfs.fs.client.shards.session import Session
 from cfs.fs.data.fetcher import Fetcher
@@ -299,7 +300,10 @@ def turn_outlives_recall() -> None:
 
 @bug("a grant on its way survives the recall of its WRITE lease", "slow_link", file=9, **TURNS)
 def grant_survives_recall() -> None:
-    Replies.passes_grant = lambda *_: True  # type: ignore[method-assign]
+    def outdate_reads_only(self: Any, newest: int) -> None:
+        self.cutoff = newest
+
+    ClientLease._outdate_recalled = outdate_reads_only  # type: ignore[method-assign]
 
 
 @bug(
@@ -319,7 +323,12 @@ def history_gap_ignored() -> None:
 
 @bug("the leader forgets the READ lease of a downgrade", file=9, tree=0, readers=2, **TURNS)
 def downgrade_not_recorded() -> None:
-    leases.LeaseTable.downgrade = lambda *_: None  # type: ignore[method-assign]
+    original = LeaderLease.answered
+
+    def answered(self: Any, session: int, writer: Any, *, writes: bool, downgrades: bool) -> bool:
+        return original(self, session, writer, writes=writes, downgrades=False)
+
+    LeaderLease.answered = answered  # type: ignore[method-assign]
 
 
 @bug(
@@ -714,14 +723,14 @@ def unknown_entry_applied() -> None:
 
 @bug("extents stay lent to the engine after their lease is lost")
 def loan_outlives_lease() -> None:
-    original = ClientLeases.lost
+    original = Cache._clear
 
-    def lost(self: Any, inode: Any) -> None:
+    def clear(self: Any, inode: Any) -> None:
         file, inode.file = inode.file, None
         original(self, inode)
         inode.file = file
 
-    ClientLeases.lost = lost  # type: ignore[method-assign]
+    Cache._clear = clear  # type: ignore[method-assign]
 
 
 @bug("a write leaves its range lent to the engine")

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
+
+from cfs.core.levels import NUMBERED_GRANTS, Since
 
 
 class Acquire(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="acquire"):
@@ -14,6 +18,8 @@ class Acquire(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="a
 
     ino: int
     more: tuple[int, ...] = ()
+    number: Annotated[int, Since(NUMBERED_GRANTS)] = 0
+    """The number of these grants. A lease that is granted again keeps the higher one."""
 
 
 class Release(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="release"):
@@ -23,6 +29,8 @@ class Release(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="r
     """
 
     inos: tuple[int, ...]
+    before: Annotated[int, Since(NUMBERED_GRANTS)] = 0
+    """If not 0, only the grants with a lower number end."""
 
 
 class ReserveInos(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reserve"):

@@ -34,6 +34,8 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The last `OpenSessionReply.revocations` that the client has acted on."""
     no_grace: bool = False
     """Whether no caller relies on the client's buffered changes, so that others need not wait."""
+    generation: int = 0
+    """See `Renew.generation`."""
 
 
 class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -63,6 +65,8 @@ class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     If this differs from the request, the reply renews nothing: the client must drop its READ leases
     and those in `lost`, and call again with this number.
     """
+    generation: int = 0
+    """The highest `Renew.generation` that the leader has had from the session."""
 
 
 class LossReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -95,6 +99,8 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     losses: LossReport | None = None
     restarts: bool = False
     """Whether another process continues the session if this one is killed."""
+    generation: int = 0
+    """Rises when the client abandons a renewal. A leader ignores `drop` after a higher one."""
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

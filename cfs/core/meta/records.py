@@ -215,6 +215,8 @@ class Holder(msgspec.Struct, frozen=True, array_like=True):
     """The client session that holds a WRITE lease."""
 
     session: int
+    number: Annotated[int, levels.Since(levels.NUMBERED_GRANTS)] = 0
+    """The highest `Acquire.number` under which it was granted."""
 
 
 class Range(msgspec.Struct, frozen=True, array_like=True):

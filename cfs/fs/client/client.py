@@ -39,6 +39,7 @@ from cfs.fs.client.inodes.intents import Intents
 from cfs.fs.client.inodes.kept_layouts import KeptLayouts
 from cfs.fs.client.inodes.xattr_names import XattrNames
 from cfs.fs.client.leases.delegation import Delegations
+from cfs.fs.client.leases.drops import Drops
 from cfs.fs.client.leases.idle_leases import IdleLeases
 from cfs.fs.client.leases.in_flight import Touched
 from cfs.fs.client.leases.local_changes import LocalChanges
@@ -113,13 +114,15 @@ class Client:
         self.read_waits = Waits()
         self.kernel: Kernel = NoKernel()
         self.inodes = Inodes(self.limits.inodes)
-        self.replies = Replies()
+        self.replies = Replies(self.inodes)
         self.router = Router(pool, view, self.limits)
         self.pacer = pacer or Pacer()
         self.queue = Queue(self.inodes, self.limits, self.recovery_log, self.pacer)
-        self.session = Session(self.router, self.replies, self, self.queue, self.limits, self.pacer)
-        self.leases = Leases(self.inodes, self.session, self.replies, self.limits)
-        self.leases.let_go = self._prepare_release
+        drops = Drops(self.inodes, self.replies, self.is_open)
+        self.session = Session(
+            self.router, self.replies, drops, self, self.queue, self.limits, self.pacer
+        )
+        self.leases = Leases(self.inodes, self.session, self.replies, self._prepare_release)
         self.buffer = Buffer(self.limits.dirty)
         self.space = Space(self.router, self.buffer, self.limits, uploader.spare)
         self.volume_space = VolumeSpace(self.router, lambda: self.ownership.unclean)
@@ -298,8 +301,17 @@ class Client:
         for file in self.ownership.files:
             if file.opens and file.inode.shard == shard and not file.inode.local_only:
                 modes[file.ino] = modes.get(file.ino, 0) | Lease.OPEN
-                file.pinned = True
         return [Held(ino, int(mode)) for ino, mode in modes.items()]
+
+    def reasserted(self, held: Iterable[Held], token: int) -> None:
+        """Record the pins that a reassertion has registered, or ask again if one may have ended."""
+        assert self.nursery is not None
+        for ino in (lease.ino for lease in held if lease.modes & Lease.OPEN):
+            file = self.inodes.file(ino)
+            if file is None or not file.opens or file.inode.lease.is_current(token, 0):
+                self.pinned_now(ino)
+            elif not file.pinned:
+                self.nursery.start_soon(self._pin_again, ino)
 
     def is_open(self, ino: int) -> bool:
         """Return whether the inode is open on this client."""
@@ -410,12 +422,12 @@ class Client:
 
     def pinned_now(self, ino: int) -> None:
         """Record that a shard holds a file open for this client; undo that if it was closed."""
-        self.session.keep(ino, Lease.OPEN)
+        self.session.drops.cancel(ino, Lease.OPEN)
         file = self.inodes.file(ino)
         if file is not None and file.opens:
             file.pinned = True
         else:
-            self.session.drop_pin(ino)
+            self.session.drops.drop_pin(ino)
 
     async def _prepare_release(self, inos: Iterable[int]) -> None:
         closed = []

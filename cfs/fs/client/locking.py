@@ -286,7 +286,7 @@ class Locking:
             file.rolled_back = False
             if file.pinned:
                 file.pinned = False
-                client.session.drop_pin(file.ino)
+                client.session.drops.drop_pin(file.ino)
             client.ownership.settle(file)
         if file.inode.locks:
             for flock, owner in self._orphaned_owners(file.ino):

@@ -125,6 +125,10 @@ class Holder(MutationObserver, Protocol):
         """List the leases held in a metadata shard."""
         ...
 
+    def reasserted(self, held: Iterable[Held], token: int) -> None:
+        """Record that a shard has accepted the leases that the request `token` reasserted."""
+        ...
+
     def lost(self, shard: int, inos: Collection[int]) -> None:
         """Drop the cached state of inodes whose leases were lost; open files stay open."""
         ...
@@ -149,10 +153,6 @@ class Holder(MutationObserver, Protocol):
 
     def loss_report(self) -> LossReport | None:
         """Return the summary of recently lost changes and locks."""
-        ...
-
-    def is_open(self, ino: int) -> bool:
-        """Return whether the inode is open on this client."""
         ...
 
     def abandoned(self, op: Any) -> None:

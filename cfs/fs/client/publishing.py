@@ -10,13 +10,12 @@ in the usual way. See `docs/design/compound-requests.md`.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import ExitStack
 
 import trio
 from msgspec.structs import replace
 
 from cfs.core.api import meta
-from cfs.core.api.meta import Lease
 from cfs.core.errors import CfsError, DeadlineExceeded
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.buffers.file import File
@@ -107,7 +106,7 @@ class Publisher:
         client, inode = self._client, attempt.file.inode
         inode.refs += 1
         try:
-            async with AsyncExitStack() as recalled:
+            with ExitStack() as recalled:
                 is_released = await self._send(attempt, recalled, deadline)
                 attempt.done.set()
                 if is_released:
@@ -119,7 +118,7 @@ class Publisher:
             inode.refs -= 1
             client.ownership.settle(attempt.file)
 
-    async def _send(self, attempt: _Attempt, recalled: AsyncExitStack, deadline: float) -> bool:
+    async def _send(self, attempt: _Attempt, recalled: ExitStack, deadline: float) -> bool:
         """Send the request and apply its reply; return whether the lease may have been released."""
         client, op, file = self._client, attempt.op, attempt.file
         touched, errors = client.touched(op), file.error_count
@@ -129,7 +128,7 @@ class Publisher:
                 client.queue.in_flight.begin(touched)
                 try:
                     await client.before_mutation(touched.inos)
-                    sent = await self._enqueue(attempt, recalled)
+                    sent = self._enqueue(attempt, recalled)
                     for waiting in sent:
                         await waiting.done.wait()
                 finally:
@@ -142,8 +141,8 @@ class Publisher:
             return False
         return len(sent) > 1
 
-    async def _enqueue(self, attempt: _Attempt, recalled: AsyncExitStack) -> list[PendingOp]:
-        """Queue the commit, and return the operations behind it. This does not yield."""
+    def _enqueue(self, attempt: _Attempt, recalled: ExitStack) -> list[PendingOp]:
+        """Queue the commit, and return the operations behind it."""
         client, op, file = self._client, attempt.op, attempt.file
         lane = client.session.trusted_lane(file.inode.shard)
         if lane is None or not attempt.is_awaited or not self._fits(op, file):
@@ -151,10 +150,11 @@ class Publisher:
         if not client.writeback.queue_commit(file, awaited=True, on_reply=attempt.committed):
             return []
         sent = [lane.enqueue(op, chained=True, tentative=True)]
-        if self._releases(op, file):
-            client.leases.granted(file.inode, Lease.READ)  # a new leader must learn of it
-            await recalled.enter_async_context(client.leases.recalled(file.ino))
-            sent.append(lane.enqueue(meta.Release(inos=(file.ino,)), chained=True, tentative=True))
+        release = (
+            client.leases.hand_back(file.inode, recalled) if self._releases(op, file) else None
+        )
+        if release is not None:
+            sent.append(lane.enqueue(release, chained=True, tentative=True))
         return sent
 
     def _apply(self, attempt: _Attempt, rename: PendingOp, token: int) -> None:

@@ -506,7 +506,13 @@ class MetaService:
                 entry[0].end_session(request.session, context.peer, request.answered.get(shard, 0))
                 continue
             drop = [h for h in request.drop if shard_of(Ino(h.ino)) == shard]
-            if not entry[0].renew(request.session, context.peer, drop, restarts=request.restarts):
+            if not entry[0].renew(
+                request.session,
+                context.peer,
+                drop,
+                restarts=request.restarts,
+                generation=request.generation,
+            ):
                 unknown.append(shard)
             if self._is_full(entry[0].group):
                 full.append(shard)

@@ -223,7 +223,7 @@ class Scene:
             state, table = self.state(shard), self.leader(shard).table
             place = owner.places[shard]
             for ino in {*owner.inos, place.reserved, self.directory_of_volumes}:
-                found[shard, ino] = table.readers(ino, 0), table.openers(ino)
+                found[shard, ino] = list(table.of(ino).readers), table.openers(ino)
                 for kind in _BY_INODE:
                     start = kind + keys.u64(ino)
                     found |= state.scan(start, kind + keys.u64(ino + 1))

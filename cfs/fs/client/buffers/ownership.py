@@ -161,6 +161,7 @@ class Ownership:
             if file.flushing is not None:
                 async with file.flush_lock:  # wait for a commit sent under the lost lease
                     continue
+            await self._leases.wait_for_release(inode, deadline)
             async with file.acquiring:
                 if inode.writable or inode.recall is not None:
                     continue
@@ -177,19 +178,22 @@ class Ownership:
         deadline: float,
         more: tuple[int, ...] = (),
     ) -> None:
-        """Send one `Acquire`, and call `adopt` with each granted inode and its request token."""
+        """Send one `Acquire`, and call `adopt` with each granted inode and its request token.
+
+        Nothing is sent while a release keeps the grant out.
+        """
         await self._wait_for_return(inode, deadline)
-        with self._session.turns.acquiring(inode.ino), self._replies.request() as token:
-            _, result = await self._session.mutate(
-                inode.shard, meta.Acquire(ino=inode.ino, more=more), deadline=deadline
-            )
-            for attr in result.attrs[1:]:
-                adopt(attr, token)
-            while inode.recall is not None and self._replies.passes_grant(token, inode.ino):
-                await inode.recall.wait()
-            with self._replies.request() as fresh:
-                is_valid = self._replies.passes_grant(token, inode.ino)
-                adopt(result.attrs[0], fresh if is_valid else token)
+        leases, ino = self._leases, inode.ino
+        with leases.acquiring(ino) as may_send:
+            if not may_send:
+                return
+            with self._session.turns.acquiring(ino), self._replies.request() as token:
+                op = meta.Acquire(ino=ino, more=more, number=leases.next_number(inode.shard))
+                _, result = await self._session.mutate(inode.shard, op, deadline=deadline)
+                for attr in result.attrs[1:]:
+                    adopt(attr, token)
+                await leases.wait_for_recall(ino, token)
+                adopt(result.attrs[0], token)
 
     async def revalidate(self, file: File, deadline: float) -> None:
         """Wait until the file's dirty data is covered by a valid lease or is discarded."""

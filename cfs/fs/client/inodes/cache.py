@@ -78,7 +78,7 @@ class Cache:
 
     def leased(self, inode: Inode) -> bool:
         """Return whether a valid lease covers the inode's cached state."""
-        return bool(inode.modes & _DATA) and self._session.trusted(inode.shard)
+        return inode.lease.modes != 0 and self._session.trusted(inode.shard)
 
     def attr(self, ino: int) -> Attr | None:
         """Return an inode's cached attributes if they are valid."""
@@ -145,15 +145,10 @@ class Cache:
 
     def _covered(self, ino: int, granted: int, token: int) -> Inode | None:
         """Record the lease that a reply grants; return the inode if a lease covers the reply."""
+        if granted:
+            return self._leases.granted(ino, granted, token)
         inode = self._inodes.get(ino)
-        is_held = inode is not None and bool(inode.modes & _DATA)
-        if not granted:
-            return inode if is_held and self._replies.passes(token, ino) else None
-        if not self._replies.accept_lease(token, ino, is_new=not is_held):
-            return None
-        inode = inode or self._inodes[ino]
-        self._leases.granted(inode, granted)
-        return inode
+        return inode if inode and inode.modes and self._replies.passes(token, ino) else None
 
     def store_change(self, attr: Attr, token: int) -> None:
         """Cache the attributes returned by this client's mutation, if a lease covers them.
@@ -162,7 +157,7 @@ class Cache:
         be cached (a lease was reasserted in the meantime), the older attributes are dropped and
         replies to earlier requests are not cached.
         """
-        self._replies.outdate_grant(attr.ino)
+        self._leases.changed(attr.ino)
         inode = self._inodes.get(attr.ino)
         if inode is None:
             self._replies.close_ino(attr.ino)
@@ -289,27 +284,27 @@ class Cache:
 
     # --- invalidation and eviction
 
-    def forget(self, ino: int, *, grants: bool = True) -> None:
-        """Drop an inode's cached state and lease modes; `grants` is as in `Replies.close_ino`."""
-        self._replies.close_ino(ino, grants=grants)
+    def forget(self, ino: int) -> None:
+        """Stop using an inode's leases, and drop its cached state."""
+        self._leases.lose(ino)
         inode = self._inodes.get(ino)
         if inode is not None:
             self._clear(inode)
 
-    def downgrade(self, inode: Inode) -> None:
-        """Like `forget`, but keep a clean file's attributes under a READ lease."""
+    def surrender(self, inode: Inode, *, downgrades: bool) -> None:
+        """Give up a recalled lease; with `downgrades`, keep valid attributes if READ stays."""
         attr, xattr_names = self.attr(inode.ino), inode.xattr_names
-        self.forget(inode.ino)
-        if attr is not None and inode.pending is None:
-            with self._replies.request() as token:
-                if self.store_attr(attr, Lease.READ, token) is not None:
-                    inode.xattr_names = xattr_names
+        downgrades = downgrades and attr is not None and inode.pending is None
+        keeps = self._leases.surrender(inode, downgrades=downgrades)
+        self._clear(inode)
+        if keeps:
+            inode.attr, inode.xattr_names = attr, xattr_names
 
     def forget_shard(self, shard: int) -> list[Inode]:
         """Drop the cached state of all inodes of a metadata shard, and return those inodes."""
         inodes = [n for n in self._inodes.values() if n.shard == shard]
         for inode in inodes:
-            self._clear(inode)
+            self.forget(inode.ino)
         return inodes
 
     def held(self, shard: int) -> list[Held]:
@@ -332,10 +327,13 @@ class Cache:
         inode.atime_ns = UNREAD_NS
         inode.xattr_names = None
         inode.xattrs = {}
-        self._leases.lost(inode)
+        inode.epoch = next(self._inodes.epochs)
+        if inode.file is not None:
+            inode.file.end_loan()
 
     def trim(self) -> None:
         """Evict inodes that were in use when the cache overflowed; call periodically."""
+        self._replies.prune()
         if len(self._inodes) > self._limits.inodes or self._entries > self._limits.entries:
             self._shrink()
 
@@ -393,12 +391,14 @@ class Cache:
         yield from list(self._inodes)
 
     def _evict(self, inode: Inode) -> None:
-        modes = inode.modes
-        self._clear(inode)
-        del self._inodes[inode.ino]
-        if modes & Lease.WRITE:
-            self._leases.release(inode.ino)
-        self._session.release_later(inode.ino)  # the shard still records READ after `forget`
+        ino = inode.ino
+        if inode.modes & Lease.WRITE:
+            self._leases.release(ino)
+        self.forget(ino)
+        del self._inodes[ino]
+        if not inode.lease.is_obsolete(self._replies.oldest):
+            self._inodes.detached[ino] = inode.lease
+        self._session.release_later(ino)  # the shard still records READ after `forget`
 
 
 def _defer(inode: Inode, attr: Attr) -> None:

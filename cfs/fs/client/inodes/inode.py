@@ -1,8 +1,8 @@
 """The client's in-memory inode, and the inode table.
 
 An inode stays in the table while it has references; `cache` evicts the others in LRU order. State
-that must outlive an inode is kept elsewhere, with limits: requests in flight (`replies`), leases
-being released (`leases`, `session`), and unreported losses (`ownership`, `delegation`).
+that must outlive an inode is kept elsewhere, with limits: a lease that is being acquired or
+released (`Inodes.detached`), and unreported losses (`ownership`, `delegation`).
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from cfs.core.api.meta import Attr, Lease
+from cfs.core.api.meta import Attr
 from cfs.core.ids import Ino, shard_of
+from cfs.core.leases.client import ClientLease
 from cfs.core.meta.name_filter import NameFilter
 from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.fifo_lock import FifoLock
@@ -29,7 +30,6 @@ from cfs.fs.client.shards.lane import PendingOp
 if TYPE_CHECKING:
     from cfs.fs.client.buffers.file import File
 
-_WRITE = int(Lease.WRITE)
 UNREAD_NS = -(1 << 63)
 """The sentinel access time of an inode that this client has not read.
 
@@ -59,11 +59,11 @@ class Inode:
         "file",
         "folded",
         "ino",
+        "lease",
         "lease_batch",
         "listing",
         "local_only",
         "locks",
-        "modes",
         "newer",
         "parent",
         "pending",
@@ -79,17 +79,14 @@ class Inode:
         "xattrs",
     )
 
-    def __init__(self, ino: int) -> None:
+    def __init__(self, ino: int, lease: ClientLease | None = None) -> None:
         self.ino = ino
         self.shard = shard_of(Ino(ino))
         self.attr: Attr | None = None
         self.atime_ns = UNREAD_NS
         """Time of the last local read, if later than the atime in the cached attributes."""
-        self.modes = 0
-        """Bit mask of this client's leases on the inode, as the metadata shard records them.
-
-        See `leases`.
-        """
+        self.lease = lease or ClientLease()
+        """The state machine of this client's lease on the inode; see `leases`."""
         self.recall: trio.Event | None = None
         """An event that exists during a lease recall and is set once the recall is answered."""
         self.epoch = 0
@@ -156,9 +153,14 @@ class Inode:
         self.xattrs: dict[bytes, bytes] = {}
 
     @property
+    def modes(self) -> int:
+        """The READ and WRITE leases that this client holds; ignores session expiry."""
+        return self.lease.modes
+
+    @property
     def writable(self) -> bool:
         """Whether the WRITE lease is held and not being recalled; ignores session expiry."""
-        return self.recall is None and self.modes & _WRITE != 0
+        return self.lease.is_writable
 
     @property
     def linked(self) -> bool:
@@ -277,6 +279,18 @@ class Inodes(OrderedDict[int, Inode]):
         self.count_max = count_max
         """Inode count that triggers eviction; raised while too many inodes are in use."""
         self.epochs = itertools.count(1)
+        self.detached: dict[int, ClientLease] = {}
+        """The leases of inodes that are not in the table; `Replies.prune` limits them."""
+
+    def lease(self, ino: int) -> ClientLease:
+        """Return the state machine of an inode's lease, without adding the inode to the table."""
+        inode = self.get(ino)
+        if inode is not None:
+            return inode.lease
+        lease = self.detached.get(ino)
+        if lease is None:
+            lease = self.detached[ino] = ClientLease()
+        return lease
 
     def file(self, ino: int) -> File | None:
         """Return the data state of an open, dirty or write-leased file; None for other inodes."""
@@ -291,6 +305,6 @@ class Inodes(OrderedDict[int, Inode]):
     def __missing__(self, ino: int) -> Inode:
         if len(self) >= self.count_max:
             self.shrink()  # evict first, so that the new inode survives
-        inode = self[ino] = Inode(ino)
+        inode = self[ino] = Inode(ino, self.detached.pop(ino, None))
         inode.epoch = next(self.epochs)  # must differ from that of an evicted instance
         return inode

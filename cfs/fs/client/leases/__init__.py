@@ -1,7 +1,8 @@
 """Client leases on inodes, and the operations they allow locally; read module `states` first.
 
-states         the lease state machine and the lock ordering
+states         drives the inodes' lease state machines; the lock ordering
 replies        keeps replies that raced with a lease loss out of the cache
+drops          gives up READ leases and pins with the renewals
 recall         handles lease recalls from a shard leader
 idle_leases    releases finished files before other clients have to recall them
 turns          puts off a recall while a shared inode is in use

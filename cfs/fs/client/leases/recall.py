@@ -72,18 +72,16 @@ class Recalls:
         await self._client.ownership.split_appends.finished(ino)
         async with self._client.leases.recalled(ino, writes=writes) as inode:
             try:
-                await self._finish(inode, closed, writes=writes, keeps=keeps)
+                await self._finish(inode, closed, keeps=keeps)
             finally:
                 if inode.file is not None:
                     self._client.ownership.settle(inode.file)
 
     async def finish(self, inode: Inode) -> None:
         """Finish all pending work on an inode that is marked as recalled, and drop its lease."""
-        await self._finish(inode, None, writes=True, keeps=False)
+        await self._finish(inode, None, keeps=False)
 
-    async def _finish(
-        self, inode: Inode, closed: list[int] | None, *, writes: bool, keeps: bool
-    ) -> None:
+    async def _finish(self, inode: Inode, closed: list[int] | None, *, keeps: bool) -> None:
         """For a lease recall, finish all pending work on the inode and invalidate its cache.
 
         A closed file that was write-leased is added to `closed`, and left in the kernel's cache.
@@ -99,16 +97,12 @@ class Recalls:
         if file is None:
             client.delegations.recalled(inode)
         was_written = bool(inode.modes & Lease.WRITE)
-        writes = writes or was_written
-        if keeps and was_written and file is not None and file.opens and not file.unclean:
-            client.cache.downgrade(inode)
-        else:
-            client.cache.forget(ino, grants=writes)
+        is_in_use = file is not None and file.opens > 0 and not file.unclean
+        client.cache.surrender(inode, downgrades=keeps and is_in_use)
         if closed is not None and was_written and file is not None and file.idle:
             closed.append(ino)
             return
         await client.kernel.invalidate(ino)
-        client.replies.close_ino(ino, grants=writes)
 
     async def _store(self, inode: Inode) -> None:
         """Wait until the shard has all that the client has done under an inode's lease."""

@@ -1,17 +1,9 @@
-"""Prevents the client from caching a reply if the lease was lost while the request was in flight.
+"""Numbers the client's requests, and asks each inode's lease whether a reply may be cached.
 
-Each request takes a token from an increasing counter. When an inode's lease is recalled or dropped,
-the inode's cutoff is raised to the newest token. When a shard's session is reopened, the shard's
-cutoff is raised. A reply whose token is not above both cutoffs refers to a lost lease: it is valid
-for its caller but must not be cached.
+Each request takes a *token* from an increasing counter; `cfs.core.leases.client` has the rules. A
+reply that may not be cached is still valid for its caller.
 
-A reply that grants no lease is only covered by one that was held before its request was sent. A
-lease that another reply has granted since may be younger than its contents.
-
-A request for WRITE may wait while the leader has the client's READ lease recalled. That recall
-cannot concern the lease that is granted afterwards, so it spares the second cutoff, for grants.
-
-An inode's cutoff is discarded once no request that it could affect is in flight.
+The lease of an inode that is not cached is kept until it can affect no request in flight.
 """
 
 from __future__ import annotations
@@ -21,42 +13,30 @@ import sys
 from collections.abc import Iterator
 
 from cfs.core.ids import Ino, shard_of
+from cfs.fs.client.inodes.inode import Inodes
 
 _CLOSED = sys.maxsize
 PRUNE_MIN = 4096
-"""The number of cutoffs from which those that affect no request in flight are discarded."""
+"""The number of uncached inodes' leases from which the obsolete ones are discarded at once."""
 
 
 class Replies:
     """Tracks in-flight requests, to keep replies that raced with a lease loss out of the cache."""
 
-    __slots__ = (
-        "_dropping",
-        "_grants",
-        "_in_flight",
-        "_inos",
-        "_leased",
-        "_prune_at",
-        "_shards",
-        "_token",
-    )
+    __slots__ = ("_floors", "_in_flight", "_inodes", "_prune_at", "newest")
 
-    def __init__(self) -> None:
-        self._token = 0
-        self._in_flight: dict[int, set[int]] = {}
-        """For each request, the inodes in `_leased` on which its own reply granted a lease."""
-        self._leased: dict[int, int] = {}
-        """For each inode, the newest token when its lease began."""
-        self._inos: dict[int, int] = {}
-        self._grants: dict[int, int] = {}
-        self._shards: dict[int, int] = {}
+    def __init__(self, inodes: Inodes) -> None:
+        self.newest = 0
+        """The token of the latest request."""
+        self._inodes = inodes
+        self._in_flight: dict[int, None] = {}
+        self._floors: dict[int, int] = {}
         self._prune_at = PRUNE_MIN
-        self._dropping: set[int] = set()
 
     def begin(self) -> int:
         """Register a request about to be sent; return a token for detecting a stale reply."""
-        self._token = token = self._token + 1
-        self._in_flight[token] = set()
+        self.newest = token = self.newest + 1
+        self._in_flight[token] = None
         return token
 
     @contextlib.contextmanager
@@ -71,61 +51,36 @@ class Replies:
     def end(self, token: int) -> None:
         """Stop checking a metadata request for a stale reply, once it is processed or abandoned."""
         del self._in_flight[token]
-        if self._inos or self._grants or self._leased:
-            if not self._in_flight:
-                self._inos.clear()
-                self._grants.clear()
-                self._leased.clear()
-            elif self._count() > self._prune_at:
-                oldest = next(iter(self._in_flight))
-                self._inos = {i: t for i, t in self._inos.items() if t >= oldest}
-                self._grants = {i: t for i, t in self._grants.items() if t >= oldest}
-                self._leased = {i: t for i, t in self._leased.items() if t >= oldest}
-                self._prune_at = max(PRUNE_MIN, 2 * self._count())  # a slow request keeps many
+        if len(self._inodes.detached) > self._prune_at:
+            self.prune()
 
-    def _count(self) -> int:
-        return len(self._inos) + len(self._grants) + len(self._leased)
+    def prune(self) -> None:
+        """Discard the leases of uncached inodes that can affect no request."""
+        oldest, inodes = self.oldest, self._inodes
+        inodes.detached = {i: x for i, x in inodes.detached.items() if not x.is_obsolete(oldest)}
+        self._prune_at = max(PRUNE_MIN, 2 * len(inodes.detached))  # a slow request keeps many
 
-    def accept_lease(self, token: int, ino: int, *, is_new: bool) -> bool:
-        """Record that a reply grants a lease; return False if the lease is already lost."""
-        if not self._is_open(token, ino):
-            return False
-        if is_new and len(self._in_flight) > 1:
-            self._leased[ino] = self._token
-        if ino in self._leased:
-            self._in_flight[token].add(ino)
-        return True
+    @property
+    def oldest(self) -> int:
+        """The lowest token whose reply may still arrive."""
+        return next(iter(self._in_flight), self.newest + 1)
 
-    def close_ino(self, ino: int, *, grants: bool = True) -> None:
-        """Make the replies to in-flight requests uncacheable for one inode.
+    def floor(self, shard: int) -> int:
+        """Return the token up to which no reply of a shard is cacheable."""
+        return self._floors.get(shard, 0)
 
-        Without `grants`, a grant of WRITE stays valid.
-        """
+    def passes(self, token: int, ino: int) -> bool:
+        """Return whether the reply to a request is cacheable, if the inode is leased."""
+        return self._inodes.lease(ino).covers(token, self._floors.get(shard_of(Ino(ino)), 0))
+
+    def close_ino(self, ino: int) -> None:
+        """Make the replies to in-flight requests uncacheable for one inode."""
         if self._in_flight:
-            self._inos[ino] = self._token
-            if grants:
-                self._grants[ino] = self._token
-
-    def outdate_grant(self, ino: int) -> None:
-        """Note a change by this client, which the attributes in a grant on its way may predate."""
-        if self._in_flight:
-            self._grants[ino] = self._token
-
-    def hold_ino(self, ino: int) -> None:
-        """Prevent caching of replies about an inode while its lease is being released."""
-        self._dropping.add(ino)
-
-    def release_ino(self, ino: int) -> None:
-        """Allow replies about an inode to be cached again once its lease release has ended.
-
-        Replies to requests made so far remain uncacheable.
-        """
-        self._dropping.discard(ino)
-        self.close_ino(ino)
+            self._inodes.lease(ino).outdate(self.newest)
 
     def close_shard(self, shard: int) -> None:
         """Make the replies to all in-flight requests to one metadata shard uncacheable."""
-        self._shards[shard] = max(self._token, self._shards.get(shard, 0))
+        self._floors[shard] = max(self.newest, self.floor(shard))
 
     @contextlib.contextmanager
     def reasserting(self, shard: int) -> Iterator[None]:
@@ -133,28 +88,8 @@ class Replies:
 
         The old leader could otherwise grant a lease of which the new one never learns.
         """
-        self._shards[shard] = _CLOSED
+        self._floors[shard] = _CLOSED
         try:
             yield
         finally:
-            self._shards[shard] = self._token
-
-    def passes(self, token: int, ino: int) -> bool:
-        """Return whether the reply to a request is cacheable, if the inode is leased."""
-        is_covered = token > self._leased.get(ino, 0) or ino in self._in_flight.get(token, ())
-        return is_covered and self._is_open(token, ino)
-
-    def _is_open(self, token: int, ino: int) -> bool:
-        return (
-            token > self._inos.get(ino, 0)
-            and token > self._shards.get(shard_of(Ino(ino)), 0)
-            and ino not in self._dropping
-        )
-
-    def passes_grant(self, token: int, ino: int) -> bool:
-        """Return whether at most READ leases on the inode were recalled since a request began."""
-        return (
-            token > self._grants.get(ino, 0)
-            and token > self._shards.get(shard_of(Ino(ino)), 0)
-            and ino not in self._dropping
-        )
+            self._floors[shard] = self.newest

@@ -1,23 +1,14 @@
-"""The client's lease state machine, and the lock ordering.
+"""Passes events to each inode's lease state machine, and carries out the actions that it returns.
 
-    state     the client may               granted READ  granted WRITE  recalled  answered  lost
-    NONE      only call the shard          READ          WRITE          RECALLED  -         NONE
-    READ      serve from its cache         READ          WRITE          RECALLED  -         NONE
-    WRITE     also change cached state     WRITE         WRITE          RECALLED  -         NONE
-    RECALLED  finish work in progress      RECALLED      RECALLED       -         NONE      RECALLED
-
-Each transition is a method here, and nothing else changes `Inode.modes` or `Inode.recall`. Cached
-state is valid in READ and WRITE, and in RECALLED until it is dropped (`lost`), as long as the
-shard's session is trusted. An interrupted recall leaves the lease as it is at that point. A recall
-that downgrades the lease grants READ before it is answered, and so ends in READ.
+`cfs.core.leases.client` has the states. Cached state is valid while `Inode.modes` is not 0 and the
+shard's session is trusted.
 
 When the client wants a recalled WRITE lease again, the shard may not have processed its return yet,
 so the leader makes the request wait for that. Below level 7 the client does not rely on this, and
 requests READ first (`returned`), which the shard grants only afterwards.
 
-The client also releases leases voluntarily when it holds too many: READ with a renewal
-(`Session.release_later`), WRITE as an ordered operation (`release`), which `granted` cancels if it
-has not been sent.
+The client also releases leases voluntarily when it holds too many: READ with a renewal (`drops`),
+WRITE as an ordered operation (`release`).
 
 Lock ordering: a task that holds one lock may wait only for those to its right.
 
@@ -31,20 +22,20 @@ nothing from the first row, so two clients never deadlock.
 from __future__ import annotations
 
 import contextlib
-import enum
+import math
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 
 import trio
 
 from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.meta import Lease
-from cfs.core.errors import CfsError
+from cfs.core.errors import CfsError, DeadlineExceeded
 from cfs.core.ids import Ino, shard_of
+from cfs.core.leases.client import Action
 from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.leases.replies import Replies
-from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
 from cfs.net.log import LOG
 
@@ -55,93 +46,87 @@ A shard processes a recall reply within milliseconds.
 """
 
 
-class State(enum.Enum):
-    """The state of this client's lease on an inode."""
-
-    NONE = "none"
-    READ = "read"
-    WRITE = "write"
-    RECALLED = "recalled"
-
-
-class Step(enum.Enum):
-    """An event that changes the state of a lease."""
-
-    GRANTED_READ = "granted READ"
-    GRANTED_WRITE = "granted WRITE"
-    RECALLED = "recalled"
-    ANSWERED = "answered"
-    LOST = "lost"
-
-
-_HELD = {
-    Step.GRANTED_WRITE: State.WRITE,
-    Step.RECALLED: State.RECALLED,
-    Step.LOST: State.NONE,
-}
-NEXT: dict[State, dict[Step, State]] = {
-    State.NONE: {Step.GRANTED_READ: State.READ, **_HELD},
-    State.READ: {Step.GRANTED_READ: State.READ, **_HELD},
-    State.WRITE: {Step.GRANTED_READ: State.WRITE, **_HELD},
-    State.RECALLED: {
-        Step.GRANTED_READ: State.RECALLED,
-        Step.GRANTED_WRITE: State.RECALLED,
-        Step.ANSWERED: State.NONE,
-        Step.LOST: State.RECALLED,
-    },
-}
-"""The transition table of the client's lease state machine.
-
-The module docstring describes it.
-"""
-
-
-def state_of(inode: Inode) -> State:
-    """Return the state of an inode's lease."""
-    if inode.recall is not None:
-        return State.RECALLED
-    if inode.modes & Lease.WRITE:
-        return State.WRITE
-    return State.READ if inode.modes & Lease.READ else State.NONE
-
-
 class Leases:
-    """Performs the lease state transitions of one client."""
+    """Drives the lease state machines of one client."""
 
-    def __init__(self, inodes: Inodes, session: Session, replies: Replies, limits: Limits) -> None:
+    def __init__(
+        self,
+        inodes: Inodes,
+        session: Session,
+        replies: Replies,
+        let_go: Callable[[Iterable[int]], Awaitable[None]],
+    ) -> None:
+        """`let_go` ends what the kernel and the lock table do under the leases of some inodes."""
         self._inodes = inodes
         self._session = session
         self._replies = replies
-        self._limits = limits
+        self.let_go = let_go
         self._returned: OrderedDict[int, None] = OrderedDict()
-        self._releases: dict[int, list[int]] = {}
-        """WRITE leases waiting to be released, by shard."""
-        self.let_go: Callable[[Iterable[int]], Awaitable[None]]
-        """Callback that invalidates the kernel's cache of the given inodes."""
+        self._releases: dict[int, None] = {}
+        """The inodes for which a release of WRITE was scheduled."""
+        self._released = trio.Event()
 
-    # --- granted
+    # --- acquiring
 
-    def granted(self, inode: Inode, modes: int) -> None:
-        """Note that the metadata shard has granted a READ lease, a WRITE lease or both."""
-        if modes & ~inode.modes:
-            before = state_of(inode)
-            inode.modes |= modes
-            step = Step.GRANTED_WRITE if modes & Lease.WRITE else Step.GRANTED_READ
-            assert state_of(inode) is NEXT[before][step]
-        self._session.keep(inode.ino, modes)
-        waiting = self._releases.get(inode.shard) if modes & Lease.WRITE else None
-        if waiting and inode.ino in waiting:
-            waiting.remove(inode.ino)
+    def granted(self, ino: int, modes: int, token: int) -> Inode | None:
+        """Take the leases that a reply grants; return the inode if the reply may be cached."""
+        replies = self._replies
+        inode = self._inodes.get(ino)
+        lease = self._inodes.lease(ino) if inode is None else inode.lease
+        floor = replies.floor(shard_of(Ino(ino)))
+        if lease.granted(token, floor, modes, replies.newest) is not Action.CACHE:
+            return None
+        self._session.drops.cancel(ino, modes)
+        return inode or self._inodes[ino]
 
     def created(self, inode: Inode) -> None:
-        """Record READ and WRITE leases on a new inode that exists only in this client's cache.
-
-        Its shard grants both when it creates the inode.
-        """
+        """Record READ and WRITE leases on a new inode that exists only in this client's cache."""
         inode.local_only = True
-        inode.modes = int(Lease.READ | Lease.WRITE)
+        inode.lease.created()
 
-    # --- recalled
+    def changed(self, ino: int) -> None:
+        """Note that the shard has applied a change by this client."""
+        self._inodes.lease(ino).changed(self._replies.newest)
+
+    @contextlib.contextmanager
+    def acquiring(self, ino: int) -> Iterator[bool]:
+        """Yield whether an `Acquire` may be sent, and count it as in flight during the block."""
+        lease = self._inodes.lease(ino)
+        if lease.acquire() is Action.WAIT:
+            yield False
+            return
+        try:
+            yield True
+        finally:
+            lease.acquire_ended()
+
+    def next_number(self, shard: int) -> int:
+        """Return a number above those of the shard's grants so far, or 0 below level 8.
+
+        It is the session's next sequence number, which a successor of this process continues.
+        """
+        is_numbered = self._session.level() >= levels.NUMBERED_GRANTS
+        return self._session.next_sequence(shard) if is_numbered else 0
+
+    async def wait_for_recall(self, ino: int, token: int) -> None:
+        """Wait for the end of a recall that may spare a grant of WRITE."""
+        while True:
+            inode = self._inodes[ino]
+            floor = self._replies.floor(inode.shard)
+            if inode.lease.judge(token, floor, Lease.WRITE) is not Action.WAIT:
+                return
+            assert inode.recall is not None
+            await inode.recall.wait()
+
+    async def wait_for_release(self, inode: Inode, deadline: float) -> None:
+        """Wait until no release keeps a grant out. Raises DeadlineExceeded."""
+        with trio.move_on_at(deadline):
+            while inode.lease.releasing:
+                await self._released.wait()
+            return
+        raise DeadlineExceeded(f"inode {inode.ino}: timed out waiting for the release of its lease")
+
+    # --- recalls
 
     @contextlib.asynccontextmanager
     async def recalled(self, ino: int, *, writes: bool = True) -> AsyncIterator[Inode]:
@@ -149,20 +134,42 @@ class Leases:
 
         `writes` is False if the leader recalls only READ.
         """
-        self._replies.close_ino(ino, grants=writes)
         inode = self._inodes[ino]
         inode.refs += 1
         try:
             while inode.recall is not None:
                 await inode.recall.wait()
-            inode.recall = trio.Event()
-            try:
+            inode.lease.recall(self._replies.newest, writes=writes)
+            with self._answering(inode):
                 yield inode
-            finally:
-                inode.recall.set()
-                inode.recall = None
         finally:
             inode.refs -= 1
+
+    def hand_back(self, inode: Inode, recall: contextlib.ExitStack) -> meta.Release | None:
+        """Return a release that leaves READ, if one may be sent; `recall` ends its recall."""
+        if inode.lease.hand_back(self._replies.newest) is not Action.SEND:
+            return None
+        self._session.drops.cancel(inode.ino, Lease.READ)
+        recall.enter_context(self._answering(inode))
+        return meta.Release(inos=(inode.ino,), before=self.next_number(inode.shard))
+
+    @contextlib.contextmanager
+    def _answering(self, inode: Inode) -> Iterator[None]:
+        answered = inode.recall = trio.Event()
+        try:
+            yield
+        finally:
+            inode.lease.answer(self._replies.newest)
+            inode.recall = None
+            answered.set()
+
+    def surrender(self, inode: Inode, *, downgrades: bool) -> bool:
+        """Give up a recalled lease; return whether the attributes stay cached under READ."""
+        floor = self._replies.floor(inode.shard)
+        action = inode.lease.surrender(self._replies.newest, floor, downgrades=downgrades)
+        if action is Action.KEEP_ATTRIBUTES:
+            self._session.drops.cancel(inode.ino, Lease.READ)
+        return action is Action.KEEP_ATTRIBUTES
 
     def returned(self, inode: Inode) -> None:
         """Record that a recalled WRITE lease was returned but the shard may not know yet."""
@@ -181,39 +188,43 @@ class Leases:
         """Record that the metadata shard knows that this client gave back an inode's lease."""
         self._returned.pop(inode.ino, None)
 
-    # --- lost or released
+    # --- losing and releasing
 
-    def lost(self, inode: Inode) -> None:
-        """Mark all leases on an inode as lost, which invalidates its cached state.
-
-        See `Cache.forget`.
-        """
-        before = state_of(inode)
-        if inode.file is not None:
-            inode.file.end_loan()
-        inode.modes = 0
-        inode.epoch = next(self._inodes.epochs)
-        assert state_of(inode) is NEXT[before][Step.LOST]
+    def lose(self, ino: int) -> None:
+        """Stop using an inode's leases; `Cache.forget` also drops what they covered."""
+        self._inodes.lease(ino).lose(self._replies.newest)
 
     def release(self, ino: int) -> None:
         """Schedule the WRITE lease of an inode without uncommitted changes for batched release."""
-        self._releases.setdefault(shard_of(Ino(ino)), []).append(ino)
+        self._inodes.lease(ino).release(self._replies.newest)
+        self._releases[ino] = None
 
     def send(self, nursery: trio.Nursery) -> None:
         """Send the scheduled lease releases to the metadata shards."""
-        releases, self._releases = self._releases, {}
-        for shard, inos in releases.items():
-            nursery.start_soon(self._send, shard, tuple(inos))
+        scheduled, self._releases = self._releases, {}
+        is_numbered = self._session.level() >= levels.NUMBERED_GRANTS
+        by_shard: dict[int, list[int]] = {}
+        for ino in scheduled:
+            lease = self._inodes.lease(ino)
+            action = lease.send_release(self._replies.newest, is_numbered=is_numbered)
+            if action is Action.SEND:
+                by_shard.setdefault(shard_of(Ino(ino)), []).append(ino)
+            elif action is Action.WAIT:
+                self._releases[ino] = None
+        for shard, inos in by_shard.items():
+            release = meta.Release(inos=tuple(inos), before=self.next_number(shard))
+            nursery.start_soon(self._send, shard, release)
 
-    async def _send(self, shard: int, inos: tuple[int, ...]) -> None:
-        deadline = trio.current_time() + self._limits.timeout_s
-        for ino in inos:
-            self._replies.hold_ino(ino)
+    async def _send(self, shard: int, release: meta.Release) -> None:
         try:
-            await self.let_go(inos)
-            await self._session.mutate(shard, meta.Release(inos=inos), deadline=deadline)
+            await self.let_go(release.inos)
+            # No deadline: the lane would go on sending the operation after it.
+            await self._session.mutate(shard, release, deadline=math.inf)
         except CfsError as error:
             LOG.info("release_failed", shard=shard, error=str(error))
         finally:
-            for ino in inos:
-                self._replies.release_ino(ino)
+            if not release.before:
+                for ino in release.inos:
+                    self._inodes.lease(ino).released(self._replies.newest)
+                self._released.set()
+                self._released = trio.Event()

@@ -8,23 +8,19 @@ The client reasserts its leases to a new leader, and after a stall in which some
 leader has expired the session, all state cached from the shard is dropped and the session restarts
 without leases and locks; mutation sequence numbers continue. Replies that race with a reopening are
 not cached.
-
-Leases are released lazily, with the next renewal. The READ lease of an evicted inode is kept until
-the trust period current at eviction ends, because the kernel may cache the inode that long.
 """
 
 from __future__ import annotations
 
 import errno
 import math
-from itertools import takewhile
 from typing import Any
 
 import trio
 
 from cfs.core import levels
 from cfs.core.api import meta
-from cfs.core.api.meta import Held, Lease
+from cfs.core.api.meta import Held
 from cfs.core.api.methods import (
     META_LOCKWAIT,
     META_MUTATE,
@@ -36,6 +32,7 @@ from cfs.core.api.methods import (
 )
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, SessionExpired, SessionUnknown
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
+from cfs.fs.client.leases.drops import DROPS_MAX, Drops
 from cfs.fs.client.leases.queue import Queue
 from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.turns import Turns
@@ -52,8 +49,6 @@ from cfs.net.tasks import open_tasks
 CLOSE_TIMEOUT_S = 2.0
 ADOPTED_S = 3.0
 """Lease duration assumed after taking over another process's session, until a shard reports it."""
-DROPS_MAX = 16_384
-"""Maximum leases released in one renewal. A full one is followed by the next at once."""
 
 
 class Session:
@@ -63,6 +58,7 @@ class Session:
         self,
         router: Router,
         replies: Replies,
+        drops: Drops,
         holder: Holder,
         queue: Queue,
         limits: Limits,
@@ -71,6 +67,7 @@ class Session:
         self._pacer = pacer
         self.id = 0
         self.turns = Turns()
+        self.drops = drops
         self._queue = queue
         self._router = router
         self._replies = replies
@@ -180,6 +177,11 @@ class Session:
         """Return the next operation sequence number for each metadata shard in use."""
         return {shard: numbers.next for shard, numbers in self._numberings.items()}
 
+    def next_sequence(self, shard: int) -> int:
+        """Return the next operation sequence number in one metadata shard."""
+        numbers = self._numberings.get(shard)
+        return 1 if numbers is None else numbers.next
+
     def openings(self) -> dict[int, int]:
         """Return `ShardSession.opened` for each metadata shard in use."""
         return {shard: state.opened for shard, state in self._shards.items()}
@@ -220,6 +222,7 @@ class Session:
             state = self._shards.get(shard)
             if state is None or trio.current_time() >= state.trust_until:
                 state = await self.ensure(shard, deadline)
+            touched = self._holder.touched(op)  # a name may refer to another inode by now
             in_flight, sent = self._queue.in_flight, trio.current_time()
             reply = await in_flight.send(state.names, op, touched, self._holder, deadline)
             self.turns.waited(touched.blocked, trio.current_time() - sent)
@@ -241,40 +244,11 @@ class Session:
         """
         return (await self.ensure(shard, deadline)).data
 
-    # --- releasing leases
-
-    def drop(self, ino: int, modes: int) -> None:
-        """Release an inode's unreplicated (volatile) leases with the next session renewal."""
-        self._replies.close_ino(ino)
-        state = self._shards.get(shard_of(Ino(ino)))
-        if state is not None:
-            state.drops[ino] = state.drops.get(ino, 0) | modes
-
     def release_later(self, ino: int) -> None:
         """Release the READ lease on `ino` once the kernel's cache of it has timed out."""
-        self._replies.close_ino(ino)
         state = self._shards.get(shard_of(Ino(ino)))
         if state is not None:
-            state.deferred_drops[ino] = state.trust_until
-
-    def drop_pin(self, ino: int) -> None:
-        """Notify the shard, with the next lease renewal, that a file is no longer open here."""
-        state = self._shards.get(shard_of(Ino(ino)))
-        if state is not None:
-            state.drops[ino] = state.drops.get(ino, 0) | Lease.OPEN
-
-    def keep(self, ino: int, modes: int) -> None:
-        """Cancel the unsent release of an inode's lease because that lease was granted again."""
-        state = self._shards.get(shard_of(Ino(ino)))
-        if state is None:
-            return
-        if modes & Lease.READ:
-            state.deferred_drops.pop(ino, None)
-        if ino not in state.drops:
-            return
-        state.drops[ino] &= ~modes
-        if not state.drops[ino]:
-            del state.drops[ino]
+            self.drops.drop_read(ino, state.trust_until)
 
     # --- opening
 
@@ -351,8 +325,7 @@ class Session:
             if expired:
                 LOG.warning("session_expired", shard=shard, session=self.id)
                 state.trust_until = -math.inf
-                state.drops.clear()
-                state.deferred_drops.clear()
+                self.drops.forget(shard, pins=True)
                 state.data.leases_lost()
                 self._holder.expired(shard)
                 await self._assert(state, (), deadline, renewed=True)
@@ -360,19 +333,10 @@ class Session:
                 self._nursery.start_soon(self._holder.reopened, shard)
 
     def _held(self, state: ShardSession) -> list[Held]:
-        held = dict.fromkeys(state.deferred_drops, int(Lease.READ))
-        held |= {lease.ino: lease.modes for lease in self._holder.held(state.shard)}
-        for ino in self._pins_in_use(state):
-            held[ino] = held.get(ino, 0) | int(Lease.OPEN)
+        held = self.drops.held(state.shard)
+        for lease in self._holder.held(state.shard):
+            held[lease.ino] = held.get(lease.ino, 0) | lease.modes
         return [Held(ino, modes) for ino, modes in held.items()]
-
-    def _pins_in_use(self, state: ShardSession) -> list[int]:
-        """Return the closed files whose inodes must be kept alive for queued metadata operations.
-
-        See `queue`.
-        """
-        pins = (ino for ino, modes in state.drops.items() if modes & Lease.OPEN)
-        return [ino for ino in pins if self._queue.concerns(ino)]
 
     async def _assert(
         self, state: ShardSession, held: tuple[Held, ...], deadline: float, *, renewed: bool
@@ -386,9 +350,10 @@ class Session:
                 renewed=renewed,
                 revocations=state.revocations,
                 no_grace=not self._limits.serves_programs,
+                generation=self.drops.generation,
             )
             sent = trio.current_time()
-            with self._replies.reasserting(state.shard):
+            with self._replies.reasserting(state.shard), self._replies.request() as token:
                 reply = await self._router.call(
                     group_of(ShardId(state.shard)), META_SESSION, request, deadline=deadline
                 )
@@ -399,6 +364,8 @@ class Session:
             self._queue.recovery_log.put(Event.SESSION_OPENED, state.shard, reply.opened)
             state.trash = reply.trash
             state.term_s = reply.term_ms / 1000
+            self._holder.reasserted(held, token)
+            self.drops.acknowledged(state.shard, max(request.generation, reply.generation))
             if reply.lost:
                 if self.level() >= levels.WRITE_GRACE:  # below it, a brief stall loses leases
                     state.data.leases_lost()
@@ -408,7 +375,7 @@ class Session:
                 return
             LOG.warning("leases_revoked", shard=state.shard, session=self.id)
             state.revocations = reply.revocations
-            state.deferred_drops.clear()
+            self.drops.forget(state.shard, pins=False)
             self._holder.revoked(state.shard, state.data.maybe_applied(reply.applied_seq))
             held, renewed = tuple(self._held(state)), False
 
@@ -466,13 +433,14 @@ class Session:
                 nursery.start_soon(send_end, node, shards)
 
     async def _renew(self, node: int, states: list[ShardSession]) -> None:
-        drops = self._take_drops(states)
+        drops = self.drops.take(state.shard for state in states)
         request = meta.Renew(
             session=self.id,
             shards=tuple(s.shard for s in states),
             drop=tuple(drops),
             restarts=self._queue.recovery_log.is_started,
             losses=self._holder.loss_report(),
+            generation=self.drops.generation,
         )
         sent = trio.current_time()
         try:
@@ -481,16 +449,16 @@ class Session:
             )
         except CfsError as error:  # refusals too: the mount keeps running and logs them
             LOG.info("renew_failed", node=node, error=str(error))
-            self._undo_drops(drops)
+            self.drops.abandoned(drops, request.generation)
             for state in states:
                 self._router.forget(group_of(ShardId(state.shard)), node)
                 self._reassert(state)
             return
-        for lease in drops:
-            self._replies.release_ino(lease.ino)
         failed = set(reply.not_leader) | set(reply.unknown)
+        self.drops.answered(drops, request.generation, failed)
         for state in states:
             if state.shard not in failed:
+                self.drops.acknowledged(state.shard, request.generation)
                 if sent + state.term_s >= state.trust_until:  # replies may overtake each other
                     state.trust_until, state.trash = sent + state.term_s, reply.trash
                     state.full = state.shard in reply.full
@@ -502,35 +470,6 @@ class Session:
         if len(drops) == DROPS_MAX and not failed and not self._stopped:
             assert self._nursery is not None
             self._nursery.start_soon(self._renew, node, states)
-
-    def _take_drops(self, states: list[ShardSession]) -> list[Held]:
-        drops: list[Held] = []
-        now = trio.current_time()
-        for state in states:
-            # One pass: finding a dict's first item steps over all that were deleted before it.
-            for ino, _ in list(takewhile(lambda due: due[1] <= now, state.deferred_drops.items())):
-                del state.deferred_drops[ino]
-                state.drops[ino] = state.drops.get(ino, 0) | Lease.READ
-            later = {ino: state.drops.pop(ino) for ino in self._pins_in_use(state)}
-            while state.drops and len(drops) < DROPS_MAX:
-                ino, modes = state.drops.popitem()
-                if self._holder.is_open(ino):
-                    modes &= ~Lease.OPEN
-                if modes:
-                    drops.append(Held(ino, modes))
-                    self._replies.hold_ino(ino)
-            state.drops |= later
-        return drops
-
-    def _undo_drops(self, drops: list[Held]) -> None:
-        """After a failed lease renewal, queue its notifications of closed files again.
-
-        A leftover READ only costs a recall.
-        """
-        for lease in drops:
-            self._replies.release_ino(lease.ino)
-            if lease.modes & Lease.OPEN and not self._holder.is_open(lease.ino):
-                self.drop(lease.ino, Lease.OPEN)
 
     def _reassert(self, state: ShardSession) -> None:
         if state.shard in self._reasserting:

@@ -1,4 +1,4 @@
-"""Per-shard session state: send queues, lease validity, and pending lease releases."""
+"""Per-shard session state: send queues and lease validity."""
 
 from __future__ import annotations
 
@@ -15,8 +15,6 @@ class ShardSession:
     __slots__ = (
         "at",
         "data",
-        "deferred_drops",
-        "drops",
         "full",
         "limits",
         "loaded",
@@ -57,6 +55,3 @@ class ShardSession:
         """See `MutateReply.loaded`."""
         self.trust_until = -math.inf
         self.opening = trio.Lock()
-        self.drops: dict[int, int] = {}
-        self.deferred_drops: dict[int, float] = {}
-        """READ leases to release, each with the time at which the kernel's cache expires."""

@@ -56,7 +56,7 @@ def holders(leader: ShardLeader, ino: int) -> GetHoldersReply:
 def _report(leader: ShardLeader, ino: int, queues: dict[int, list[_Wait]]) -> GetHoldersReply:
     state, table = leader.group.state, leader.table
     held: dict[int, list[str]] = {}
-    for session in table.readers(ino, 0):
+    for session in table.of(ino).readers:
         held.setdefault(session, []).append("READ lease")
     for session in table.openers(ino):
         held.setdefault(session, []).append("open")

@@ -12,8 +12,7 @@ A session that has not answered a recall is *lapsed*: it is neither renewed nor 
 client has acknowledged the revocation (`recalls`). An open file may be protected by nothing but its
 lease, so the revoked leases count as pins until then.
 
-While an operation is about to change an inode, the inode is *pending*: no other session is granted
-a lease on it, so none is granted between the recall and the change.
+The table only passes events to each inode's state machine, `cfs.core.leases.leader`, which decides.
 """
 
 from __future__ import annotations
@@ -24,6 +23,7 @@ import trio
 
 from cfs.core.api.meta import Held, Lease
 from cfs.core.errors import Refused, SessionExpired, SessionUnknown
+from cfs.core.leases.leader import LeaderLease, is_late
 from cfs.net.rpc import Peer
 
 TERM_MS = 3000
@@ -44,6 +44,7 @@ FORGET_S = 60.0
 
 A longer `lock_grace_s` replaces it.
 """
+_UNUSED = LeaderLease()
 
 
 class Session:
@@ -51,6 +52,7 @@ class Session:
 
     __slots__ = (
         "doomed",
+        "generation",
         "lapsed",
         "opened",
         "owner",
@@ -72,6 +74,8 @@ class Session:
         self.opened: set[int] = set()
         self.presumed: set[int] = set()
         """The inodes in `opened` that the client has not pinned itself."""
+        self.generation = 0
+        """The highest `Renew.generation` that the client has sent."""
         self.doomed = False
         self.lapsed = False
         self.restarts = False
@@ -126,13 +130,12 @@ class LeaseTable:
         self.absent: set[int] = set()
         """The sessions whose pins this leader does not know, even if it waits for them no more."""
         self.asserted = trio.Event()
-        self._readers: dict[int, tuple[int, ...]] = {}
+        self._leases: dict[int, LeaderLease] = {}
         self._openers: dict[int, tuple[int, ...]] = {}
         """The client sessions that hold each inode open.
 
         There is usually one, for which a tuple takes 48 bytes and a set 216.
         """
-        self._pending: dict[int, list[int]] = {}
 
     # --- sessions
 
@@ -165,7 +168,8 @@ class LeaseTable:
         if entry is None:
             entry = self.sessions[session] = Session(session, peer, trio.current_time())
             for lease in held:
-                self._add(entry, lease.ino, lease.modes)
+                self._use(lease.ino).reasserted(session, lease.modes)
+                self._index(entry, lease.ino)
         entry.bind(peer)
         entry.renewed_at = max(entry.renewed_at, trio.current_time())
         entry.reconnected.set()
@@ -178,19 +182,19 @@ class LeaseTable:
         """Stop serving a session that is about to lose its READ leases and those on `inos`."""
         entry.lapsed = True
         for ino in {*entry.read, *inos} - entry.opened:
-            self._add(entry, ino, Lease.OPEN)
+            self.pin(entry, ino)
             entry.presumed.add(ino)
 
     def resume(self, entry: Session) -> None:
         """Serve a lapsed session again, after its client has reasserted its pins."""
         entry.lapsed = False
         for ino in list(entry.presumed):
-            self._remove(entry, ino, Lease.OPEN)
+            self._unpin(entry, ino)
 
     def drop_reads(self, entry: Session) -> None:
         """Remove all READ leases of a session."""
         for ino in list(entry.read):
-            self._remove(entry, ino, Lease.READ)
+            self._drop_read(entry, ino)
 
     def extend_deadlines(self, seconds: float) -> None:
         """Extend all leases by the time this leader was suspended and could not renew them."""
@@ -214,53 +218,41 @@ class LeaseTable:
         self.drop_reads(entry)
         opened = set(entry.opened)
         for ino in opened:
-            self._remove(entry, ino, Lease.OPEN)
+            self._unpin(entry, ino)
         return opened
 
     # --- leases
 
-    def grant(self, entry: Session, ino: int, modes: int) -> int:
-        """Grant a client the read and open leases it wants on an inode, as far as possible.
+    def of(self, ino: int) -> LeaderLease:
+        """Return an inode's state machine, for questions only."""
+        return self._leases.get(ino) or _UNUSED
 
-        Returns the unreplicated modes held.
-        """
-        free = all(s == entry.session for s in self._pending.get(ino, ()))
-        granted = modes & (Lease.OPEN | Lease.READ if free else Lease.OPEN)
-        if granted:
-            self._add(entry, ino, granted)
-        # A READ lease that is about to be recalled is still held, but no longer reported.
-        held = Lease.READ if free and ino in entry.read else Lease.NONE
+    def grant(self, entry: Session, ino: int, writer: int | None, modes: int) -> int:
+        """Grant READ and OPEN as far as possible; return the modes that the reply may report."""
+        if modes & Lease.OPEN:
+            self.pin(entry, ino)
+        held = self._use(ino).grant(entry.session, writer, modes)
+        self._index(entry, ino)
         return held | (Lease.OPEN if ino in entry.opened else Lease.NONE)
 
-    def downgrade(self, entry: Session, ino: int) -> None:
-        """Record the READ lease that a client keeps of its WRITE lease, even on a pending inode."""
-        if self.sessions.get(entry.session) is entry:
-            self._add(entry, ino, Lease.READ)
+    def hand_back(self, entry: Session, ino: int, writer: int | None) -> bool:
+        """Record READ for a release of WRITE; return False if the release would have to wait."""
+        may_release = self._use(ino).hand_back(entry.session, writer)
+        self._index(entry, ino)
+        return may_release
 
-    def drop(self, entry: Session, ino: int, modes: int) -> None:
-        """Remove lease modes from a client session, ignoring those that it does not hold."""
-        self._remove(entry, ino, modes)
-
-    def readers(self, ino: int, but: int) -> list[int]:
-        """List the client sessions that hold a READ lease on an inode, except the session `but`."""
-        return [s for s in self._readers.get(ino, ()) if s != but]
+    def drop(self, entry: Session, drops: Iterable[Held], generation: int) -> None:
+        """Remove the READ leases and pins that a renewal gives up, unless it is late."""
+        entry.generation = max(entry.generation, generation)
+        for drop in () if is_late(generation, entry.generation) else drops:
+            if drop.modes & Lease.READ and drop.ino in entry.read:
+                self._drop_read(entry, drop.ino)
+            if drop.modes & Lease.OPEN and drop.ino in entry.opened:
+                self._unpin(entry, drop.ino)
 
     def read_inos(self) -> list[int]:
         """List the inodes on which any client session holds a READ lease."""
-        return list(self._readers)
-
-    def openers(self, ino: int) -> list[int]:
-        """List the client sessions that hold the inode open."""
-        return list(self._openers.get(ino, ()))
-
-    def free(self, ino: int, session: int) -> bool:
-        """Return whether no other client has a read lease on the inode or is about to change it."""
-        others = self._pending.get(ino, ())
-        return not self.readers(ino, session) and all(s == session for s in others)
-
-    def opened(self, ino: int) -> bool:
-        """Return whether any client session holds the inode open."""
-        return ino in self._openers
+        return [ino for ino, lease in self._leases.items() if lease.readers]
 
     def mark_pending(self, session: int, inos: Iterable[int]) -> None:
         """Withhold leases on inodes from all clients but the one that is about to change them.
@@ -268,7 +260,7 @@ class LeaseTable:
         This lasts until `clear_pending`.
         """
         for ino in inos:
-            self._pending.setdefault(ino, []).append(session)
+            self._use(ino).begin_change(session)
 
     def clear_pending(self, session: int, inos: Iterable[int]) -> None:
         """Stop withholding leases on inodes that a client session was about to change.
@@ -276,34 +268,76 @@ class LeaseTable:
         This undoes one `mark_pending`.
         """
         for ino in inos:
-            marks = self._pending[ino]
-            marks.remove(session)
-            if not marks:
-                del self._pending[ino]
+            self._leases[ino].end_change(session)
+            self._prune(ino)
 
-    def _add(self, entry: Session, ino: int, modes: int) -> None:
-        if modes & Lease.READ and ino not in entry.read:
-            entry.read.add(ino)
-            self._readers[ino] = (*self._readers.get(ino, ()), entry.session)
-        if modes & Lease.OPEN:
-            entry.presumed.discard(ino)
-        if modes & Lease.OPEN and ino not in entry.opened:
+    # --- recalls
+
+    def begin_recall(self, session: int, ino: int) -> None:
+        """Grant a session no lease on an inode until `end_recall`."""
+        self._use(ino).begin_recall(session)
+
+    def answered(
+        self, entry: Session, ino: int, writer: int | None, *, writes: bool, downgrades: bool
+    ) -> bool:
+        """Take the answer to a recall; return whether to propose the end of the WRITE lease."""
+        if self.sessions.get(entry.session) is not entry:
+            return False
+        lease = self._leases[ino]
+        is_returned = lease.answered(entry.session, writer, writes=writes, downgrades=downgrades)
+        self._index(entry, ino)
+        return is_returned
+
+    def end_recall(self, session: int, ino: int) -> None:
+        """Note that a recall was abandoned, or that its outcome is in the log."""
+        self._leases[ino].end_recall(session)
+        self._prune(ino)
+
+    # --- pins
+
+    def pin(self, entry: Session, ino: int) -> None:
+        """Record that a client holds an inode open."""
+        entry.presumed.discard(ino)
+        if ino not in entry.opened:
             entry.opened.add(ino)
             self._openers[ino] = (*self._openers.get(ino, ()), entry.session)
 
-    def _remove(self, entry: Session, ino: int, modes: int) -> None:
-        if modes & Lease.READ and ino in entry.read:
+    def openers(self, ino: int) -> list[int]:
+        """List the client sessions that hold the inode open."""
+        return list(self._openers.get(ino, ()))
+
+    def opened(self, ino: int) -> bool:
+        """Return whether any client session holds the inode open."""
+        return ino in self._openers
+
+    def _unpin(self, entry: Session, ino: int) -> None:
+        entry.opened.remove(ino)
+        entry.presumed.discard(ino)
+        if others := tuple(s for s in self._openers[ino] if s != entry.session):
+            self._openers[ino] = others
+        else:
+            del self._openers[ino]
+
+    # --- the table of state machines
+
+    def _use(self, ino: int) -> LeaderLease:
+        lease = self._leases.get(ino)
+        if lease is None:
+            lease = self._leases[ino] = LeaderLease()
+        return lease
+
+    def _drop_read(self, entry: Session, ino: int) -> None:
+        self._leases[ino].drop(entry.session)
+        self._index(entry, ino)
+
+    def _index(self, entry: Session, ino: int) -> None:
+        """Update a session's list of READ leases after an event."""
+        if entry.session in self._leases[ino].readers:
+            entry.read.add(ino)
+        else:
             entry.read.discard(ino)
-            _discard(self._readers, ino, entry.session)
-        if modes & Lease.OPEN and ino in entry.opened:
-            entry.opened.discard(ino)
-            entry.presumed.discard(ino)
-            _discard(self._openers, ino, entry.session)
+            self._prune(ino)
 
-
-def _discard(index: dict[int, tuple[int, ...]], ino: int, session: int) -> None:
-    sessions = tuple(s for s in index[ino] if s != session)
-    if sessions:
-        index[ino] = sessions
-    else:
-        del index[ino]
+    def _prune(self, ino: int) -> None:
+        if self._leases[ino].is_unused:
+            del self._leases[ino]

@@ -170,7 +170,7 @@ class Recalls:
 
     def running(self, session: int, ino: int) -> bool:
         """Return whether a client session's lease on the inode is being recalled."""
-        return (session, ino) in self._running
+        return self._table.of(ino).is_recalled(session)
 
     async def settled(self, session: int, inos: Iterable[int]) -> None:
         """Wait until the running recalls of a client's leases on these inodes have ended.
@@ -178,8 +178,8 @@ class Recalls:
         A later grant is then a new lease.
         """
         for ino in inos:
-            while (recall := self._running.get((session, ino))) is not None:
-                await recall.done.wait()
+            while self.running(session, ino):
+                await self._running[session, ino].done.wait()
 
     def _holders(self, inos: Iterable[int], but: int, *, readers: bool) -> dict[int, list[int]]:
         holders: dict[int, list[int]] = {}
@@ -191,9 +191,8 @@ class Recalls:
 
     def others(self, ino: int, but: int, *, readers: bool = True) -> set[int]:
         """Return other sessions with a WRITE lease on the inode (any lease with `readers`)."""
-        sessions = set(self._table.readers(ino, but)) if readers else set()
         writer = read.write_lease(self._group.state, ino)
-        return sessions if writer in {None, but} else {*sessions, writer}
+        return self._table.of(ino).conflicts(but, writer, changes=readers)
 
     async def _barrier(self, session: int) -> None:
         """Wait until no other client session can hold a lease that this leader does not know of."""
@@ -231,6 +230,7 @@ class Recalls:
         )
         for ino in inos:
             self._running[session, ino] = recall
+            self._table.begin_recall(session, ino)
         try:
             await self._outliving(self._run_recall, recall, session, inos, keep)
         except CfsError:  # outside the term, the recall task never ran
@@ -282,6 +282,7 @@ class Recalls:
             recall.done.set()
             for ino in inos:
                 del self._running[session, ino]
+                self._table.end_recall(session, ino)
 
     async def _recall_until_done(
         self, recall: _Recall, session: int, inos: list[int], keep: int
@@ -347,17 +348,17 @@ class Recalls:
             await peer.call(CLIENT_RECALL, message, timeout_s=CALL_TIMEOUT_S)
         except (Unavailable, DeadlineExceeded):
             return False
-        answered = trio.current_time()
+        answered, state = trio.current_time(), self._group.state
+        returned: list[int] = []
         for ino in inos:
-            self._table.drop(entry, ino, Lease.READ)
-            if ino in turns_ms and ino not in written:
+            writer = read.write_lease(state, ino)
+            writes, downgrades = ino in written, ino in downgraded
+            if self._table.answered(entry, ino, writer, writes=writes, downgrades=downgrades):
+                returned.append(ino)
+            if ino in turns_ms and not writes:
                 self._turns.note_listing(ino, answered - sent)
-        for ino in downgraded:
-            self._table.downgrade(entry, ino)
-        state = self._group.state
-        # A WRITE lease that was granted since the message is not part of the answer.
-        if returned := tuple(i for i in written if read.write_lease(state, i) == session):
-            await self._propose(commands.DropLeases(session=session, inos=returned))
+        if returned:
+            await self._propose(commands.DropLeases(session=session, inos=tuple(returned)))
             self._turns.note_commit(trio.current_time() - answered)
         return True
 

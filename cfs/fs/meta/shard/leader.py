@@ -423,13 +423,7 @@ class ShardLeader:
         """Grant unreplicated lease modes; return all modes the session holds, including WRITE."""
         if session is None:
             return 0
-        if self.recalls.running(session.session, ino):
-            modes &= Lease.OPEN
-            return self.table.grant(session, ino, modes) & Lease.OPEN
-        held = self.table.grant(session, ino, modes)
-        if read.write_lease(self.group.state, ino) == session.session:
-            held |= Lease.WRITE | Lease.READ
-        return held
+        return self.table.grant(session, ino, read.write_lease(self.group.state, ino), modes)
 
     async def free_soon(self, session: int, inos: Iterable[int], *, of_readers: bool) -> None:
         """Recall other clients' leases on some inodes, waiting only briefly for their replies.
@@ -567,9 +561,9 @@ class ShardLeader:
         state = self.group.state
         lost: list[int] = []
         for held in request.held:
-            if 0 < held.ino < visibility.INO_END and read.write_lease(state, held.ino) == session:
-                continue
-            if held.modes & Lease.WRITE or (held.modes & Lease.READ and held.ino not in entry.read):
+            is_valid = 0 < held.ino < visibility.INO_END
+            writer = read.write_lease(state, held.ino) if is_valid else None
+            if table.of(held.ino).is_lost(session, writer, held.modes):
                 lost.append(held.ino)
         status = read.session(state, session)
         applied, opened = (status.applied, status.opened_hlc) if status else (0, 0)
@@ -580,6 +574,7 @@ class ShardLeader:
             opened=opened,
             trash=is_enabled(state),
             revocations=revocations,
+            generation=entry.generation,
         )
 
     async def _visible(self, request: meta.OpenSession, volume: int) -> tuple[Held, ...]:
@@ -605,8 +600,10 @@ class ShardLeader:
             table.forget(session)
             is_new = True
         entry = table.open(session, peer, request.held if informed and not request.renewed else ())
+        entry.generation = max(entry.generation, request.generation)
         for held in request.held:
-            table.grant(entry, held.ino, held.modes & Lease.OPEN)
+            if held.modes & Lease.OPEN:
+                table.pin(entry, held.ino)
         if was_absent or (informed and entry.lapsed):
             self.wake_reaper()
         if informed:
@@ -653,7 +650,9 @@ class ShardLeader:
                     "volume: stop some of its mounts and programs, or wait a minute"
                 )
 
-    def renew(self, session: int, peer: Any, drop: Iterable[Held], *, restarts: bool) -> bool:
+    def renew(
+        self, session: int, peer: Any, drop: Sequence[Held], *, restarts: bool, generation: int
+    ) -> bool:
         """Renew a client session; return False if it must be opened first. Raises Refused."""
         entry = self.table.sessions.get(session)
         if entry is None or entry.doomed or entry.lapsed:
@@ -661,10 +660,9 @@ class ShardLeader:
         entry.bind(peer)
         entry.renewed_at = trio.current_time()
         entry.restarts = restarts
-        for lease in drop:
-            self.table.drop(entry, lease.ino, lease.modes & (Lease.READ | Lease.OPEN))
-            if lease.modes & Lease.OPEN and lease.ino in self.orphans:
-                self.wake_reaper()
+        self.table.drop(entry, drop, generation)
+        if any(lease.modes & Lease.OPEN and lease.ino in self.orphans for lease in drop):
+            self.wake_reaper()
         return True
 
     def end_session(self, session: int, peer: Any, answered: int) -> None:

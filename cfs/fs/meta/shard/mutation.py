@@ -24,6 +24,7 @@ from cfs.core.api.meta import Lease, OpResult
 from cfs.core.errors import FsError, Locked, NotLeader, PlanAgain, Unavailable, from_wire
 from cfs.core.ids import Ino, shard_of
 from cfs.core.kv import Reader
+from cfs.core.leases.leader import needs_latch
 from cfs.core.meta import commands, mirror, read, results
 from cfs.core.meta.conflict import touched
 from cfs.core.meta.operations import OPERATIONS
@@ -241,10 +242,16 @@ class Mutations:
         acquired = {i for op in ops if isinstance(op, meta.Acquire) for i in (op.ino, *op.more)}
         await leader.recalls.settled(own, acquired)
         await leader.locks.expire_dead_holders(own, ops)
-        keys = {ino_key(i): i in acquired for i in inos if read.write_lease(state, i) != own}
+        keys = {
+            ino_key(i): i in acquired
+            for i in inos
+            if needs_latch(own, read.write_lease(state, i), acquires=i in acquired)
+        }
         protected = [op.ino for op in ops if isinstance(op, meta.Protect)]
         keys |= {ino_key(i): True for i in protected}
-        wanted = [op.ino for op in ops if isinstance(op, meta.Acquire) and ino_key(op.ino) in keys]
+        wanted = [
+            op.ino for op in ops if isinstance(op, meta.Acquire) and not leader.owns(own, op.ino)
+        ]
         if not request.chained:
             _join_queues(leader, own, inos, wanted)
         await leader.latches.take(keys)
@@ -326,12 +333,12 @@ class Mutations:
                 continue
             match op:  # the answer is another operation's if the client has reused a number
                 case meta.Create(lease=lease) if lease and answer.attrs:
-                    leader.table.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
+                    leader.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
                 case meta.Lock():
                     leader.locks.applied(session.session, op)
                     leader.contention.locked(op.host or session.session, op)
                 case meta.MakeOrphan(lease=lease) if answer.attrs and not answer.attrs[0].nlink:
-                    leader.table.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
+                    leader.grant(session, answer.attrs[0].ino, lease & ~Lease.WRITE)
                     leader.orphaned(answer.attrs[0].ino)
                 case meta.Link():
                     leader.orphans.discard(op.ino)
@@ -425,7 +432,7 @@ def _trimmed(leader: ShardLeader, session: int, op: Any) -> Any:
         for i in op.more
         if shard_of(Ino(i)) == leader.shard
         and read.write_lease(state, i) in {None, session}
-        and table.free(i, session)
+        and table.of(i).is_free(session)
         and not leader.recalls.running(session, i)
     )
     return msgspec.structs.replace(op, more=more)

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from cfs.core.api import meta
-from cfs.core.api.meta import Lease
+from cfs.core.meta import read
 from cfs.core.meta.conflict import touched
 from cfs.fs.meta.leases.latch import ino_key, name_key
 from cfs.fs.meta.leases.leases import Session
@@ -49,15 +49,11 @@ def _is_free(leader: ShardLeader, session: int, op: meta.Rename) -> bool:
         and affected.shards == {leader.shard}
         and not op.replaces
         and not any(map(leader.latches.is_taken, keys))
-        and all(leader.table.free(ino, session) for ino in affected.inos)
+        and all(leader.table.of(ino).is_free(session) for ino in affected.inos)
         and not any(leader.recalls.others(ino, session) for ino in affected.inos)
     )
 
 
 def _downgrade(leader: ShardLeader, session: Session, ino: int) -> bool:
     """Grant READ, which covers the client's cache until it learns that WRITE is released."""
-    return (
-        leader.owns(session.session, ino)
-        and not leader.recalls.running(session.session, ino)
-        and bool(leader.table.grant(session, ino, Lease.READ) & Lease.READ)
-    )
+    return leader.table.hand_back(session, ino, read.write_lease(leader.group.state, ino))

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from cfs.core.api.meta import Attr, Extent, ExtentKind, Lease
+from cfs.core.api.meta import Attr, Extent, ExtentKind
 from cfs.core.meta import extents
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.inodes.inode import Inode
@@ -42,7 +42,7 @@ def written(size, cached_end, tiles):
     The file has `size` committed bytes.
     """
     file = File(Inode(5))
-    file.inode.modes = Lease.READ | Lease.WRITE
+    file.inode.lease.created()
     file.take_write(attributes(size, 1))
     file.store_tiles(tiles, 0, cached_end)
     return file

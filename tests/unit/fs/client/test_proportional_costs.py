@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from cfs.core.errors import FsError
 from cfs.core.meta.keys import name_hash
 from cfs.fs.client import sorted_names, trash
+from cfs.fs.client.leases import drops
 from cfs.fs.client.shards import session
 from cfs.fs.client.trash import TRASH
 from cfs.fs.gateway.s3.objects import order
@@ -152,7 +153,8 @@ def test_mass_deletions_do_not_pile_up_in_front_of_the_reaper():
 
 
 def test_leases_are_released_as_fast_as_a_walk_evicts_them(monkeypatch):
-    monkeypatch.setattr(session, "DROPS_MAX", 4)
+    for module in (drops, session):
+        monkeypatch.setattr(module, "DROPS_MAX", 4)
 
     async def scenario(world):
         writer = await world.client("a")
