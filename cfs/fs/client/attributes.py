@@ -99,16 +99,26 @@ class Attributes:
         if changed is not None:
             return self._names.view(changed)
         file = client.inodes.file(ino)
-        follow = PiggybackedSetAttr(op)
-        if file is not None and file.unclean:
+        if file is None:
+            return await self._set(op, None, held=False)
+        file.opens += 1  # or its lease could be released, and its `File` replaced, during a wait
+        try:
+            return await self._set_after_data(op, file)
+        finally:
+            self._locks.closed(file)
+
+    async def _set_after_data(self, op: meta.SetAttr, file: File) -> Attr:
+        """Send an attribute change in order with the file's commits, which carry times."""
+        client, follow = self.client, PiggybackedSetAttr(op)
+        if file.unclean:
             # Take the token now: the flush may send the operation.
             with client.replies.request() as token:
                 await client.queue.drained(client.deadline())
                 await client.writeback.flush(file, client.deadline(), follow=follow)
                 if follow.begun:
                     return await self._await_reply(follow, file, token)
-        if file is not None and file.inode.writable:
-            async with file.flush_lock:  # in order with commits, which carry times
+        if file.inode.writable:
+            async with file.flush_lock:
                 return await self._set(op, file, held=bool(file.inode.modes & Lease.WRITE))
         return await self._set(op, file, held=False)
 

@@ -11,7 +11,7 @@ import trio
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Extent, Lease
 from cfs.core.api.methods import META_LAYOUT
-from cfs.core.errors import CfsError, NotFound, Retryable
+from cfs.core.errors import CfsError, DeadlineExceeded, NotFound, Retryable
 from cfs.fs.client.buffers.file import RANDOM_READ_DIVISOR, File, clip
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Handle, Handles
@@ -183,10 +183,13 @@ class Reader:
     async def layout(
         self, file: File, offset: int, length: int, lease: int, stop: int | None = None
     ) -> tuple[list[Extent], Attr]:
-        """Fetch a file's extents, attributes and leases from its metadata shard."""
-        client = self.client
+        """Fetch a file's extents, attributes and leases from its metadata shard.
+
+        If that takes several requests, all show one version. Raises DeadlineExceeded.
+        """
+        client, deadline = self.client, self.client.deadline()
         tiles: list[Extent] = []
-        at = offset
+        at, version = offset, 0
         while True:
             with client.replies.request() as token:
                 request = meta.Layout(
@@ -198,7 +201,7 @@ class Reader:
                     lease=int(lease),
                 )
                 reply: meta.LayoutReply = await client.session.read(
-                    file.inode.shard, META_LAYOUT, request, deadline=client.deadline()
+                    file.inode.shard, META_LAYOUT, request, deadline=deadline
                 )
                 self._names.store_attr(reply.attr, reply.lease, token)
                 if lease & Lease.OPEN and not file.pinned:
@@ -209,6 +212,12 @@ class Reader:
                     file.take_tiles(list(reply.extents), at, end, reply.attr)
                     if file.loan is not None:
                         file.loan.cover(at, end)  # before another reply replaces the cached range
+            if at != offset and reply.attr.data_version != version:
+                if trio.current_time() >= deadline:
+                    raise DeadlineExceeded(f"inode {file.ino}: it changes too often to be read")
+                tiles, at, length = [], offset, at + length - offset
+                continue
+            version = reply.attr.data_version
             wanted = min(reply.attr.size, stop if stop is not None else 0)
             if end >= wanted or reply.end <= at:
                 break
