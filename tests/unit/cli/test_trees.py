@@ -30,8 +30,8 @@ def test_differences_are_reported_and_the_roots_are_looked_up_once(
         listed.append(str(path))
         return plain(path)
 
+    before = sorted(Path("/proc/self/fd").iterdir())  # from Python 3.13, this calls scandir
     monkeypatch.setattr(os, "scandir", scandir)
-    before = sorted(Path("/proc/self/fd").iterdir())
     assert list(differences(tmp_path / "old", tmp_path / "new")) == [
         Change("+", "/d0/other"),
         Change("M", "/d1/other"),

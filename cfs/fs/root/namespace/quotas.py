@@ -56,7 +56,7 @@ FREEZE_ID_BASE = 1 << 40
 It is above every snapshot epoch, so they never collide.
 """
 ALLOWANCE_S = 60.0
-"""The time after which an allowance ends by itself; a longer recovery asks again."""
+"""The time after which an allowance expires; a longer recovery asks again."""
 
 WhileFrozen = Callable[[int, Callable[[], Awaitable[None]]], Awaitable[None]]
 
