@@ -32,6 +32,7 @@ from cfs.fs.api.async_file import AsyncFile, flags_of
 from cfs.fs.api.os_errors import os_errors
 from cfs.fs.api.records import AnyPath, DirEntry, Snapshot, stat_result
 from cfs.fs.api.resolver import Location, resolve
+from cfs.fs.client.programs import UNIDENTIFIED
 from cfs.fs.gateway.privileges import drop_privileges
 from cfs.fs.node import discovery
 from cfs.fs.node.client_node import ClientNode
@@ -65,6 +66,7 @@ async def connect_async(directory: AnyPath | None = None) -> AsyncIterator[Async
     async with trio.open_nursery() as nursery:
         try:
             files = await node.start(nursery)
+            files.client.programs.default = UNIDENTIFIED
             try:
                 yield AsyncClient(node)
             finally:

@@ -95,6 +95,7 @@ class Attributes:
         attributes.check_values(op)  # an operation that cannot be encoded must not be queued
         if op.size is not None:
             return await self._set_size(op, op.size, handle)
+        await client.session.confirm(client.programs.current(), client.deadline())
         changed = await client.local.setattr(op, client.deadline())
         if changed is not None:
             return self._names.view(changed)
@@ -196,7 +197,7 @@ class Attributes:
 
     async def _set_size(self, op: meta.SetAttr, size: int, handle: Handle | None) -> Attr:
         """Set a file's size under the WRITE lease, committing dirty data first."""
-        client = self.client
+        client, program = self.client, self.client.programs.current()
         attr = await self._names.getattr(op.ino)
         if not stat.S_ISREG(attr.mode):
             raise FsError(errno.EISDIR if stat.S_ISDIR(attr.mode) else errno.EINVAL)
@@ -208,6 +209,7 @@ class Attributes:
         try:
             while True:
                 deadline = client.deadline()
+                await client.session.confirm(program, deadline)
                 await self._acquire_for_resize(file, size, deadline)
                 _check_fence(handle)
                 # Under the lease the attributes cannot change, and no data is discarded yet.
@@ -222,8 +224,9 @@ class Attributes:
                     changed = None if full else client.local.try_setattr(op)
                     if changed is not None:
                         return self._names.view(changed)
+                client.writeback.hurry(file)
                 async with file.flush_lock:
-                    if file.inode.writable:
+                    if file.inode.writable and client.session.may_change(program):
                         _check_fence(handle)
                         return await self._truncate(op, file, size, full=full)
         finally:

@@ -150,6 +150,8 @@ class Bursts:
             and file.mtime_ns == file.written_ns
             and handle.errors_seen == file.error_count
             and not file.fenced
+            and not self._client.programs.fenced
+            and self._client.session.may_change(handle.program)
             and file.ino not in self._client.ownership.losses.unreported
             and file.protection is None
             and file.inode.pending is None

@@ -26,6 +26,7 @@ from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Retryable, Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.buffers.buffer import Buffer
+from cfs.fs.client.buffers.ordering import Ordering
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.quotas import Quotas
 from cfs.fs.client.buffers.space import Space
@@ -50,6 +51,7 @@ from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.leases.turns import Turns
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
+from cfs.fs.client.programs import Programs
 from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.client.shards.router import Router, new_session
@@ -117,7 +119,7 @@ class Client:
         self.replies = Replies(self.inodes)
         self.router = Router(pool, view, self.limits)
         self.pacer = pacer or Pacer()
-        self.queue = Queue(self.inodes, self.limits, self.recovery_log, self.pacer)
+        self.queue = Queue(self.inodes, self.limits, self.recovery_log, self.pacer, self.programs)
         drops = Drops(self.inodes, self.replies, self.is_open)
         self.session = Session(
             self.router, self.replies, drops, self, self.queue, self.limits, self.pacer
@@ -148,6 +150,7 @@ class Client:
             router=self.router,
             limits=self.limits,
         )
+        self.ordering = Ordering(self.ownership, self.writeback, self.queue, self.limits)
         self.unlinked = Unlinked(self.cache, self.ownership, self.writeback)
         self.xattr_names = XattrNames(self.session, self.replies, self.cache)
         self.delegations = Delegations(
@@ -161,11 +164,16 @@ class Client:
             session=self.session, leases=self.leases, replies=self.replies, cache=self.cache,
             ownership=self.ownership, writeback=self.writeback, queue=self.queue,
             delegations=self.delegations, xattr_names=self.xattr_names, quotas=self.quotas,
-            clock=clock, unlinked=self.unlinked,
+            clock=clock, unlinked=self.unlinked, ordering=self.ordering,
         )  # fmt: skip
         self.access_times = AccessTimes(self.router, self.inodes, clock)
         self.locks = LockTable(
-            session=self.session, replies=self.replies, ownership=self.ownership, limits=self.limits
+            session=self.session,
+            replies=self.replies,
+            ownership=self.ownership,
+            limits=self.limits,
+            ordering=self.ordering,
+            programs=self.programs,
         )
         self.on_expired: list[Callable[[int], None]] = []
         """Callbacks for each shard in which the session, with its leases and locks, expires."""
@@ -186,6 +194,11 @@ class Client:
     def recovery_log(self) -> RecoveryLog:
         """The record from which another process can continue this client; a mount starts it."""
         return RecoveryLog()
+
+    @functools.cached_property
+    def programs(self) -> Programs:
+        """The programs that hold locks, or have lost one."""
+        return Programs(self.recovery_log, self.router.level, self._program_fenced)
 
     @functools.cached_property
     def idle_leases(self) -> IdleLeases:
@@ -373,6 +386,13 @@ class Client:
         if (isinstance(op, meta.Lock) and op.held) or (file is not None and file.forfeited):
             return FsError(errno.EIO, f"inode {op.ino}: its locks were lost")
         return None
+
+    def _program_fenced(self, program: int) -> None:
+        """Keep a fenced program's unstored changes from overtaking those of the next holder."""
+        for file in self.ownership.unclean:
+            if program in file.writers:
+                file.forfeited = True
+        self.session.cancel_program(program)
 
     def loss_report(self) -> LossReport | None:
         """Return the summary of recently lost changes and locks."""

@@ -278,7 +278,7 @@ class Contents:
 
     def try_release(self, fh: int) -> bool | None:
         """Close a file handle if that needs no waiting; return True if it was closed."""
-        file = self.handles.handle(fh).file
+        file = self._closing(fh).file
         if self._locks.holds_locks(file.ino) and not self.client.locks.is_local(file.ino):
             return None
         self.handles.close(fh)
@@ -286,18 +286,25 @@ class Contents:
         self._locks.closed(file)
         return True
 
+    def _closing(self, fh: int) -> Handle:
+        """Return a handle that is being closed, and order its data before later removals."""
+        handle = self.handles.handle(fh)
+        if handle.writes:
+            self.client.ordering.closed(handle.file)
+        return handle
+
     # --- flushing and syncing
 
     async def flush(self, fh: int, owner: int | None = None) -> None:
         """Handle close(2): release the POSIX locks of `owner` and report lost data."""
-        handle = self.handles.handle(fh)
+        handle = self._closing(fh)
         if owner is not None:
             await self._locks.drop(handle.file.ino, owner)
         handle.report_at_close()
 
     def try_flush(self, fh: int, owner: int | None = None) -> bool | None:
         """Handle close(2) if that needs no waiting; return True on success. Raises EIO."""
-        handle = self.handles.handle(fh)
+        handle = self._closing(fh)
         if owner is not None and not self._locks.drop_locks(handle.file.ino, owner):
             return None
         handle.report_at_close()
@@ -381,7 +388,7 @@ class Contents:
             continues = self.client.ownership.split_appends.is_open(handle.file.ino)
             await self.client.pacer.wait_write(is_mapped=placed, continues=continues)
         while (count := self._buffer(handle, at, data, placed=placed)) is None:
-            await self.prepare_write(handle.file, at, len(data))
+            await self.prepare_write(handle, at, len(data))
             if placed and handle.file.protection is not None:
                 count = await self._append_pages(fh, offset, data)
                 break
@@ -405,7 +412,7 @@ class Contents:
         file.check_write(appends=pages.startswith(existing))
         at, new = offset + len(existing), pages[len(existing) :]
         while self._buffer(handle, at, new) is None:
-            await self.prepare_write(file, at, len(new))
+            await self.prepare_write(handle, at, len(new))
         return len(pages)
 
     def try_write(
@@ -447,7 +454,7 @@ class Contents:
             self._report(handle, placed=placed)
         if not count:
             return 0
-        if not self.may_write(file, at, count):
+        if not (self.client.session.may_change(handle.program) and self.may_write(file, at, count)):
             return None
         # No await from here on, so the write happens under the lease just checked.
         offset = file.size if at is None else at
@@ -465,6 +472,7 @@ class Contents:
         client = self.client
         if landing is not None:
             data = landing.keep(count) or data
+        file.written_by(handle.program)
         client.volume_rates.wrote(file.volume, count)
         client.writeback.wrote(file, file.write(offset, data, client.clock.time_ns()))
         client.pacer.count_bytes(count)
@@ -500,13 +508,14 @@ class Contents:
         """Wait until `try_write` accepts `count` bytes at `offset`."""
         if self.client.pacer.is_limited:
             await self.client.pacer.wait_write()
-        await self.prepare_write(self.handles.handle(fh).file, offset, count)
+        await self.prepare_write(self.handles.handle(fh), offset, count)
 
-    async def prepare_write(self, file: File, at: int | None, count: int) -> None:
+    async def prepare_write(self, handle: Handle, at: int | None, count: int) -> None:
         """Wait for the lease, buffer memory, quota and free space that a write needs."""
-        client = self.client
+        client, file = self.client, handle.file
         deadline = client.deadline()
         acquisitions = 0
+        await client.session.confirm(handle.program, deadline)
         while not self.may_write(file, at, count):
             if not client.volume_rates.may_write(file.volume):
                 await client.volume_rates.transfer(file.volume, 0)

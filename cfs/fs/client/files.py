@@ -92,7 +92,9 @@ class Files:
 
         Callers must then not change files in place, and must link new files only when complete.
         """
-        handles = self._handles = Handles(client.recovery_log, client.ownership.losses)
+        handles = self._handles = Handles(
+            client.recovery_log, client.ownership.losses, client.programs
+        )
         snapshots = self._snapshots = Snapshots(client)
         self.annexes = Annexes(client)
         names = self._names = Names(client, snapshots, self.annexes)

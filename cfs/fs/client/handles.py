@@ -26,6 +26,7 @@ import msgspec
 from cfs.core.errors import CfsError, FsError
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.losses import Losses, loss_error
+from cfs.fs.client.programs import Program, Programs
 from cfs.fs.client.recovery_log import Event, RecoveryLog
 
 
@@ -43,6 +44,7 @@ class Handle(msgspec.Struct):
     """For a journal, the inode whose POSIX locks protect it; 0 if that may be any."""
     fence: str = ""
     """Why all I/O through this handle fails; empty unless a lock was lost."""
+    program: Program = None
     fence_reported: bool = False
     may_be_closed: bool = False
     """Whether a program has closed one of the handle's descriptors, perhaps the last."""
@@ -98,8 +100,9 @@ class Directory(msgspec.Struct):
 class Handles:
     """All open file and directory handles of a client."""
 
-    def __init__(self, log: RecoveryLog, losses: Losses) -> None:
+    def __init__(self, log: RecoveryLog, losses: Losses, programs: Programs) -> None:
         self._log = log
+        self._programs = programs
         self._losses = losses
         losses.on_loss = self._tell_directories
         self.files: dict[int, Handle] = {}
@@ -133,7 +136,12 @@ class Handles:
         self.next = fh + 1
         file.handle_count += 1
         self.files[fh] = Handle(
-            file=file, flags=flags, errors_seen=file.error_count, fh=fh, log=self._log
+            file=file,
+            flags=flags,
+            errors_seen=file.error_count,
+            fh=fh,
+            log=self._log,
+            program=self._programs.current(),
         )
         self._log.put(Event.OPENED, fh, file.ino, flags)
         if file.ino in self._losses.unreported:
@@ -147,6 +155,7 @@ class Handles:
         self._log.put(Event.CLOSED, fh)
         self.due.pop(fh, None)
         if file.fenced:
+            self._programs.closed(fh)
             self.barred.pop(fh, None)
             file.fenced = tuple(other for other in file.fenced if other != fh)
         return file
@@ -195,6 +204,12 @@ class Handles:
                         self._log.put(Event.FENCED, fh, True, pid)
             elif handle.database in {0, ino} and self._may_belong(handle.opener, pids):
                 self.fence(fh)
+
+    def fence_programs(self, fhs: Collection[int]) -> None:
+        """Fence the programs that have lost a write lock, until they close these handles."""
+        for handle in [self.files[fh] for fh in fhs if fh in self.files]:
+            if handle.program is not None:
+                self._programs.fence(handle.program, handle.fh)
 
     def tie(self, fh: int, database: int) -> None:
         """Note that a handle is a database's journal, and so shares the fate of its locks."""

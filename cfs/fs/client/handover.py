@@ -25,6 +25,7 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Directory, Handle, Handles
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.client.recovery_log import NO_HANDLE
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S
 from cfs.fs.client.snapshot_view import SnapshotFile
 
@@ -93,6 +94,8 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     """The open files whose writers may not read; see `handles`."""
     barred: dict[int, frozenset[int]] = {}
     """See `Handles.barred`."""
+    fenced_programs: tuple[tuple[int, int], ...] = ()
+    """`Programs.fenced`, as (program, handle) pairs."""
 
 
 class Handover:
@@ -158,6 +161,9 @@ class Handover:
             due=tuple(handles.due),
             rolled_back=tuple({h.file.ino for h in handles.files.values() if h.file.rolled_back}),
             barred={fh: frozenset(pids) for fh, pids in handles.barred.items()},
+            fenced_programs=tuple(
+                (program, fh) for program, fhs in client.programs.fenced.items() for fh in fhs
+            ),
         )
 
     def keep_on(self) -> None:
@@ -206,6 +212,9 @@ class Handover:
         losses.inherit(handed.unreported, handed.blocked, error)
         handles.due.update(dict.fromkeys(handed.due, error))
         handles.barred.update({fh: set(pids) for fh, pids in handed.barred.items()})
+        for program, fh in handed.fenced_programs:
+            if fh == NO_HANDLE or fh in handles.files:
+                self.client.programs.fence(program, fh)
         rolled_back = set(handed.rolled_back)
         for opened in handed.files:
             if opened.ino in rolled_back:

@@ -9,7 +9,7 @@ a lock whose caller was interrupted while the request was in flight, and to repo
 the session. The handles that relied on them are then fenced (`handles`).
 
 Lock operations use the strictly ordered data lane, so an unlock sent after a lock is applied after
-it.
+it. The shard gets an unlock only after the changes made under the lock are stored (`ordering`).
 
 SQLite commits by syncing the locked file, unlinking its journal and changing the lock. If that
 unlink stayed queued and the client died, the next holder would roll the transaction back. So the
@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import errno
 import itertools
+import math
 
 import trio
 
@@ -43,6 +44,8 @@ from cfs.net.log import LOG
 from cfs.net.tasks import try_start
 
 _NONE = int(LockKind.NONE)
+_NOTHING = Range(0, OFFSET_MAX, _NONE, 0)
+"""The request that releases all of an owner's locks."""
 PAUSE_MIN_S = 0.001
 PAUSE_MAX_S = 0.2
 """Maximum backoff between lock attempts while other clients keep taking the WRITE lease."""
@@ -80,6 +83,10 @@ class Locking:
             start, end = 0, OFFSET_MAX
         key = flock, owner
         stored = self._is_committed(ino, key) or await self._commit(ino, key)
+        with trio.CancelScope(shield=True):  # a signal must not leave the lock held
+            await self._store_changes(
+                ino, key, Range(start, end, kind, pid), self.client.deadline()
+            )
         if kind == _NONE:
             await self._unlock(ino, owner, start, end, flock=flock)
         if not stored:
@@ -267,6 +274,7 @@ class Locking:
     async def drop(self, ino: int, owner: int) -> None:
         """Release the POSIX locks of `owner`, waiting for the metadata shard if need be."""
         if not self.drop_locks(ino, owner):
+            await self._store_changes(ino, (False, owner), _NOTHING, self.client.deadline())
             await self._unlock(ino, owner, 0, OFFSET_MAX, flock=False)
 
     async def drop_orphaned(self, ino: int) -> None:
@@ -322,6 +330,8 @@ class Locking:
         flock, _ = key
         pids = () if flock else {held.pid for held in record.ranges}
         self._handles.fence_owner(ino, record.fhs, pids)
+        if any(held.kind == LockKind.WRITE for held in record.ranges):
+            self._handles.fence_programs(record.fhs)
 
     def _check_fence(self, fh: int | None) -> None:
         if fh is not None and (handle := self._handles.files.get(fh)) is not None:
@@ -443,6 +453,19 @@ class Locking:
 
     # --- unlocking
 
+    async def _store_changes(self, ino: int, key: Owner, wanted: Range, deadline: float) -> None:
+        """Store the changes made under a lock, if the shard is about to release any part of it.
+
+        A flock conversion may release it too. `lock_table` does the same for local locks.
+        """
+        table, (flock, _) = self.client.locks, key
+        record = table.of(ino).get(key)
+        if record is None or table.is_local(ino):
+            return
+        kinds = {r.kind for r in record.ranges if r.start <= wanted.end and wanted.start <= r.end}
+        if kinds - {wanted.kind} and (flock or wanted.kind != LockKind.WRITE):
+            await self.client.ordering.before_unlock(ino, (record.program,), deadline)
+
     async def _unlock(self, ino: int, owner: int, start: int, end: int, *, flock: bool) -> None:
         """Unlock a range; once queued, the unlock proceeds even if the caller is cancelled."""
         table, key = self.client.locks, (flock, owner)
@@ -485,7 +508,10 @@ class Locking:
 
     async def _unlock_later(self, ino: int, owner: int, flock: bool) -> None:  # noqa: FBT001
         try:
-            await self._unlock(ino, owner, 0, OFFSET_MAX, flock=flock)
+            await self._store_changes(ino, (flock, owner), _NOTHING, math.inf)
+            record = self.client.locks.of(ino).get((flock, owner))
+            if record is not None and not record.fhs:  # else a new owner has the same id
+                await self._unlock(ino, owner, 0, OFFSET_MAX, flock=flock)
         except CfsError as error:
             LOG.warning("unlock_failed", ino=ino, error=str(error))
 

@@ -712,6 +712,7 @@ class Names:
         op = meta.Rmdir(parent=parent, name=name, caller=caller, request_id=request_id)
         if await self.client.local.rmdir(op, self.client.deadline()):
             return
+        await self.client.ordering.before_removal(0, self.client.deadline())
         await self._find(parent, name)  # identifies the directory, to block local creates in it
         await self._remove(op)
 
@@ -801,8 +802,11 @@ class Names:
         self._check_complete(moved)
         is_plain = not flags & RENAME_EXCHANGE and op.replaces <= 0 and not op.request_id
         is_new = is_plain and self.is_absent(new_parent, new_name)
-        if is_new and await self.publisher.rename(op, moved):
-            return
+        if is_new:
+            await client.ordering.before_removal(moved, client.deadline())
+            await client.session.confirm(client.programs.current(), client.deadline())
+            if await self.publisher.rename(op, moved):
+                return
         await client.commit(moved)
 
         async def send(target: int, *, exactly: bool) -> tuple[Attr, ...]:
@@ -918,10 +922,12 @@ class Names:
         """Protect a file's open handles and dirty data during an unlink; yield its inode number.
 
         It is pinned if it is open here, or opened before the block ends. If it stays, under other
-        names or in the trash, its dirty data is committed first.
+        names or in the trash, its dirty data is committed first. So is that of all other
+        closed files.
         """
         client = self.client
         ino = await self._find(parent, name)
+        await client.ordering.before_removal(ino or 0, client.deadline())
         if ino is None:
             yield None
             return

@@ -140,6 +140,7 @@ class Ranges:
         await client.session.ensure(file.inode.shard, deadline)
         await client.ownership.acquire(file, deadline)
         await self._reader.tiles(file, offset, stop)  # needed to compute the space that is freed
+        await client.session.confirm(handle.program, deadline)
         if file.stream is not None or not self._contents.may_write(file, offset, stop - offset):
             return False
         handle.check_fence()
@@ -150,6 +151,7 @@ class Ranges:
             offset = max(offset, file.size)
         if offset < stop:
             now = client.clock.time_ns()
+            file.written_by(handle.program)
             client.writeback.wrote(file, file.punch(offset, stop - offset, now))
         return True
 
@@ -394,12 +396,13 @@ class Ranges:
         client, file = self.client, handle.file
         while True:
             deadline = client.deadline()
+            await client.session.confirm(handle.program, deadline)
             await client.session.ensure(file.inode.shard, deadline)
             await client.ownership.acquire(file, deadline)
             if file.unclean:
                 await client.writeback.flush(file, deadline)
             async with file.flush_lock:
-                if not file.inode.writable:
+                if not file.inode.writable or not client.session.may_change(handle.program):
                     continue
                 handle.check_fence()
                 op = operation()

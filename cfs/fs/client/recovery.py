@@ -49,6 +49,7 @@ class _Replay:
         self.blocked, self.due = set(state.blocked), set(state.due)
         self.rolled_back = set(state.rolled_back)
         self.barred = dict(state.barred)
+        self.fenced_programs = set(state.fenced_programs)
         self.dirty, self.queued = set(state.unstored or ()), set[int]()
         self.lost_at: dict[int, int] = {}
         """By inode, the position in the log of its latest loss."""
@@ -101,6 +102,8 @@ class _Replay:
                 self.due.update(fh for fh, ino in self.directories.items() if ino == subject)
                 if value:
                     self.blocked.add(subject)
+            case Event.PROGRAM_FENCED:
+                self.fenced_programs.add((subject, value))
             case Event.LOSS_SYNCED:
                 self.unreported.discard(subject)
                 self.rolled_back.discard(subject)
@@ -165,6 +168,7 @@ def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
         due=tuple(now.due),
         rolled_back=tuple(now.rolled_back),
         barred=now.barred,
+        fenced_programs=tuple(now.fenced_programs),
     )
 
 

@@ -22,12 +22,14 @@ import os
 from collections.abc import Iterator
 from enum import IntEnum
 from struct import Struct
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from cfs.core.formats import Format
-from cfs.fs.client.inodes.inode import Owner, OwnerLocks
+
+if TYPE_CHECKING:
+    from cfs.fs.client.inodes.inode import Owner, OwnerLocks
 from cfs.net.identity import memory_file
 
 _FORMAT = Format("the recovery log of a mount", "the mount is disconnected; mount it again")
@@ -85,6 +87,8 @@ class Event(IntEnum):
     """A journal's handle, its database's inode, and the thread that opened it."""
     SESSION_OPENED = 18
     """A shard, and `ShardSession.opened`."""
+    PROGRAM_FENCED = 19
+    """A program, and the handle that keeps it fenced. From level 8, which has no rollback."""
 
 
 class Record(NamedTuple):

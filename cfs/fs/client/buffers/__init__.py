@@ -4,6 +4,7 @@ file       a file's size, cached layout and dirty data
 dirty      the interval map of one file's dirty data
 ownership  all `File` objects and their WRITE leases
 writeback  flushes dirty data on a timer, under pressure, on recall and on fsync
+ordering   stores dirty data ahead of removals, renames and unlocks
 stream     uploads a large file while it is being written
 journal    one round trip per fsync for frequently synced files
 unlinked   dirty data of files that have lost their last link

@@ -30,6 +30,7 @@ from cfs.fs.client.buffers.dirty import Dirty
 from cfs.fs.client.buffers.fifo_lock import FifoLock
 from cfs.fs.client.buffers.journal import Journal
 from cfs.fs.client.inodes.inode import Inode
+from cfs.fs.client.programs import Program
 from cfs.fs.client.receive_buffer import SlabSlice
 
 TILES_MAX = 16_384
@@ -38,6 +39,8 @@ GAP_TILES_MAX = 5_000
 """Number of extents that are guaranteed to fit into one reply to a file layout request."""
 RANDOM_READ_DIVISOR = 16
 """Divisor of the extent prefetch size for random reads of a file with too many extents to cache."""
+WRITERS_MAX = 256
+"""The most programs that are remembered for a file that never becomes clean."""
 _OFFSET = attrgetter("offset")
 _INLINE = ExtentKind.INLINE
 
@@ -109,6 +112,7 @@ class File:
         "version",
         "volume",
         "window",
+        "writers",
         "written_ns",
     )
 
@@ -128,9 +132,10 @@ class File:
         """
         self.dirty = Dirty()
         self.flushing: Dirty | None = None
-        self.size = self.mtime_ns = 0
-        self.written_ns = 0
-        """Time of the last local write; `mtime_ns` may have been set explicitly since."""
+        self.writers: tuple[Program, ...] = ()
+        """The programs that have written the uncommitted data."""
+        self.size = self.mtime_ns = self.written_ns = 0
+        """`written_ns` is the time of the last local write; `mtime_ns` may have been set since."""
         self.base_version = self.base_size = 0
         """The file's committed data version and size, valid under the WRITE lease."""
         self.charged = 0
@@ -177,8 +182,7 @@ class File:
         self.forfeited = self.rolled_back = False
         """Whether the dirty data was written under a lost lock, and whether a crash lost some."""
         self.tiles: list[Extent] = []
-        self.tiles_start = self.tiles_end = 0
-        self.tiles_epoch = -1
+        self.tiles_start, self.tiles_end, self.tiles_epoch = 0, 0, -1
         self.next_offset = self.window = self.ahead_until = 0
         self.loan: LentExtents | None = None
         """The extents that the native engine may read; see `loans`."""
@@ -254,6 +258,11 @@ class File:
     def check_write(self, *, appends: bool) -> None:
         """Raise EPERM where the file's protection forbids a write; call under the WRITE lease."""
         protection.check_write(self.ino, self.protection, appends=appends)
+
+    def written_by(self, program: Program) -> None:
+        """Count a program among the writers of the uncommitted data."""
+        if program not in self.writers:
+            self.writers = (*self.writers[-WRITERS_MAX:], program)
 
     def fail(self, error: CfsError) -> None:
         """Record an error that lost data; each open handle reports it once."""

@@ -64,6 +64,8 @@ class Ownership:
         self.losses = Losses(recovery_log)
         self.unclean: dict[File, None] = {}
         """Files that may have uncommitted data."""
+        self.closed: dict[File, float] = {}
+        """Those of them that were closed since, with the time; see `ordering`."""
         self.split_appends = SplitAppends()
         self._leases = leases
         self._session = session
@@ -105,6 +107,8 @@ class Ownership:
     def mark_clean(self, file: File) -> None:
         """Record that a file has no uncommitted data."""
         self.unclean.pop(file, None)
+        self.closed.pop(file, None)
+        file.writers, file.forfeited = (), False
         self.recovery_log.cleaned(file.ino)
 
     def settle(self, file: File) -> None:
@@ -153,6 +157,8 @@ class Ownership:
     async def acquire(self, file: File, deadline: float) -> None:
         """Acquire the WRITE lease; it may be recalled at the next await. Raises ENOENT."""
         skip_batch = file.unclean
+        for program in file.writers if file.suspect else ():
+            await self._session.learn_of_losses(program, deadline)  # they forfeit the data
         inode = file.inode
         while not inode.writable:
             if inode.recall is not None:

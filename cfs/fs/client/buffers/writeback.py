@@ -17,7 +17,7 @@ from __future__ import annotations
 import errno
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 
 import trio
@@ -127,6 +127,19 @@ class Writeback:
         elif file.dirty.size >= self._limits.flush_at or self._buffer.under_pressure:
             self._kick.set()
 
+    def flush_soon(self, files: Iterable[File]) -> None:
+        """Have files flushed in the background now, whatever their age."""
+        for file in files:
+            file.dirty_since = -math.inf
+        self._kick.set()
+
+    def hurry(self, file: File) -> None:
+        """Send a file's commit now if it is queued among lazy operations."""
+        if file.commit_queued and file.flushing is not None:
+            lane = self._session.trusted_lane(file.inode.shard)
+            if lane is not None:
+                lane.hurry()
+
     def cut(self, change: int) -> None:
         """Update the client's dirty-memory total after dirty data was discarded.
 
@@ -168,10 +181,7 @@ class Writeback:
         """
         if file.journal is not None:
             await self._end_journal(file.journal, deadline)
-        if file.commit_queued and file.flushing is not None:  # queued behind lazy operations
-            lane = self._session.trusted_lane(file.inode.shard)
-            if lane is not None:
-                lane.hurry()
+        self.hurry(file)
         while file.unclean:
             if not file.inode.modes & Lease.WRITE:
                 if for_recall:

@@ -25,6 +25,7 @@ from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.fifo_lock import FifoLock
 from cfs.fs.client.inodes.name import COOKIE, CachedEntry
 from cfs.fs.client.leases.predictor import EntryPredictor
+from cfs.fs.client.programs import Program
 from cfs.fs.client.shards.lane import PendingOp
 
 if TYPE_CHECKING:
@@ -221,9 +222,10 @@ class Inode:
 class OwnerLocks:
     """The locks that one owner holds on one file."""
 
-    __slots__ = ("busy", "fhs", "ranges", "reported", "synced", "unsure")
+    __slots__ = ("busy", "fhs", "program", "ranges", "reported", "synced", "unsure")
 
-    def __init__(self) -> None:
+    def __init__(self, program: Program) -> None:
+        self.program = program
         self.ranges: tuple[Range, ...] = ()
         self.reported: tuple[Range, ...] = ()
         """The locked ranges that the shard will record once queued operations are applied."""

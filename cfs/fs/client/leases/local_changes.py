@@ -10,7 +10,8 @@ synchronously. `try_` methods also return None if they would have to wait; the o
 retry. Operations on protected inodes (`core.meta.protection`) always go to the shard.
 
 If an operation must not survive a crash without a file's dirty data, a small amount of data is
-queued ahead of it, and a larger amount is flushed first.
+queued ahead of it, and a larger amount is flushed first. A removal or rename must not survive
+without any closed file's data (`ordering`); `ordered` says that the caller has seen to that.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from cfs.core.meta.entries import DOTS, NAME_BYTES_MAX, check_name
 from cfs.core.meta.links import NLINK_MAX
 from cfs.core.meta.spreading import SPREAD_XATTR
 from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.ordering import Ordering
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.quotas import Quotas
 from cfs.fs.client.buffers.unlinked import Unlinked
@@ -81,7 +83,9 @@ class LocalChanges:
         clock: WallClock,
         xattr_names: XattrNames,
         unlinked: Unlinked,
+        ordering: Ordering,
     ) -> None:
+        self._ordering = ordering
         self._session = session
         self._leases = leases
         self._replies = replies
@@ -216,10 +220,11 @@ class LocalChanges:
                 await self._delegations.entries.take(op.parent, entry, deadline)
                 if self._survives_unlink(entry.ino):
                     await self._flush(entry.ino, deadline)
-            done = self.try_unlink(op)
+            await self._order(op.parent, entry, deadline)
+            done = self.try_unlink(op, ordered=True)
         return done
 
-    def try_unlink(self, op: meta.Unlink) -> bool | None:
+    def try_unlink(self, op: meta.Unlink, *, ordered: bool = False) -> bool | None:
         """Unlink a non-directory if that needs no waiting; return True on success."""
         lane = self._ready((op.parent, op.name))
         if lane is None:
@@ -230,7 +235,7 @@ class LocalChanges:
         if entry.kind == stat.S_IFDIR:
             raise FsError(errno.EISDIR)
         namespace.check_same(entry.ino, op.ino, op.name)
-        return self._remove(lane, inode, entry, op, subdirectories=0)
+        return self._remove(lane, inode, entry, op, subdirectories=0, ordered=ordered)
 
     async def rmdir(self, op: meta.Rmdir, deadline: float) -> bool | None:
         """Remove an empty directory in the cache under a lease; None if that is not possible.
@@ -242,10 +247,11 @@ class LocalChanges:
             entry = self._find(self._inodes[op.parent], op.name)
             if entry is not None:
                 await self._delegations.entries.take(op.parent, entry, deadline)
-            done = self.try_rmdir(op)
+            await self._order(op.parent, entry, deadline)
+            done = self.try_rmdir(op, ordered=True)
         return done
 
-    def try_rmdir(self, op: meta.Rmdir) -> bool | None:
+    def try_rmdir(self, op: meta.Rmdir, *, ordered: bool = False) -> bool | None:
         """Remove an empty directory if that needs no waiting; return True on success."""
         lane = self._ready((op.parent, op.name))
         if lane is None or op.name in DOTS:
@@ -260,7 +266,7 @@ class LocalChanges:
             return None
         access.may_remove(cached_attr(inode), cached_attr(target), op.caller)
         namespace.check_empty(cached_attr(target), entry.ino)
-        return self._remove(lane, inode, entry, op, subdirectories=-1)
+        return self._remove(lane, inode, entry, op, subdirectories=-1, ordered=ordered)
 
     def _remove(
         self,
@@ -270,12 +276,15 @@ class LocalChanges:
         op: meta.Unlink | meta.Rmdir,
         *,
         subdirectories: int,
+        ordered: bool,
     ) -> bool | None:
         target = self._removable(entry.ino, lane)
         if target is None:
             return None
         access.may_remove(cached_attr(inode), cached_attr(target), op.caller)
         if not self._may_drop(entry.ino):
+            return None
+        if not (ordered or self._ordering.try_before_removal(inode.shard, entry.ino)):
             return None
         now = self._clock.time_ns()
         self._put(lane, replace(op, ino=entry.ino, time_ns=now), (op.parent, entry.ino))
@@ -303,10 +312,11 @@ class LocalChanges:
                 await entries.take(op.new_parent, overwritten, deadline)
                 if self._survives_unlink(overwritten.ino):
                     await self._flush(overwritten.ino, deadline)
-            done = self.try_rename(op)
+            await self._order(op.parent, overwritten, deadline)
+            done = self.try_rename(op, ordered=True)
         return done
 
-    def try_rename(self, op: meta.Rename) -> bool | None:
+    def try_rename(self, op: meta.Rename, *, ordered: bool = False) -> bool | None:
         """Rename a directory entry if that needs no waiting; return True on success."""
         if op.flags not in {0, renaming.NOREPLACE}:
             return None
@@ -349,7 +359,9 @@ class LocalChanges:
             _check_replaceable(source, entry, cached_attr(replaced))
         overwritten = entry.ino if entry is not None else 0
         if (overwritten and replaced is None) or not (
-            self._queue_commit(source.ino) and self._may_drop(overwritten)
+            self._queue_commit(source.ino)
+            and self._may_drop(overwritten)
+            and (ordered or self._ordering.try_before_removal(old.shard, overwritten))
         ):
             return None
         now = self._clock.time_ns()
@@ -443,7 +455,7 @@ class LocalChanges:
         """
         inode = self._delegations.owned(op.ino)
         lane = self._session.trusted_lane(inode.shard) if inode is not None else None
-        if inode is None or lane is None or not self._queue.admits(lane, (op.ino,)):
+        if inode is None or lane is None or not self._admits(lane, (op.ino,)):
             return False
         names = inode.xattr_names
         if (
@@ -512,7 +524,12 @@ class LocalChanges:
             shard = inode.shard
         lane = self._session.trusted_lane(shard)
         parents = tuple(ino for ino, _ in entries)
-        return lane if lane is not None and self._queue.admits(lane, parents) else None
+        return lane if lane is not None and self._admits(lane, parents) else None
+
+    def _admits(self, lane: Lane, inos: tuple[int, ...]) -> bool:
+        """Return whether the calling program may queue a change. Raises EIO if it is fenced."""
+        program = self._queue.programs.current()
+        return self._session.may_change(program) and self._queue.admits(lane, inos)
 
     async def _prepare(self, parents: tuple[int, ...], deadline: float) -> bool:
         """Acquire the leases and queue space needed to change directories in the client's cache.
@@ -543,7 +560,7 @@ class LocalChanges:
             return None
         if cached_attr(inode).protection is not None:
             return None
-        return inode if self._queue.admits(lane, (ino,)) else None
+        return inode if self._admits(lane, (ino,)) else None
 
     def _removable(self, ino: int, lane: Lane) -> Inode | None:
         """Return the inode if it may be unlinked without waiting for its metadata shard.
@@ -572,6 +589,11 @@ class LocalChanges:
     def _survives_unlink(self, ino: int) -> bool:
         """Return whether a file stays readable after an unlink, in the trash or by a link."""
         return self._session.keeps_removed(ino) or self._inodes[ino].linked
+
+    async def _order(self, parent: int, dropped: CachedEntry | None, deadline: float) -> None:
+        """Put the closed files' data ahead of a removal or rename in a directory."""
+        ino = 0 if dropped is None else dropped.ino
+        await self._ordering.before_removal(ino, deadline, self._inodes[parent].shard)
 
     async def _flush(self, ino: int, deadline: float) -> None:
         """Queue a file's dirty data as a metadata commit if possible, or else flush it now."""

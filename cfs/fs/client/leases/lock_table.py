@@ -12,7 +12,7 @@ the lease is released and before any lock request for the file goes to the shard
 From level 6, the shard may revoke the lease of a stalled client without ending its session. Local
 locking therefore needs a *blanket lock* in the shard, which keeps other clients out until the real
 locks are reported behind it. It blocks more than they would, so it is given up as soon as the
-file's locks stop changing.
+file's locks stop changing, and the changes made under them are stored.
 
 From level 7, clients that compete for write locks on a file take turns (`turns`), and each grants
 the locks of its turn locally. A blocking request gets its turn from the shard's wait queue: once it
@@ -22,6 +22,7 @@ has the lock, its blanket lock goes ahead of the waiters, which recall it.
 from __future__ import annotations
 
 import errno
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 
@@ -39,11 +40,13 @@ from cfs.core.meta import file_locks
 from cfs.core.meta.file_locks import FILE_RANGES_MAX, RANGES_MAX, set_range
 from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.file import File
+from cfs.fs.client.buffers.ordering import Ordering
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.inodes.inode import Owner, OwnerLocks
 from cfs.fs.client.leases.backoff import in_backoff, start_backoff
 from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.limits import Limits
+from cfs.fs.client.programs import Program, Programs
 from cfs.fs.client.recovery_log import Event
 from cfs.fs.client.shards.lane import Lane, PendingOp
 from cfs.fs.client.shards.session import Session
@@ -63,16 +66,20 @@ CLAIM_S = 1.0
 """How long a program that has got its lock waits for the right to grant the next ones locally."""
 BLANKET_IDLE_S = 0.25
 """A blanket lock is released after one to two such periods without a change of the file's locks."""
+HOLDERS_MAX = 256
+"""The number of programs at which a blanket lock forgets those that have no dirty data."""
 
 
 class _Blanket:
     """A file's blanket lock, from the moment it is requested."""
 
-    __slots__ = ("requests", "used")
+    __slots__ = ("holders", "requests", "used")
 
     def __init__(self, requests: list[PendingOp]) -> None:
         self.requests = requests
         self.used = True
+        self.holders: set[Program] = set()
+        """The programs that have changed locks under it, whose changes must be stored first."""
 
     @property
     def granted(self) -> bool:
@@ -84,8 +91,17 @@ class LockTable:
     """All file locks of one client."""
 
     def __init__(
-        self, *, session: Session, replies: Replies, ownership: Ownership, limits: Limits
+        self,
+        *,
+        session: Session,
+        replies: Replies,
+        ownership: Ownership,
+        limits: Limits,
+        ordering: Ordering,
+        programs: Programs,
     ) -> None:
+        self._ordering = ordering
+        self._programs = programs
         self.expiries: Counter[int] = Counter()
         """How often this client's session, and so its file locks, expired in each shard."""
         self.on_lost: Callable[[int, Owner, OwnerLocks], None] = lambda _ino, _key, _record: None
@@ -111,7 +127,11 @@ class LockTable:
         if inode.locks is None:
             inode.refs += 1
             inode.locks = {}
-        return inode.locks.setdefault(key, OwnerLocks())
+        record = inode.locks.get(key)
+        if record is None:
+            record = inode.locks[key] = OwnerLocks(self._programs.current())
+            self._programs.locked(record.program, inode.shard)
+        return record
 
     def of(self, ino: int) -> dict[Owner, OwnerLocks]:
         """Return a file's locks by owner."""
@@ -157,6 +177,7 @@ class LockTable:
         inode = self._inodes.get(ino)
         if inode is not None and inode.locks is not None and inode.locks.get(key) is record:
             del inode.locks[key]
+            self._programs.unlocked(record.program, inode.shard)
             if not inode.locks:
                 inode.locks = None
                 inode.refs -= 1
@@ -180,9 +201,12 @@ class LockTable:
         blanket = self._blankets.get(file.ino)
         return self._session.level() < levels.STALLS if blanket is None else blanket.granted
 
-    def _note_use(self, ino: int) -> None:
+    def _note_use(self, ino: int, record: OwnerLocks) -> None:
         if (blanket := self._blankets.get(ino)) is not None:
             blanket.used = True
+            blanket.holders.add(record.program)
+            if len(blanket.holders) > HOLDERS_MAX:
+                blanket.holders = self._ordering.still_writing(blanket.holders) | {record.program}
         self._session.turns.changed(ino)
 
     def blocker(self, ino: int, key: Owner, start: int, end: int, kind: int) -> Range | None:
@@ -211,7 +235,7 @@ class LockTable:
         record.ranges = after
         if wanted.kind == LockKind.WRITE:
             self._session.turns.write_locking(ino)
-        self._note_use(ino)
+        self._note_use(ino, record)
         return record
 
     def unlock(self, ino: int, key: Owner, start: int = 0, end: int = OFFSET_MAX) -> None:
@@ -219,7 +243,9 @@ class LockTable:
         record = self.of(ino).get(key)
         if record is not None:
             record.ranges = set_range(record.ranges, start, end, _NONE, 0)
-            self._note_use(ino)
+            self._note_use(ino, record)
+            if not record.ranges:
+                self._ordering.hasten(ino, record.program)
             self.tidy(ino, key, record)
 
     # --- reporting to the shard
@@ -269,6 +295,7 @@ class LockTable:
 
         Raises DeadlineExceeded; the report then stays queued.
         """
+        await self._store_changes(ino, deadline)
         self._hand_back(ino)
         last = self._handing_back.get(ino)
         if last is not None:
@@ -281,6 +308,12 @@ class LockTable:
         """Report all local locks to the metadata shards and wait for the replies."""
         for ino in sorted({*self.locked(), *self.blanketed()}):
             await self.settle(ino, deadline)
+
+    async def _store_changes(self, ino: int, deadline: float) -> None:
+        """Store what was changed under a file's local locks, before its blanket lock ends."""
+        blanket = self._blankets.get(ino)
+        if blanket is not None and blanket.holders:
+            await self._ordering.before_unlock(ino, blanket.holders, deadline, for_recall=True)
 
     def _hand_back(self, ino: int) -> None:
         """Queue the report of a file's local locks, and behind it the end of its blanket lock."""
@@ -417,6 +450,8 @@ class LockTable:
         while blanket.used and self._blankets.get(ino) is blanket:
             blanket.used = False
             await trio.sleep(BLANKET_IDLE_S)
+            if not blanket.used:
+                await self._store_changes(ino, math.inf)
         if self._blankets.get(ino) is blanket:
             self._hand_back(ino)
 

@@ -17,7 +17,8 @@ while one waits, the present shard keeps the queue only for the rest of its turn
 A queued operation was validated against state that no other client may change, so it should fail
 only if a lease was lost. If it does fail, `lane` decides which others fail with it. The caches
 of all inodes involved are dropped, each failed operation is logged by name, and fsync and close
-report EIO. After a lost lease, so does the next operation in the directory.
+report EIO. After a lost lease, so does the next operation in the directory, and the program
+is fenced (`programs`).
 
 No lease keeps a shard from reclaiming an unlinked inode; only a pin does. Such an inode must be
 pinned before an operation on it is queued, and stays pinned until that operation completes.
@@ -34,11 +35,12 @@ from typing import Any, Protocol
 import trio
 
 from cfs.core.api.meta import Acquire, Release, ReserveInos
-from cfs.core.errors import DeadlineExceeded, FsError
+from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.inodes.inode import Inode, Inodes
 from cfs.fs.client.leases.in_flight import InFlight, Touched
 from cfs.fs.client.limits import Limits
+from cfs.fs.client.programs import CLAIMS, Program, Programs
 from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.client.shards.dependencies import describe
 from cfs.fs.client.shards.lane import Lane, PendingOp
@@ -70,8 +72,16 @@ class Queue:
     """Operations acknowledged to applications but not yet confirmed by their shards."""
 
     def __init__(
-        self, inodes: Inodes, limits: Limits, recovery_log: RecoveryLog, pacer: Pacer
+        self,
+        inodes: Inodes,
+        limits: Limits,
+        recovery_log: RecoveryLog,
+        pacer: Pacer,
+        programs: Programs,
     ) -> None:
+        self.programs = programs
+        self.newest_of: dict[Program, PendingOp] = {}
+        """The last queued operation of each program."""
         self._pacer = pacer
         self.recovery_log = recovery_log
         self.listener: QueueListener
@@ -125,7 +135,7 @@ class Queue:
         waiting = lane.enqueue(op, chained=True, lazy=True, on_reply=self._on_reply)
         if lane is not self._lane:
             self._begin_turn(lane)
-        self._newest = waiting
+        self._newest = self.newest_of[waiting.program] = waiting
         self.length += 1
         self._pacer.count_operation()
         waiting.inos = inos
@@ -143,30 +153,35 @@ class Queue:
         self.length -= 1
         if waiting is self._newest:
             self._newest = None
-        failure = waiting.failure
+        if self.newest_of.get(waiting.program) is waiting:
+            del self.newest_of[waiting.program]
+        if (failure := waiting.failure) is not None:
+            self._lose(waiting, failure)
+            return
+        attrs = {} if waiting.result is None else {a.ino: a for a in waiting.result.attrs}
+        for ino, attr in attrs.items():
+            inode = self._inodes.get(ino)
+            if inode is None:
+                continue
+            inode.local_only = False
+            if inode.pending is waiting:
+                _clear_pending(inode)
+                self.recovery_log.applied(ino)
+                self.listener.completed(inode, attr)
+
+    def _lose(self, waiting: PendingOp, failure: CfsError) -> None:
         op = waiting.op
         about = OPERATIONS[type(op)].about(op)
-        if failure is not None:
-            self.lost_count += 1
-            LOG.error(
-                "operation_lost",
-                operation=type(op).__name__,
-                inos=about,
-                what=describe(op),
-                error=str(failure),
-            )
-        attrs = {} if waiting.result is None else {a.ino: a for a in waiting.result.attrs}
-        if failure is None:
-            for ino, attr in attrs.items():
-                inode = self._inodes.get(ino)
-                if inode is None:
-                    continue
-                inode.local_only = False
-                if inode.pending is waiting:
-                    _clear_pending(inode)
-                    self.recovery_log.applied(ino)
-                    self.listener.completed(inode, attr)
-            return
+        self.lost_count += 1
+        LOG.error(
+            "operation_lost",
+            operation=type(op).__name__,
+            inos=about,
+            what=describe(op),
+            error=str(failure),
+        )
+        if waiting.unleased and waiting.program is not None and isinstance(op, CLAIMS):
+            self.programs.fence(waiting.program)
         error = FsError(errno.EIO, f"{type(op).__name__} was lost: {failure}")
         for ino in dict.fromkeys((*waiting.inos, *about)):
             inode = self._inodes[ino]
@@ -195,6 +210,10 @@ class Queue:
     async def drained(self, deadline: float = math.inf) -> None:
         """Wait until all metadata operations queued before the call have completed."""
         await self._wait(self._newest, deadline)
+
+    async def wait_for_program(self, program: Program, deadline: float) -> None:
+        """Wait for the operations that a program has queued so far. Raises DeadlineExceeded."""
+        await self._wait(self.newest_of.get(program), deadline)
 
     def concerns(self, ino: int) -> bool:
         """Return whether an inode has queued metadata operations."""

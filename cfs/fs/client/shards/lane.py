@@ -51,6 +51,7 @@ from cfs.core.errors import (
 from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.sessions import SKIPPED
 from cfs.fs.client.limits import Limits
+from cfs.fs.client.programs import CHANGES, Program, Programs
 from cfs.fs.client.shards.dependencies import depends_on, describe
 from cfs.fs.client.shards.shapes import checked
 from cfs.net.tasks import try_start
@@ -109,6 +110,7 @@ class PendingOp:
         "inos",
         "on_reply",
         "op",
+        "program",
         "result",
         "size",
         "tentative",
@@ -125,6 +127,8 @@ class PendingOp:
         self.tentative = False
         """Whether the shard skips the operation rather than wait; see `meta.Mutate`."""
         self.on_reply = on_reply
+        self.program: Program = None
+        """The program whose change this is; None for commits, leases and locks."""
         self.inos: tuple[int, ...] = ()
         """The inodes changed by a metadata operation that was acknowledged before being sent.
 
@@ -180,7 +184,9 @@ class Lane:
         limits: Limits,
         overtake: bool,
         abandoned: Callable[[Any], None],
+        programs: Programs,
     ) -> None:
+        self._programs = programs
         self._shard = shard
         self._session = session
         self._numbers = numbers
@@ -193,7 +199,7 @@ class Lane:
         self._sent_at: dict[int, float] = {}
         self._in_flight: dict[PendingOp, None] = {}
         """Operations that have been sent and await a reply, in order."""
-        self._sending = trio.CancelScope()
+        self._sending: dict[trio.CancelScope, list[PendingOp]] = {}
         self._watching = False
         self._urgent = False
         self._ready = trio.Event()
@@ -213,6 +219,10 @@ class Lane:
         """
         waiting = PendingOp(op, chained=chained, on_reply=on_reply)
         waiting.tentative = tentative
+        if isinstance(op, CHANGES):
+            program = waiting.program = self._programs.current()
+            if program is not None and program in self._programs.fenced:
+                waiting.error = self._programs.refusal(program)
         self._queue.append(waiting)
         if not lazy:
             self._urgent = True
@@ -242,16 +252,32 @@ class Lane:
     def cancel(self, refusal: Callable[[Any], CfsError | None]) -> None:
         """Fail the pending operations for which `refusal` returns an error, and their dependents.
 
-        They are not sent again, but one that was in flight may have taken effect. This is only for
-        the data lane, which has one request in flight.
+        They are not sent again, but one that was in flight may have taken effect.
         """
+        self._mark_failed(lambda waiting: refusal(waiting.op))
+        self._interrupt()
+
+    def cancel_program(self, program: int, *, interrupts: bool) -> None:
+        """Fail the pending changes of a fenced program; with `interrupts`, as `cancel` does.
+
+        Otherwise those in flight get the shard's answer.
+        """
+        error = self._programs.refusal(program)
+        self._mark_failed(lambda waiting: error if waiting.program == program else None)
+        if interrupts:
+            self._interrupt()
+
+    def _mark_failed(self, refusal: Callable[[PendingOp], CfsError | None]) -> None:
         pending = [w for w in chain(self._in_flight, self._queue) if not w.done.is_set()]
         for index, waiting in enumerate(pending):
-            if waiting.error is None and (error := refusal(waiting.op)) is not None:
+            if waiting.error is None and (error := refusal(waiting)) is not None:
                 waiting.error = error
                 self._fail_dependents(waiting, pending[index + 1 :])
-        if any(waiting.error is not None for waiting in self._in_flight):
-            self._sending.cancel()
+
+    def _interrupt(self) -> None:
+        for scope, part in self._sending.items():
+            if any(waiting.error is not None for waiting in part):
+                scope.cancel()
 
     def hurry(self) -> None:
         """Send the queued metadata operations without waiting to fill a batch."""
@@ -418,8 +444,12 @@ class Lane:
             tentative=tuple(index for index, w in enumerate(part) if w.tentative),
             versions=versions,
         )
-        with trio.CancelScope() as self._sending:
-            return await self._send(request)
+        with trio.CancelScope() as scope:
+            self._sending[scope] = part
+            try:
+                return await self._send(request)
+            finally:
+                del self._sending[scope]
         return await self._send_part(part, first, acked)  # raises the error that `cancel` has set
 
     def _fail(self, waiting: PendingOp, error: CfsError, behind: list[PendingOp]) -> None:

@@ -38,6 +38,7 @@ from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.turns import Turns
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Holder
+from cfs.fs.client.programs import CHANGES, Program
 from cfs.fs.client.recovery_log import Event
 from cfs.fs.client.shards.lane import Lane, SequenceNumbers
 from cfs.fs.client.shards.router import Router
@@ -146,6 +147,43 @@ class Session:
                 raise DeadlineExceeded(f"shard {shard}: the session was not renewed in time")
         return state
 
+    # --- programs
+
+    def may_change(self, program: Program) -> bool:
+        """Return whether a program is known to have lost nothing. Raises EIO if it is fenced."""
+        self._queue.programs.check(program)
+        return not self._may_have_lost(program)
+
+    async def confirm(self, program: Program, deadline: float) -> None:
+        """Wait until `may_change` holds. Raises EIO, DeadlineExceeded."""
+        while not self.may_change(program):
+            await self.learn_of_losses(program, deadline)
+
+    async def learn_of_losses(self, program: Program, deadline: float) -> None:
+        """Wait until a program is fenced if it has lost anything. Raises DeadlineExceeded."""
+        while self._may_have_lost(program):
+            for shard in list(self._queue.programs.lock_shards.get(program, ())):
+                await self.ensure(shard, deadline)
+            await self._queue.wait_for_program(program, deadline)
+
+    def _may_have_lost(self, program: Program) -> bool:
+        """Return whether a program has locks or queued operations that no trusted lease covers."""
+        if program is None:
+            return False
+        queued = self._queue.newest_of.get(program)
+        if queued is not None and (
+            queued.unleased or not self.trusted(shard_of(Ino(queued.inos[0])))
+        ):
+            return True
+        shards = self._queue.programs.lock_shards.get(program)
+        return shards is not None and not all(map(self.trusted, shards))
+
+    def cancel_program(self, program: int) -> None:
+        """Fail the changes of a fenced program that have not reached their shards."""
+        for shard, state in self._shards.items():
+            for lane in (state.data, state.names):
+                lane.cancel_program(program, interrupts=not self.trusted(shard))
+
     # --- handover between processes
 
     def hold(self) -> bool:
@@ -219,6 +257,8 @@ class Session:
             deadline = self._pacer.extend(deadline, self._limits.timeout_s)
         touched = self._holder.touched(op)
         async with self._queue.synchronous(op, touched, deadline):
+            if isinstance(op, CHANGES):
+                await self.confirm(self._queue.programs.current(), deadline)
             state = self._shards.get(shard)
             if state is None or trio.current_time() >= state.trust_until:
                 state = await self.ensure(shard, deadline)
@@ -287,6 +327,7 @@ class Session:
                 limits=self._limits,
                 overtake=overtake,
                 abandoned=self._holder.abandoned,
+                programs=self._queue.programs,
             )
 
         state = ShardSession(shard, lane(overtake=False), lane(overtake=True))

@@ -44,7 +44,7 @@ class Lane:
 def run(scenario):
     async def main():
         async with trio.open_nursery() as nursery:
-            await scenario(Queue({}, Limits(), None, Pacer()), nursery)
+            await scenario(Queue({}, Limits(), None, Pacer(), None), nursery)
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

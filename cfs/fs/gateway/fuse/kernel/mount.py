@@ -163,7 +163,7 @@ def build(
         wanted = wanted | IDMAP
     if options.exclusive:
         wanted = wanted | Init.WRITEBACK_CACHE
-    table = operations.table()
+    table = operations.table(names_programs=adapter is None)  # a gateway serves many users
     if revived:
         table = at_most_once(table, operations)
     if options.read_only:

@@ -22,6 +22,7 @@ from cfs.fs.gateway.fuse.kernel.handover import State
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.names import Names
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from cfs.fs.gateway.fuse.kernel.programs import forget_ended, with_programs
 from cfs.fs.gateway.fuse.kernel.replaced_files import AFTER_LOOKUP
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingReply, Replies
 from cfs.fs.gateway.fuse.kernel.revalidation import with_revalidation
@@ -96,7 +97,7 @@ class Operations:
             await catch_up()
         await self._contents.released(ino)
 
-    def table(self) -> dict[int, Handler]:
+    def table(self, *, names_programs: bool = True) -> dict[int, Handler]:
         """Return the FUSE handlers by opcode. Opcodes without a handler fail with ENOSYS."""
         attributes, names, directories = self._attributes, self._names, self._directories
         contents, spans, controls = self._contents, self._spans, self._controls
@@ -148,6 +149,8 @@ class Operations:
             Opcode.COPY_FILE_RANGE_64: spans.copy_file_range,
         }
         table |= {opcode: self._after_lookup(table[opcode]) for opcode in AFTER_LOOKUP}
+        if names_programs:
+            table = with_programs(table, self.replies.files.handles)
         return with_revalidation(table, self.replies.entries, self._start)
 
     def _after_lookup(self, handler: Handler) -> Handler:
@@ -176,4 +179,5 @@ class Operations:
             replies.invalidator.taint(ino)  # inherited pages, which a mapping may be using
         async with open_tasks() as nursery:
             nursery.start_soon(replies.prefetcher.run)
+            nursery.start_soon(forget_ended, replies.files.client.programs)
             nursery.start_soon(replies.moves.run, mountpoint, replies.root or ROOT_INO)

@@ -17,6 +17,7 @@ import trio
 
 from cfs.fs.client.client import NoKernel
 from cfs.fs.client.files import Files
+from cfs.fs.client.programs import UNIDENTIFIED
 from cfs.fs.gateway.fuse.attachment import (
     MountOptions,
     abort,
@@ -55,6 +56,7 @@ async def serve_mount(
     operations = handlers(
         files, root=options.root, squash=options.root_squash, renumber=options.renumber
     )
+    files.client.programs.default = UNIDENTIFIED
     pyfuse3.init(operations, mountpoint, options.option_strings())
     device = device_of(mountpoint)
     if isinstance(operations, ControlHandlers):

@@ -1,0 +1,175 @@
+"""Tests that removals, renames and unlocks reach the cluster after the data that preceded them."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+import trio
+
+from cfs.core.api.locking import OFFSET_MAX
+from cfs.core.errors import DeadlineExceeded, NoSpace, Unavailable
+from cfs.core.meta import read
+from cfs.fs.client.buffers.ordering import STUCK_S
+from cfs.fs.client.files import Files
+from tests.unit.fs.client.test_programs import BYSTANDER, JOB, running
+from tests.unit.fs.client.test_stalls import (  # noqa: F401 - a fixture
+    NONE,
+    READ,
+    WRITE,
+    is_free,
+    no_journals,
+)
+from tests.unit.fs.client.test_write_grace import LARGE, clients
+from tests.unit.fs.client.world import World, run
+
+SIZES = pytest.mark.parametrize("data", [b"small", LARGE], ids=["small", "large"])
+NO_TIMER = {"flush_age_s": 1000.0}
+
+
+def stored_size(world: World, ino: int) -> int:
+    inode = read.inode(world.shared.state, ino)
+    return 0 if inode is None else inode.size
+
+
+@SIZES
+@pytest.mark.parametrize("delegate", [False, True])
+@pytest.mark.parametrize("change", ["unlink", "rmdir", "rename", "replace", "publish"])
+def test_a_closed_file_is_stored_before_a_later_removal_or_rename(
+    data: bytes, change: str, *, delegate: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        a, _, work = await clients(world, delegate=delegate, **NO_TIMER)
+        await a.mkdir(work, b"directory", 0o755)
+        await a.list_directory("/work")
+        with running(BYSTANDER):
+            copy = (await a.write_file("/copy", data)).ino
+        if change == "publish":
+            await a.write_file("/work/token", b"done")
+        name = b"directory" if change == "rmdir" else b"token"
+        if change in {"unlink", "rmdir"}:
+            await getattr(a, change)(work, name)
+        else:
+            await a.rename(work, name, work, b"counter" if change == "replace" else b"new")
+        with trio.fail_after(1):
+            while read.lookup(world.shared.state, work, name) is not None:  # noqa: ASYNC110
+                await trio.sleep(0.0002)
+        assert stored_size(world, copy) == len(data)
+
+    run(scenario)
+
+
+def test_small_files_and_short_lived_ones_cost_no_wait() -> None:
+    async def scenario(world: World) -> None:
+        a, _, work = await clients(world)
+        await a.write_file("/work/first", b"")
+        began = trio.current_time()
+        for number in range(20):
+            await a.write_file(f"/work/{number}", b"small")
+            assert a.try_rename(work, b"token", work, b"other")
+            await a.write_file("/work/temporary", LARGE)
+            assert a.try_unlink(work, b"temporary")
+            assert a.try_rename(work, b"other", work, b"token")
+        assert trio.current_time() == began
+        await a.sync()
+        assert not world.data.chunks
+
+    run(scenario)
+
+
+def test_data_that_cannot_be_stored_holds_up_only_its_program() -> None:
+    async def scenario(world: World) -> None:
+        a, _, work = await clients(world)
+        world.data.fail = [Unavailable("too few storage nodes")] * 100_000
+        with running(JOB):
+            await a.write_file("/work/copy", LARGE)
+        with running(BYSTANDER), trio.fail_after(STUCK_S + 1):
+            await a.unlink(work, b"token")
+        with running(JOB), pytest.raises(DeadlineExceeded, match="must be stored first"):
+            await a.unlink(work, b"counter")
+        assert await a.read_file("/work/counter") == b"100"
+
+    run(scenario, seeds=1)
+
+
+def test_files_can_be_removed_from_a_full_cluster() -> None:
+    async def scenario(world: World) -> None:
+        a, _, work = await clients(world)
+        world.data.fail = [NoSpace("full")] * 100_000
+        await a.write_file("/work/copy", LARGE)
+        with trio.fail_after(1):
+            await a.unlink(work, b"token")
+
+    run(scenario, seeds=1)
+
+
+async def lock(a: Files, *, flock: bool, local: bool) -> tuple[int, int]:
+    ino = (await a.write_file("/lock", b"", sync=True)).ino
+    fh = await a.open(ino, os.O_RDWR)
+    await a.setlk(ino, 1, 0, OFFSET_MAX, WRITE, 1, wait=False, flock=flock, fh=fh)
+    await trio.sleep(0 if local else 1)
+    assert a.client.locks.is_local(ino) == local
+    return ino, fh
+
+
+@SIZES
+@pytest.mark.parametrize("local", [False, True])
+@pytest.mark.parametrize("flock", [False, True])
+@pytest.mark.parametrize("how", ["unlock", "downgrade", "close"])
+def test_a_lock_passes_on_after_the_changes_made_under_it(
+    data: bytes, how: str, *, flock: bool, local: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world, flush_every_s=1000.0, linger_s=1000.0)
+        with running(JOB):
+            ino, fh = await lock(a, flock=flock, local=local)
+            still_open, attr = await a.create_file(work, b"result", 0o644, os.O_WRONLY)
+            await a.write(still_open, 0, data)
+            await a.mkdir(work, b"done", 0o755)
+
+        async def release() -> None:
+            if how == "close":
+                await a.flush(fh, 1)
+                await a.release(fh)
+            else:
+                kind = NONE if how == "unlock" else READ
+                await a.setlk(ino, 1, 0, OFFSET_MAX, kind, 1, wait=False, flock=flock, fh=fh)
+
+        a.client.ordering.hasten = lambda *_: None
+        world.nursery.start_soon(release)
+        await trio.testing.wait_all_tasks_blocked()
+        await b.setlk(ino, 2, 0, OFFSET_MAX, READ, 2, wait=True, flock=flock)
+        assert stored_size(world, attr.ino) == len(data)
+        assert read.lookup(world.shared.state, work, b"done") is not None
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("local", [False, True])
+def test_the_result_of_a_finished_job_is_stored_at_once(*, local: bool) -> None:
+    async def scenario(world: World) -> None:
+        a, _, _ = await clients(world, **NO_TIMER)
+        _, fh = await lock(a, flock=True, local=local)
+        counter = (await a.write_file("/work/counter", b"1000")).ino
+        await a.release(fh)
+        await trio.sleep(0.05)
+        assert stored_size(world, counter) == 4
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("local", [False, True])
+def test_a_lock_stays_while_its_changes_cannot_be_stored(*, local: bool) -> None:
+    async def scenario(world: World) -> None:
+        a, b, _ = await clients(world)
+        ino, fh = await lock(a, flock=True, local=local)
+        world.data.fail = [Unavailable("too few storage nodes")] * 100_000
+        await a.write_file("/work/result", LARGE)
+        world.nursery.start_soon(a.release, fh)
+        await trio.sleep(100)
+        assert read.totals(world.shared.state).file_locks
+        world.data.fail.clear()
+        await trio.sleep(2)
+        assert await is_free(b, ino, flock=True)
+
+    run(scenario, seeds=1)
