@@ -32,7 +32,7 @@ READ, WRITE, OPEN = int(Lease.READ), int(Lease.WRITE), int(Lease.OPEN)
 CLOSED = sys.maxsize
 SERVED, LAPSED, UNASSERTED, ABSENT = "served", "lapsed", "unasserted", "absent"
 """What the leader knows of a session. It has stopped waiting for an absent one."""
-REQUESTS = "read change acquire evict drop hand_back"
+REQUESTS = "read change acquire evict drop hand_back idle"
 FAULTS = "timeout stall election upgrade"
 
 
@@ -256,6 +256,11 @@ def _requests(world: World, session: int) -> Steps:
         request = Message("hand back", session, number=token * world.is_numbered)
         yield ("hand_back", session), world.client(session, mine).send(request)
 
+    mine = ClientLease(*client.lease)
+    if world.is_numbered and mine.downgrade(client.newest) is Action.SEND:
+        request = Message("release", session, number=token, downgrades=True)
+        yield ("idle", session), world.client(session, mine).send(request)
+
 
 def _client_continues(world: World, session: int) -> Steps:
     client = world.clients[session]
@@ -442,8 +447,11 @@ def _on_answer(world: World, answer: Message) -> Iterator[World]:
 
 
 def _on_release(world: World, request: Message) -> Iterator[World]:
+    theirs = LeaderLease(*world.lease)
+    if request.downgrades:
+        theirs.downgrade(request.session, world.writer)
     if _is_served(world, request):
-        yield world.propose(request)
+        yield world.leader(theirs).propose(request)
 
 
 def _on_hand_back(world: World, request: Message) -> Iterator[World]:

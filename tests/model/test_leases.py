@@ -45,7 +45,20 @@ DOWNGRADES = Bounds((WRITE, 0), 2, 0)
 READERS = Bounds((READ, READ, 0), 2, 0, "read change acquire")
 STALLS = Bounds((BOTH, 0), 2, 1, "acquire read stall timeout")
 ELECTIONS = Bounds((0, 0), 2, 1, "read acquire election")
-SMALL = (RELEASES, OLD_RELEASES, UPGRADE, LATE_DROPS, DOWNGRADES, READERS, STALLS, ELECTIONS)
+IDLE = Bounds((WRITE, 0), 3, 0, "idle acquire")
+IDLE_FAULTS = Bounds((WRITE, 0), 2, 1, "idle change election stall")
+SMALL = (
+    IDLE,
+    IDLE_FAULTS,
+    RELEASES,
+    OLD_RELEASES,
+    UPGRADE,
+    LATE_DROPS,
+    DOWNGRADES,
+    READERS,
+    STALLS,
+    ELECTIONS,
+)
 LARGE = (
     *(
         Bounds(modes, requests, faults, is_numbered=is_numbered)
@@ -138,6 +151,7 @@ MISTAKES = {
         "answered",
         _with(LeaderLease.answered, downgrades=False),
     ),
+    "an idle lease leaves no READ": (IDLE, LeaderLease, "downgrade", lambda *_: None),
     "a grant survives its recall": (STALLS, ClientLease, "_outdate_recalled", _spares_every_grant),
     "an Acquire overtakes a recall": (DOWNGRADES, LeaderLease, "is_recalled", lambda *_: False),
     "READ is granted during a change": (

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from cfs.core.levels import NUMBERED_GRANTS, Since
+from cfs.core.levels import NUMBERED_GRANTS, WRITE_GRACE, Since
 
 
 class Acquire(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="acquire"):
@@ -31,6 +31,8 @@ class Release(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="r
     inos: tuple[int, ...]
     before: Annotated[int, Since(NUMBERED_GRANTS)] = 0
     """If not 0, only the grants with a lower number end."""
+    keeps_read: Annotated[bool, Since(WRITE_GRACE)] = False
+    """Whether the leader records a READ lease in place of each."""
 
 
 class ReserveInos(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="reserve"):

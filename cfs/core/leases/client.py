@@ -3,8 +3,10 @@
     state      the client may              entered by              left by
     NONE       only call the shard
     ACQUIRING  do as before                `acquire`               `granted`, `acquire_ended`
-    READ       serve from its cache        `granted`, `surrender`  `recall`, `lose`
-    WRITE      also change cached state    `granted`, `created`    `recall`, `lose`, `release`
+    READ       serve from its cache        `granted`, `surrender`, `recall`, `lose`
+                                           `downgrade`
+    WRITE      also change cached state    `granted`, `created`    `recall`, `lose`, `release`,
+                                                                   `downgrade`
     RECALLED   finish work in progress     `recall`, `hand_back`   `answer`
     RELEASING  only call the shard         `release`, `send_drop`  `released`, `dropped`
 
@@ -210,6 +212,17 @@ class ClientLease(msgspec.Struct, gc=False):
         """Stop using the leases, and have WRITE released unless it is granted again first."""
         self.lose(newest)
         self.is_release_due = True
+
+    def downgrade(self, newest: int) -> Action:
+        """Keep only READ, and the cache, of an unused WRITE lease: SEND or IGNORE.
+
+        The release must be numbered, and must ask the leader to record READ.
+        """
+        if not self.is_writable or self.acquiring or self.dropping:
+            return Action.IGNORE
+        self.modes = _READ
+        self.outdate(newest)
+        return Action.SEND
 
     def send_release(self, newest: int, *, is_numbered: bool) -> Action:
         """Decide on a release that was scheduled: SEND, IGNORE or WAIT.

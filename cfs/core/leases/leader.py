@@ -62,6 +62,11 @@ class LeaderLease(msgspec.Struct, gc=False):
         self._add_reader(session)
         return True
 
+    def downgrade(self, session: int, writer: int | None) -> None:
+        """Record READ ahead of a release that leaves it. A change that waits then recalls it."""
+        if writer == session:
+            self._add_reader(session)
+
     def drop(self, session: int) -> None:
         """Remove a READ lease that its client has given up, or no longer trusts."""
         self.readers = _without(self.readers, session)

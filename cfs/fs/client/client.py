@@ -42,6 +42,7 @@ from cfs.fs.client.inodes.xattr_names import XattrNames
 from cfs.fs.client.leases.delegation import Delegations
 from cfs.fs.client.leases.drops import Drops
 from cfs.fs.client.leases.idle_leases import IdleLeases
+from cfs.fs.client.leases.idle_writes import CHECK_S, IdleWrites
 from cfs.fs.client.leases.in_flight import Touched
 from cfs.fs.client.leases.local_changes import LocalChanges
 from cfs.fs.client.leases.lock_table import LockTable
@@ -232,6 +233,16 @@ class Client:
         nursery.start_soon(self._watch_cancellation)
         nursery.start_soon(self._trim_cache)
         nursery.start_soon(self.access_times.run)
+        if self.limits.serves_programs:
+            nursery.start_soon(self._downgrade_idle, nursery)
+
+    async def _downgrade_idle(self, nursery: trio.Nursery) -> None:
+        idle = IdleWrites(self.session, self.leases, self.ownership, self.delegations, self.locks)
+
+        async def step() -> None:
+            idle.check(nursery)
+
+        await run_periodically(step, CHECK_S, wait_first=True)
 
     async def _trim_cache(self) -> None:
         async def step() -> None:

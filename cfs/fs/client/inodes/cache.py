@@ -115,7 +115,7 @@ class Cache:
         if inode.listing is None:
             present = [n for n in inode.entries.values() if n.ino]
             if any(n.cookie == UNKNOWN_COOKIE for n in present):
-                named = _with_cookies(present) if inode.modes & Lease.WRITE else None
+                named = _with_cookies(present)
                 if named is None:
                     return None
                 present = named

@@ -5,6 +5,7 @@ replies        keeps replies that raced with a lease loss out of the cache
 drops          gives up READ leases and pins with the renewals
 recall         handles lease recalls from a shard leader
 idle_leases    releases finished files before other clients have to recall them
+idle_writes    downgrades the WRITE leases that are no longer used
 turns          puts off a recall while a shared inode is in use
 kept_entries   keeps a shared directory's entries from one turn to the next
 backoff        delays requesting a recalled lease again

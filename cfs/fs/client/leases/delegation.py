@@ -68,7 +68,8 @@ class Delegations:
         self._ownership = ownership
         self._limits = limits
         self._invalidate_kernel = invalidate_kernel
-        self._retained: OrderedDict[int, None] = OrderedDict()
+        self.retained: OrderedDict[int, None] = OrderedDict()
+        """The write-leased inodes other than regular files, oldest first."""
         self.reader = DirectoryReader(session, replies, cache, limits)
         self._turns = session.turns
         self.kept = KeptEntries(session, replies, cache, limits)
@@ -118,14 +119,14 @@ class Delegations:
 
         Above the limit, the oldest leases are released.
         """
-        self._retained[ino] = None
-        if len(self._retained) <= self._limits.delegated:
+        self.retained[ino] = None
+        if len(self.retained) <= self._limits.delegated:
             return
-        for old in list(self._retained)[: self._limits.delegated // 8]:
+        for old in list(self.retained)[: self._limits.delegated // 8]:
             inode = self._inodes.get(old)
             if inode is not None and inode.refs:
                 continue
-            del self._retained[old]
+            del self.retained[old]
             if inode is not None and inode.modes & Lease.WRITE:
                 self._leases.release(old)
                 self._cache.forget(old)
@@ -135,7 +136,7 @@ class Delegations:
         """Decide when to request a directory's delegation again, before its cache is dropped."""
         attr, was_delegated = inode.attr, bool(inode.modes & Lease.WRITE)
         if was_delegated:
-            self._retained.pop(inode.ino, None)
+            self.retained.pop(inode.ino, None)
         if attr is not None and stat.S_ISDIR(attr.mode) and self._session.level() >= levels.TURNS:
             self._turns.share(inode.ino).size = attr.size
             if was_delegated:
@@ -143,6 +144,15 @@ class Delegations:
                 self.kept.keep(inode)
         elif was_delegated:
             start_backoff(inode, self._limits)
+
+    def downgraded(self, inode: Inode) -> None:
+        """Note that an idle WRITE lease was given up.
+
+        A directory's next change goes to the shard, which costs no more than acquiring the lease.
+        """
+        if inode.ino in self.retained:
+            del self.retained[inode.ino]
+            inode.uses = -1
 
     def created(self, ino: int) -> None:
         """Record a directory that this client created without receiving a lease on it."""
@@ -175,7 +185,7 @@ class Delegations:
         ):
             return None
         uses = inode.uses = inode.uses + 1
-        if not inode.modes & Lease.WRITE and not inode.complete and uses < 2:
+        if not inode.modes & Lease.WRITE and uses < (1 if inode.complete else 2):
             return None  # only a directory that was listed is delegated on its first change
         if not inode.complete and inode.attr.size > self._limits.delegate_entries:
             return inode if inode.attr.size < uses * ENTRIES_PER_USE else None
@@ -283,7 +293,7 @@ class Delegations:
                 file.base_size = attr.size
         if not attr.nlink and (file is None or not (file.opens or file.dirty)):
             self._cache.forget(ino)
-            self._retained.pop(ino, None)
+            self.retained.pop(ino, None)
             if file is not None:
                 self._ownership.settle(file)
 

@@ -8,7 +8,8 @@ so the leader makes the request wait for that. Below level 7 the client does not
 requests READ first (`returned`), which the shard grants only afterwards.
 
 The client also releases leases voluntarily when it holds too many: READ with a renewal (`drops`),
-WRITE as an ordered operation (`release`).
+WRITE as an ordered operation (`release`). It keeps only READ of a WRITE lease that it no longer
+uses (`idle_writes`).
 
 Lock ordering: a task that holds one lock may wait only for those to its right.
 
@@ -44,6 +45,8 @@ RETURNED_MAX = 65_536
 
 A shard processes a recall reply within milliseconds.
 """
+DOWNGRADES_MAX = 512
+"""Maximum number of leases that one operation downgrades."""
 
 
 class Leases:
@@ -199,6 +202,20 @@ class Leases:
         self._inodes.lease(ino).release(self._replies.newest)
         self._releases[ino] = None
 
+    def downgrade(self, inodes: Iterable[Inode], nursery: trio.Nursery) -> list[Inode]:
+        """Keep only READ of WRITE leases without uncommitted changes; return those inodes."""
+        by_shard: dict[int, list[Inode]] = {}
+        for inode in inodes:
+            if inode.lease.downgrade(self._replies.newest) is Action.SEND:
+                self._session.drops.cancel(inode.ino, Lease.READ)
+                by_shard.setdefault(inode.shard, []).append(inode)
+        for shard, downgraded in by_shard.items():
+            for at in range(0, len(downgraded), DOWNGRADES_MAX):
+                inos = tuple(inode.ino for inode in downgraded[at : at + DOWNGRADES_MAX])
+                release = meta.Release(inos=inos, before=self.next_number(shard), keeps_read=True)
+                nursery.start_soon(self._send, shard, release)
+        return [inode for downgraded in by_shard.values() for inode in downgraded]
+
     def send(self, nursery: trio.Nursery) -> None:
         """Send the scheduled lease releases to the metadata shards."""
         scheduled, self._releases = self._releases, {}
@@ -217,7 +234,8 @@ class Leases:
 
     async def _send(self, shard: int, release: meta.Release) -> None:
         try:
-            await self.let_go(release.inos)
+            if not release.keeps_read:
+                await self.let_go(release.inos)
             # No deadline: the lane would go on sending the operation after it.
             await self._session.mutate(shard, release, deadline=math.inf)
         except CfsError as error:

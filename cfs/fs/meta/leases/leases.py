@@ -235,6 +235,11 @@ class LeaseTable:
         self._index(entry, ino)
         return held | (Lease.OPEN if ino in entry.opened else Lease.NONE)
 
+    def downgrade(self, entry: Session, ino: int, writer: int | None) -> None:
+        """Record READ for a release of WRITE that waits for nothing."""
+        self._use(ino).downgrade(entry.session, writer)
+        self._index(entry, ino)
+
     def hand_back(self, entry: Session, ino: int, writer: int | None) -> bool:
         """Record READ for a release of WRITE; return False if the release would have to wait."""
         may_release = self._use(ino).hand_back(entry.session, writer)

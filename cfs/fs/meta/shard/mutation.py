@@ -25,7 +25,7 @@ from cfs.core.errors import FsError, Locked, NotLeader, PlanAgain, Unavailable, 
 from cfs.core.ids import Ino, shard_of
 from cfs.core.kv import Reader
 from cfs.core.leases.leader import needs_latch
-from cfs.core.meta import commands, mirror, read, results
+from cfs.core.meta import commands, mirror, read, results, visibility
 from cfs.core.meta.conflict import touched
 from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.xattrs import VALUE_BYTES_MAX
@@ -88,6 +88,7 @@ class Mutations:
         for op in request.ops:
             if isinstance(op, meta.Acquire) and op.more:
                 await leader.free_soon(session.session, op.more, of_readers=True)
+        _keep_reads(leader, session, request.ops)
         full = self._is_full(leader.group)
         if (scope := session.peer.scope).tenant:
             leader.reserve_shares.charge(scope.volume, request.ops, full=full)
@@ -346,6 +347,14 @@ class Mutations:
                     for attr in answer.attrs:
                         if attr.nlink == 0 and attr.ino not in gone:
                             leader.orphaned(attr.ino, lingers=_lingers(leader, op, attr))
+
+
+def _keep_reads(leader: ShardLeader, session: Session, ops: Sequence[Any]) -> None:
+    """Record READ leases in place of the WRITE leases that a session is about to release."""
+    releases = (op for op in ops if type(op) is meta.Release and op.keeps_read)
+    for ino in (ino for op in releases for ino in op.inos):
+        if 0 < ino < visibility.INO_END:
+            leader.table.downgrade(session, ino, read.write_lease(leader.group.state, ino))
 
 
 def _join_queues(

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.errors import DeadlineExceeded, FsError, Unavailable
+from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.meta.leases.leases import FORGET_S
 from tests.unit.fs.client.test_stalls import LEADERS, no_journals  # noqa: F401 - a fixture
@@ -104,6 +105,45 @@ def test_others_wait_only_while_the_changes_may_still_arrive(how: str, wait_s: f
             await b.write_file("/read", b"new", sync=True)
         await b.getattr(ino)
         assert trio.current_time() - began == pytest.approx(wait_s, abs=1)
+
+    run(scenario, seeds=1)
+
+
+@LEADERS
+def test_idle_leases_are_returned_and_their_caches_kept(leaders: tuple[int, ...]) -> None:
+    async def scenario(world: World) -> None:
+        a, b, _ = await clients(world)
+        log = await a.open((await a.walk("/work/token")).ino, os.O_WRONLY)
+        await a.write(log, 0, b"open")
+        epoch = a.lease_epoch((await a.walk("/work/counter")).ino)
+        await trio.sleep(2.5)
+        assert not read.write_leases(world.shared.state, 9)
+        for leader in leaders:
+            world.lead(leader)
+            await trio.sleep(2)
+        world.log.clear()
+        assert len(await a.list_directory("/work")) == 2
+        assert a.lease_epoch((await a.walk("/work/counter")).ino) == epoch
+        assert {method for method, _, _ in world.log} <= {"meta.renew"}
+        await b.write_file("/work/counter", b"from b", sync=True)
+        assert await a.read_file("/work/counter") == b"from b"
+        world.cut.add("a")
+        with trio.fail_after(6):
+            assert await b.read_file("/work/token") == b"open"
+            await b.write_file("/work/new", b"", sync=True)
+
+    run(scenario, seeds=1)
+
+
+def test_a_busy_client_keeps_its_leases() -> None:
+    async def scenario(world: World) -> None:
+        a, _, work = await clients(world)
+        log = await a.open((await a.walk("/work/token")).ino, os.O_WRONLY)
+        for number in range(20):
+            assert a.try_write(log, number, b"x")
+            await a.mkdir(work, b"%d" % number, 0o755)
+            assert a.client.queue.length
+            await trio.sleep(0.5)
 
     run(scenario, seeds=1)
 
