@@ -9,6 +9,7 @@ guard      cleans up after a run, even one that was killed
 cluster    creates a cluster with the operator's commands and supervises it
 journal    a thread-safe operation history
 work       workloads: register, set, append, rename swap, lock, bank transfers
+jobs       git, mail and shell jobs of two users, and the stalls that they run through
 bulk       small-file and large-file workloads for `tests.soak`
 scenarios  the named fault scenarios
 run        one run: workloads under a scenario, then recovery and checks

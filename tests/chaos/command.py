@@ -3,6 +3,7 @@
     python -m tests.chaos                         every scenario, 60 s each
     python -m tests.chaos partition power:xfs     these; power on XFS
     python -m tests.chaos --seconds 20 mixed
+    python -m tests.chaos --seconds 1200 jobs     git, mail and shell jobs while clients stall
 
 Needs root: it creates network namespaces and mounts, and removes them afterwards.
 """
@@ -14,10 +15,10 @@ import os
 import signal
 import sys
 
-from tests.chaos.run import run_all
+from tests.chaos.run import JOBS, run_all
 from tests.chaos.scenarios import SCENARIOS
 
-ALL = (*SCENARIOS, "power:xfs")
+ALL = (*SCENARIOS, "power:xfs", JOBS)
 
 
 def main(arguments: list[str]) -> int:
@@ -30,7 +31,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--seconds", type=float, default=60.0, help="duration of each scenario")
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args(arguments)
-    unknown = [n for n in args.scenario if n.partition(":")[0] not in SCENARIOS]
+    unknown = [n for n in args.scenario if n != JOBS and n.partition(":")[0] not in SCENARIOS]
     if unknown:
         parser.error(f"unknown scenario {unknown[0]}: choose from {', '.join(ALL)}")
     if os.geteuid():

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from tests.chaos.cluster import Cluster
+from tests.chaos.jobs import Jobs, stall_clients
 from tests.chaos.journal import Journal, sets
 from tests.chaos.scenarios import SCENARIOS, Nemesis
 from tests.chaos.work import ACCOUNTS, KINDS, REGISTER_BYTES, START, Work, bank_step
@@ -21,6 +22,8 @@ from tests.sim.linear import Undecided, explain
 from tests.sim.sketch import explain_file
 
 LOG_DIRECTORY = Path(__file__).parents[2] / "build/chaos"
+JOBS = "jobs"
+"""The scenario that has its own workloads and faults; see `jobs`."""
 HEAL_S = 120.0
 HANG_S = 150.0
 
@@ -83,7 +86,21 @@ def _kind(name: str) -> str:
     return name.partition(":")[2] or "ext4"
 
 
+def _run_jobs(cluster: Cluster, *, seconds: float, seed: int) -> Report:
+    report, jobs = Report(JOBS), Jobs(cluster, seed, JOBS)
+    with jobs.running():
+        report.faults = stall_clients(cluster, jobs, random.Random(seed), seconds)
+        _heal(cluster, report)
+    report.faults += jobs.counts
+    report.answered = jobs.result_count
+    report.operations = report.answered + len(jobs.failures)
+    report.violations += [*jobs.failures, *jobs.check()]
+    return report
+
+
 def _run_one(cluster: Cluster, name: str, *, seconds: float, seed: int) -> Report:
+    if name == JOBS:
+        return _run_jobs(cluster, seconds=seconds, seed=seed)
     scenario = SCENARIOS[name.partition(":")[0]]
     report = run_scenario(
         cluster, Journal(), scenario, KINDS, seconds=seconds, seed=seed, directory=name

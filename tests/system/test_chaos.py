@@ -20,9 +20,9 @@ TIMEOUT_S = SECONDS + 150
 ROOT = Path(__file__).parents[2]
 
 
-def chaos(seed):
-    """Run the chaos scenario with mixed faults and return (whether it passed, its output)."""
-    args = ["mixed", "--seconds", str(SECONDS), "--seed", str(seed)]
+def chaos(seed, scenario="mixed", answers=100):
+    """Run a chaos scenario and return (whether it passed, its output)."""
+    args = [scenario, "--seconds", str(SECONDS), "--seed", str(seed)]
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.chaos", *args],
         stdout=subprocess.PIPE,
@@ -38,11 +38,18 @@ def chaos(seed):
         output, _ = process.communicate(timeout=30)
         return False, f"{output}\nseed {seed} did not end within {TIMEOUT_S} s"
     answered = re.search(r"(\d+) of \d+ ", output)
-    return process.returncode == 0 and answered is not None and int(answered[1]) > 100, output
+    return process.returncode == 0 and answered is not None and int(answered[1]) > answers, output
 
 
 @pytest.mark.acceptance
 def test_histories_are_consistent_while_machines_fail():
     passed, output = chaos(seed=5)
+    print(output)
+    assert passed, output
+
+
+@pytest.mark.acceptance
+def test_jobs_without_fsync_get_no_wrong_result_while_clients_stall():
+    passed, output = chaos(seed=1, scenario="jobs", answers=20)
     print(output)
     assert passed, output
