@@ -168,7 +168,7 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
             Unit.SECONDS,
             0,
             3600,
-            "seconds a stalled client keeps file locks that other clients want",
+            "seconds a stalled client keeps its locks, and the files that it was changing",
             "A client whose process has died loses them sooner; see "
             "[stalls](coherence.md#when-a-client-stalls).",
         ),
