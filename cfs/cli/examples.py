@@ -193,6 +193,10 @@ cfs admin groups show
 cfs admin groups set 4096
 # Restore the newest backup
 cfs admin restore /mnt/elsewhere/cfs --dir /var/lib/cfs/meta --master-key /media/usb/master.key
+# List the credentials that a restore has brought back
+cfs admin review
+# After you have withdrawn those that must not be valid
+cfs admin review --done
 # After a restore, once the newer files are saved
 cfs admin release
 # Free the data that only the last metadata backup needs

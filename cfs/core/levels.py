@@ -48,6 +48,11 @@ INVENTORIES = 8
 """The feature level for unverified nodes, reports of missing fragments, and accepted losses."""
 INCARNATIONS = 8
 """The feature level for `node.check`, and for noticing copied and reverted nodes."""
+RECOVERIES = 8
+"""From this level, storage nodes keep the access tables, and restores bring classes and pins back.
+
+Software that supports this level serves `store.last_state`, whatever the cluster's level.
+"""
 OFFICE = 7
 """From this level, one gateway runs Samba, with `fruit`, and NFS lock owners have an address."""
 VOLUMES = 7

@@ -105,6 +105,7 @@ backup status
 backup hold BESIDE/files
 backup extract BESIDE/files BESIDE/extracted --path /tree/large
 admin release
+admin review
 admin clock
 admin repair --dry-run
 admin forget-backup

@@ -40,6 +40,7 @@ replace_disk      node replace-disk
 backup_restore    backup restore, backup extract
 release           admin release
 restore           admin restore, node recover-meta
+review            admin review
 s3                s3 ca, defaults, key
 s3_bucket         s3 bucket
 scrub             admin scrub, fsck, findings

@@ -23,6 +23,7 @@ from cfs.cli.commands import (
     release,
     repair,
     restore,
+    review,
     scrub,
     shards,
     top,
@@ -74,6 +75,7 @@ app.add_typer(webhook.app, name="webhook")
 app.command("backup")(admin_backup.backup)
 app.command("restore")(restore.restore)
 app.command("release")(release.release)
+app.command("review")(review.review)
 app.command("forget-backup")(admin_backup.forget_backup)
 app.command("preflight")(preflight)
 app.add_typer(drill_app, name="drill")

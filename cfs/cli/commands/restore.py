@@ -10,12 +10,16 @@ from typing import Annotated
 import typer
 
 from cfs.cli.backup_store import Credentials, Endpoint, Region, open_store, report_proxy
+from cfs.cli.commands.review import report_review
 from cfs.cli.mounted import locate
 from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.meter import Meter
 from cfs.cli.output.report import Events, report
 from cfs.cli.survivor_check import require_lost_quorum
+from cfs.core.api.last_state import Position
 from cfs.core.errors import NotFound, Refused
+from cfs.core.kv import Writer
+from cfs.core.root.restore_review import Review
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.configuration import ConfigurationError
@@ -25,12 +29,19 @@ from cfs.fs.recovery.format import (
     root_state,
 )
 from cfs.fs.recovery.newer_map import adopt_map
+from cfs.fs.recovery.newer_state import adopt_access, read_source
 from cfs.fs.recovery.quorum import open_survivor, require_all_groups
 from cfs.fs.recovery.restore import abort as abort_restore
-from cfs.fs.recovery.restore import require_empty, restore_node
+from cfs.fs.recovery.restore import position_of, require_empty, restore_node
+from cfs.fs.root.runtime.vault import Vault
+from cfs.net.system import SystemEntropy
 from cfs.net.wrapping import MASTER_KEY_BYTES
 
 HELD = "replication and all deletions wait until you run cfs admin release"
+ASKS = (
+    "the node first takes the newest map and the withdrawn rights from the storage nodes;\n"
+    "      cfs admin review then lists the credentials that they cannot vouch for\n"
+)
 Abort = Annotated[bool, typer.Option("--abort", help="Remove the unreleased restore in --dir.")]
 AcceptLoss = Annotated[
     bool, typer.Option("--accept-loss", help="With --abort: give up the changes since the restore.")
@@ -38,8 +49,14 @@ AcceptLoss = Annotated[
 MapFrom = Annotated[
     Path | None,
     typer.Option(
-        help="A directory with a storage node's 'map' file. Needed if data has moved between "
-        "nodes since the backup."
+        help="A directory with a storage node's files 'map' and 'access'. Default: the restored "
+        "node asks the storage nodes when it starts."
+    ),
+]
+NoNewerMap = Annotated[
+    bool,
+    typer.Option(
+        "--no-newer-map", help="Start with the backup's map, because every storage node's is lost."
     ),
 ]
 
@@ -54,6 +71,7 @@ def restore(
     name: Annotated[str, typer.Option("--backup", help="Backup name. Default: the newest.")] = "",
     node: Annotated[str, typer.Option(help="Metadata node to replace. Default: the first.")] = "",
     map_from: MapFrom = None,
+    no_newer_map: NoNewerMap = False,  # noqa: FBT002
     log_file: Annotated[str, typer.Option(help="Log file. Default: standard error.")] = "",
     abort: Abort = False,  # noqa: FBT002
     accept_loss: AcceptLoss = False,  # noqa: FBT002
@@ -65,7 +83,8 @@ def restore(
     """Restore the metadata from a backup after losing all metadata nodes.
 
     Creates one metadata node with the name and address of a lost one. It needs the master key, and
-    the storage nodes must still have the file data. Changes since the backup are lost.
+    the storage nodes must still have the file data. Changes since the backup are lost. At its first
+    start, the node takes the placement of data and the withdrawn rights from the storage nodes.
     """
     if abort:
         removed = abort_restore(directory, accept_loss=accept_loss)
@@ -74,6 +93,8 @@ def restore(
         return
     if accept_loss:
         raise ConfigurationError("--accept-loss applies to --abort: leave it out")
+    if no_newer_map and map_from is not None:
+        raise ConfigurationError("--no-newer-map contradicts --map-from: leave one out")
     require_empty(directory)
     _require_local_disk(directory)
     objects = open_store(source, endpoint, region, credentials)
@@ -85,11 +106,8 @@ def restore(
         raise NotFound(f"the master key is not in {source}: specify it with --master-key FILE")
     if len(master) != MASTER_KEY_BYTES:
         raise Refused(f"{key} is not a master key; combine shares first with 'cfs key combine'")
-    if map_from is not None:
-        newer = NodeDirectory(map_from).load_map() if map_from.is_dir() else None
-        if newer is None:
-            raise NotFound(f"{map_from}/map does not exist: copy it from a storage node")
-        adopt_map(state, newer, int(time.time() * 1000))
+    awaits_map = map_from is None and not no_newer_map
+    review = None if awaits_map else _adopt(state, master, position_of(manifest, state), map_from)
     total = sum(group["records"] for group in manifest["groups"].values())
     replaced = restore_node(
         directory,
@@ -100,7 +118,10 @@ def restore(
         node=node,
         log_file=log_file,
         show_progress=partial(Meter, "restore", unit="records", total=total, as_json=as_json),
+        awaits_map=awaits_map,
     )
+    if review is not None:
+        report_review(review, as_json=as_json)
     age_min = (time.time() - manifest["made_ms"] / 1000) / 60
     report(
         "restored",
@@ -109,12 +130,21 @@ def restore(
         "start all storage nodes: a job locates the data that has moved since (cfs admin jobs)\n"
         f"next: cfs serve meta --dir {directory}; join other metadata nodes; mount again;\n"
         "      cfs admin fsck and cfs admin scrub --deep report missing data\n"
-        f"{HELD}",
+        f"{ASKS * awaits_map}{HELD}",
         as_json=as_json,
         name=replaced.name,
         directory=directory,
         made_ms=manifest["made_ms"],
     )
+
+
+def _adopt(state: Writer, master: bytes, backup: Position, map_from: Path | None) -> Review | None:
+    """Apply the files of one storage node, if any, to a backup's root state."""
+    now_ms = time.time_ns() // 1_000_000
+    sources = [] if map_from is None else [read_source(map_from)]
+    for source in sources:
+        adopt_map(state, source.map, now_ms)
+    return adopt_access(state, Vault(master, SystemEntropy()), sources, backup, now_ms)
 
 
 def _require_local_disk(directory: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from ipaddress import ip_network
@@ -22,14 +22,15 @@ from cfs.cli.units import BASE_DIRECTORY
 from cfs.core.api.cluster import Role
 from cfs.core.errors import Malformed, Refused
 from cfs.fs.disk.advice import one_line
-from cfs.fs.membership.directory import NodeDirectory
+from cfs.fs.disk.whole import RealStateFile
+from cfs.fs.membership.directory import AWAITS_MAP, NodeDirectory
 from cfs.fs.membership.process_directory import ProcessDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.capabilities import drop_network_capabilities
 from cfs.fs.node.crash import allow_crash
 from cfs.fs.node.malloc import METADATA
-from cfs.fs.node.process import configuration_of, run_until_signal
+from cfs.fs.node.process import Process, configuration_of, run_until_signal
 from cfs.fs.node.quantity import ConfigurationError, parse_address, parse_host
 from cfs.fs.node.readdress import apply_section
 
@@ -60,7 +61,13 @@ def meta(
     _require(directory, "meta")
     _apply_address(directory)
     kind: type[MetaNode] = importlib.import_module("cfs.fs.node.meta_node").MetaNode
-    _run_meta(directory, partial(kind, directory), metrics=metrics)
+    _run_meta(directory, partial(kind, directory), metrics=metrics, prepare=_complete_restore)
+
+
+async def _complete_restore(directory: Path) -> None:
+    if RealStateFile(directory / AWAITS_MAP).read():
+        first_start = importlib.import_module("cfs.fs.recovery.first_start")  # rarely needed
+        await first_start.take_newer_state(Process(directory))
 
 
 def _shard_process(directory: Path, *, send_metrics: bool) -> None:
@@ -80,10 +87,13 @@ def _run_meta(
     *,
     metrics: str = "",
     configuration: Configuration | None = None,
+    prepare: Callable[[Path], Awaitable[None]] | None = None,
 ) -> None:
     served: list[MetaNode] = []
 
     async def run(nursery: trio.Nursery) -> None:
+        if prepare is not None:
+            await prepare(directory)
         node = build()
         node.process.metrics = metrics or node.process.metrics
         allow_crash(node.process, nursery)

@@ -47,6 +47,7 @@
     refusal       the operation that stands for a forbidden one
     repack        re-encoding and compaction (root leader -> storage node)
     garbage       the search for orphaned fragments (root leader -> storage node)
+    last_state    the map and access tables for a restore (metadata node -> storage node)
     moving        moving fragments between storage nodes
     site          replication and failover between sites (root leader -> root leader)
     methods       the method table: number, types, allowed callers, idempotence

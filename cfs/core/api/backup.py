@@ -121,7 +121,7 @@ class Settings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     records: Records = ()
     """Volumes, quotas, snapshot schedules and the trash retention."""
     secrets: dict[str, bytes] = {}
-    """The S3, NFS and SMB tables and the chunking seed, unwrapped."""
+    """The S3, NFS and SMB tables, the chunking seed and, from level 8, the tier's pins."""
 
 
 class BeginBackup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -33,6 +33,7 @@ from cfs.core.api import (
     incarnations,
     insight,
     journal,
+    last_state,
     layout,
     links,
     loads,
@@ -371,6 +372,10 @@ STORE_DRAIN_DISK = _row(240, "store.drain_disk", disks.DrainDisk, disks.DrainedD
 NODE_USAGE = _row(79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | _admins)
 NODE_CHECK = _row(280, "node.check", incarnations.CheckNode, incarnations.NodeCheck, _metas)
 NODE_CRASH = _row(225, "node.crash", drills.Crash, _E, _admins)
+
+# the state that storage nodes keep for a metadata restore
+STORE_KEEP_ACCESS = _row(310, "store.keep_access", last_state.KeepAccess, _E, _metas)
+STORE_LAST_STATE = _row(311, "store.last_state", _E, last_state.LastState, _metas)
 
 # tiering
 ROOT_TIER = _row(145, "root.tier", _E, tier.TierConfig, TIER_KEY.receivers)

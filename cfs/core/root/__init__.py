@@ -22,6 +22,7 @@ classes            storage classes and disk labels
 incarnations       the last known process and disk marks of each node
 jobs               background job records
 restore_hold       the hold on deletions after a metadata restore
+restore_review     the review of the credentials that a restore brought back
 events             the cluster's event log
 event_texts        the wording of events
 audit              the audit log

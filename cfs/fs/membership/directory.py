@@ -14,6 +14,8 @@
     session.key               after a rotation: 32 bytes from which session numbers derive, 0600
     genesis                   first metadata node: the command that creates the cluster, until it is
                               applied
+    awaits-map                a restored metadata node; see `cfs.fs.recovery.first_start`
+    access                    storage nodes: the access tables; see `cfs.fs.store.last_state`
     wal/ state/               metadata nodes: write-ahead log and applied state (`cfs.fs.meta`)
     disks                     storage nodes: the directories of the disks, one per line
 
@@ -43,6 +45,7 @@ from cfs.net.identity import Identity
 _MEMBER = Format("the directory of a process", "the process does not start", levels=())
 _MAP = Format("a process's copy of the cluster map", "the process does not start")
 BEFORE_RESTORE = "before-restore"
+AWAITS_MAP = "awaits-map"
 _MAP_VERSION = bytes([_MAP.version])
 _MAP_DECODER = msgspec.msgpack.Decoder(ClusterMap)
 

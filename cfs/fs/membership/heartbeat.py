@@ -92,6 +92,8 @@ class HeartbeatSender:
         self._meta_bytes = meta_bytes
         self._counters = counters
         self._last_reply_at = 0.0
+        self.was_answered = False
+        """Whether a root leader has answered any heartbeat of this process."""
         self._logged_event = ""
         self.last: Heartbeat | None = None
         """The most recent heartbeat that this node built for the cluster leader."""
@@ -149,7 +151,7 @@ class HeartbeatSender:
 
     def _on_reply(self) -> None:
         """Note that a node heartbeat was answered, and log the end of any reported outage."""
-        self._last_reply_at = trio.current_time()
+        self._last_reply_at, self.was_answered = trio.current_time(), True
         if self._logged_event:
             LOG.info("root_reached_again")
             self._logged_event = ""

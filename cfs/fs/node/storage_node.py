@@ -24,6 +24,7 @@ from cfs.fs.node.version import VERSION
 from cfs.fs.store.drainer import Drainer
 from cfs.fs.store.encodings import track_encoding
 from cfs.fs.store.fragment_server import FragmentServer
+from cfs.fs.store.last_state import ACCESS_FILE, LastStateKeeper
 from cfs.fs.store.ledger import FILE_NAME, Ledger
 from cfs.fs.store.orphans import OrphanFinder
 from cfs.fs.store.peers import Peers
@@ -140,6 +141,12 @@ class StorageNode:
             refresh=process.view.refresh,
             threads=process.threads,
         )
+        last_state = LastStateKeeper(
+            process.ports.note(ACCESS_FILE),
+            process.view,
+            process.threads,
+            lambda: self._heartbeat.was_answered,
+        )
         server = await process.listen(
             {
                 **self.service.handlers,
@@ -148,6 +155,7 @@ class StorageNode:
                 **self._drainer.handlers,
                 **self.tier.handlers,
                 **repacker.handlers,
+                **last_state.handlers,
                 **OrphanFinder(self.service.committers, process.threads, process.time).handlers,
             }
         )

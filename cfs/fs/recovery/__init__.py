@@ -4,6 +4,8 @@ format      the layout of a backup; reading and verifying it
 writer      takes a backup of a running cluster
 restore     creates a metadata node from a backup
 newer_map   updates a backup's data placement from a storage node's cluster map
+newer_state updates its access tables, or leaves a review of them
+first_start asks the storage nodes for both, before a restored node serves
 quorum      makes a surviving metadata node the only voter
 port        the interfaces of backup stores and progress displays
 directory   a backup store in a local directory

@@ -13,6 +13,7 @@ from cfs.core.api.cluster import ClusterMap, Node, NodeState, Role
 from cfs.core.errors import Refused
 from cfs.core.kv import Writer
 from cfs.core.root import records
+from cfs.core.root.map import read_map
 from cfs.core.root.records import (
     CertificateRecord,
     ClusterRecord,
@@ -23,23 +24,29 @@ from cfs.core.root.records import (
 from cfs.net.certificates import LEAF_VALID_S
 
 
-def adopt_map(state: Writer, newer: ClusterMap, now_ms: int) -> None:
-    """Make a backup's root state place data as `newer` does. Raises Refused if it does not fit."""
+def adopt_map(state: Writer, newer: ClusterMap, now_ms: int, *, since: int = 0) -> None:
+    """Make a backup's root state place data as `newer` does. Raises Refused if it does not fit.
+
+    `since` is the backup's epoch, if the state's own has been advanced already.
+    """
     cluster = records.get(state, ClusterRecord, records.CLUSTER_KEY)
     assert cluster is not None
     counters = records.get_counters(state)
+    since = since or counters.epoch
     if newer.cluster_id != cluster.cluster_id:
         raise Refused(
             f"the map belongs to another cluster ({newer.name}): "
             "use the map of a storage node of the cluster that was backed up"
         )
     count = len(newer.placement) // (len(newer.classes) + 1)
-    if newer.epoch < counters.epoch or count < cluster.placement_count:
+    if newer.epoch < since or count < cluster.placement_count:
         raise Refused(
-            f"the map (epoch {newer.epoch}) is older than the backup (epoch {counters.epoch}): "
+            f"the map (epoch {newer.epoch}) is older than the backup (epoch {since}): "
             "use the map of a storage node that ran until the metadata nodes were lost"
         )
     _check_consistent(state, newer, cluster.placement_count)
+    before = read_map(state)
+    assert before is not None
     _adopt_nodes(state, newer, now_ms)
     _adopt_revocations(state, newer, now_ms)
     _adopt_groups(state, newer)
@@ -53,12 +60,16 @@ def adopt_map(state: Writer, newer: ClusterMap, now_ms: int) -> None:
         last_class=newer.last_class,
     )
     state.put(records.CLUSTER_KEY, records.encode(cluster))
-    # The map does not show whether re-encoding had finished.
-    state.put(records.DEGRADED_KEY, records.encode(records.DegradedRecord(epoch=newer.epoch)))
+    if _layout(before) != _layout(newer):  # the map does not show whether re-encoding had finished
+        state.put(records.DEGRADED_KEY, records.encode(records.DegradedRecord(epoch=newer.epoch)))
     next_node = max(counters.next_node, *(node.node_id + 1 for node in newer.nodes))
     records.put_counters(
         state, msgspec.structs.replace(counters, epoch=newer.epoch, next_node=next_node)
     )
+
+
+def _layout(cluster_map: ClusterMap) -> object:
+    return cluster_map.profile, cluster_map.classes, cluster_map.placement
 
 
 def _check_consistent(state: Writer, newer: ClusterMap, old_count: int) -> None:
@@ -74,7 +85,8 @@ def _check_consistent(state: Writer, newer: ClusterMap, old_count: int) -> None:
         or len(newer.placement) % (old_count * (len(newer.classes) + 1))
     ):
         raise Refused(
-            "the map's nodes or placement groups are inconsistent: use another storage node's map"
+            "the map's nodes or placement groups are inconsistent: use another storage node's map "
+            "with --map-from"
         )
 
 

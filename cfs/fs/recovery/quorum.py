@@ -30,15 +30,11 @@ from cfs.fs.meta.state.group_record import (
     encode_group,
     meta_key,
     pack_slot,
-    record_hash,
 )
 from cfs.fs.meta.state.state import GroupState, State
 from cfs.fs.meta.state.tracker import HEADER_KEY
 from cfs.fs.node.processes import require_stopped
-from cfs.fs.recovery.format import (
-    DIGEST_MASK,
-)
-from cfs.fs.recovery.restore import rewrite_root
+from cfs.fs.recovery.restore import replace_records, rewrite_root
 
 
 def require_all_groups(name: str, held: Collection[int], shard_count: int) -> None:
@@ -151,20 +147,10 @@ def _remove_other_nodes(
 
     Return the updated Raft group record.
     """
-    before = dict(group.scan(b"\0", b"\xff"))
     after = MemoryStore()
-    after.write(before.items(), sync=False)
+    after.write(group.scan(b"\0", b"\xff"), sync=False)
     node_record = records.get(after, NodeRecord, records.number_key(records.NODE_PREFIX, node_id))
     if node_record is None:
         return record  # the root group has not been flushed yet, so its log holds everything
     rewrite_root(after, node_record.node, None, moved)
-    total = int.from_bytes(record.digest, "little")
-    for key in [k for k in before if after.get(k) is None]:
-        total -= record_hash(key, before[key])
-        writes.append((pack_slot(group.slot) + key, None))
-    for key, value in after.scan(b"\0", b"\xff"):
-        old = before.get(key)
-        if old != value:
-            total += record_hash(key, value) - (0 if old is None else record_hash(key, old))
-            writes.append((pack_slot(group.slot) + key, value))
-    return msgspec.structs.replace(record, digest=(total & DIGEST_MASK).to_bytes(16, "little"))
+    return replace_records(group, record, after, writes)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, closing, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -23,20 +23,21 @@ import msgspec
 
 from cfs.core import levels
 from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
+from cfs.core.api.last_state import Position
 from cfs.core.errors import Corrupt, NotFound, Refused
 from cfs.core.ids import ROOT_GROUP
-from cfs.core.kv import MemoryStore
+from cfs.core.kv import MemoryStore, Reader, Store
 from cfs.core.meta import keys
 from cfs.core.meta.records import STATE, since_of
 from cfs.core.raft.message import Config, HardState, SnapshotMeta
 from cfs.core.root import records, restore_hold, volume_copies
 from cfs.core.root.map import read_map
-from cfs.core.root.records import CertificateRecord, NodeRecord
+from cfs.core.root.records import CertificateRecord, NodeRecord, TokenRecord
 from cfs.core.root.sites import require_full_copy
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.disk.whole import write_whole
+from cfs.fs.disk.whole import RealStateFile, write_whole
 from cfs.fs.kv.lmdb_store import LmdbStore
-from cfs.fs.membership.directory import Membership, NodeDirectory
+from cfs.fs.membership.directory import AWAITS_MAP, Membership, NodeDirectory
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.state.group_record import (
@@ -46,6 +47,7 @@ from cfs.fs.meta.state.group_record import (
     pack_slot,
     record_hash,
 )
+from cfs.fs.meta.state.state import GroupState
 from cfs.fs.node.configuration import (
     FILE_NAME,
     Configuration,
@@ -70,7 +72,7 @@ COUNTER_SKIP = 1 << 20
 """How far id counters skip ahead in a restore: more than is allocated between two backups."""
 ID_SKIP = 1000
 _DATA_DIRECTORIES = ("state", "wal")
-_NODE_FILES = ("master.key", "session.key", "map", FILE_NAME)
+_NODE_FILES = ("master.key", "session.key", "map", AWAITS_MAP, FILE_NAME)
 _MARK = "restored"
 
 
@@ -138,15 +140,20 @@ def restore_node(
     node: str,
     log_file: str,
     show_progress: Callable[[], AbstractContextManager[Progress]],
+    awaits_map: bool = False,
 ) -> Node:
     """Create a metadata node from a backup, and return the lost node that it replaces.
 
     `directory` must have passed `require_empty`. `state` is the backup's root state, and is
-    modified. An empty `node` selects the first metadata node. Raises NotFound, Corrupt.
+    modified. An empty `node` selects the first metadata node. With `awaits_map`, the node asks the
+    storage nodes for newer state when it starts (`first_start`). Raises NotFound, Corrupt.
     """
+    position = position_of(manifest, state)
     replaced = _node_to_replace(state, node)
     identity = _issue_identity(state, master, replaced)
     rewrite_root(state, replaced, identity, {})
+    for token in records.get_all(state, TokenRecord, records.TOKEN_PREFIX):
+        state.delete(records.TOKEN_PREFIX + token.token_id)  # it may be used or revoked by now
     retained.end_backup(state, Vault(master, SystemEntropy()))
     config = Config(voters=(replaced.node_id,))
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -169,6 +176,8 @@ def restore_node(
             shutil.rmtree(directory / name, ignore_errors=True)
         if not complete:
             (directory / _MARK).unlink()
+    if awaits_map:
+        RealStateFile(directory / AWAITS_MAP).write(b"%d %d" % position)
     _write_node_directory(NodeDirectory(directory), state, replaced, identity, master)
     write_configuration(
         directory,
@@ -184,6 +193,38 @@ def restore_node(
         ),
     )
     return replaced
+
+
+def position_of(manifest: dict[str, Any], state: Reader) -> Position:
+    """Return the position of a backup's root group, whose state must still be unchanged."""
+    return records.get_counters(state).epoch, manifest["groups"]["0"]["index"]
+
+
+@contextmanager
+def edit_group(store: Store, group: GroupState) -> Iterator[MemoryStore]:
+    """Yield a copy of a stopped replica's records, and store it durably after the block."""
+    after, writes = MemoryStore(), list[tuple[bytes, bytes | None]]()
+    after.write(group.scan(b"\0", b"\xff"), sync=False)
+    yield after
+    record = replace_records(group, group.record(), after, writes)
+    store.write([*writes, (meta_key(group.group), encode_group(record))], sync=True)
+
+
+def replace_records(
+    group: GroupState, record: GroupRecord, after: Reader, writes: list[tuple[bytes, bytes | None]]
+) -> GroupRecord:
+    """Add the writes that give a replica the records `after`; return its header for them."""
+    before = dict(group.scan(b"\0", b"\xff"))
+    total = int.from_bytes(record.digest, "little")
+    for key in [k for k in before if after.get(k) is None]:
+        total -= record_hash(key, before[key])
+        writes.append((pack_slot(group.slot) + key, None))
+    for key, value in after.scan(b"\0", b"\xff"):
+        old = before.get(key)
+        if old != value:
+            total += record_hash(key, value) - (0 if old is None else record_hash(key, old))
+            writes.append((pack_slot(group.slot) + key, value))
+    return msgspec.structs.replace(record, digest=(total & DIGEST_MASK).to_bytes(16, "little"))
 
 
 def rewrite_root(

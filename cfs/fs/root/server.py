@@ -85,6 +85,7 @@ class RootServer:
             busy_at=detector.clients_queue_at,
         )
         self.replica, self.vault, self.jobs = runtime.replica, runtime.vault, runtime.jobs
+        self.tables = runtime.tables
         self.admin, self.handlers, self.workers = runtime.admin, runtime.handlers, workers
         windows = Windows(runtime.replica, runtime.vault)
         access = Access(runtime, in_maintenance=windows.gateways)
@@ -101,7 +102,7 @@ class RootServer:
             scrub_days=scrub_days,
             held=self._is_arriving,
         )
-        self.backups = Backups(runtime, self.namespace)
+        self.backups = Backups(runtime, self.namespace, access.reviews)
         self.sites = self._sites(runtime, links, data)
         self.reports = Reports(runtime, self.status, background=is_main)
         runtime.add(

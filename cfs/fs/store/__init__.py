@@ -10,6 +10,7 @@
     orphans    finds the fragments that no file references
     tier       moves segments to and from an S3 bucket, and reads them there
     replacing  decides whether another node may overwrite a local fragment
+    last_state  keeps the access tables, and gives them and the map to a restored node
     stats      the node's statistics and warnings
     scrubber   periodically verifies all stored fragments
     verify     checks one fragment on disk against the index

@@ -9,9 +9,12 @@ from typing import Any
 import trio
 
 from cfs.core.api.cluster import NodeState
+from cfs.core.errors import Refused
 from cfs.fs.recovery import restore
+from cfs.fs.recovery.first_start import take_newer_state
 from cfs.fs.store import volume
 from tests.sim.disks import ProcessDirectory, SimStore
+from tests.sim.machine import Machine, MemoryNote
 from tests.sim.pairs import protections, steps
 from tests.sim.pairs.ledger import BACKUPS, Promises
 from tests.sim.pairs.rig import Rig
@@ -179,24 +182,47 @@ async def restore_metadata(rig: Rig) -> bool:
     """Lose the primary's metadata node, and follow docs/recovery.md."""
     assert rig.saved is not None
     await _begin(rig)
-    site, cluster = rig.primary, rig.primary.cluster
-    machine = site.meta
-    cluster.held_down.add(machine.name)
-    machine.cut_power(None)
-    machine.empty()
-    _restore_onto(machine)
-    words = ("admin", "restore", METADATA, "--master-key", MASTER_KEY, *S3_OPTIONS)
-    command = await site.cfs(*words, directory=rig.new_name("meta"))
-    rig.require(not command.code, f"the metadata is not restored: {command.lines}")
-    cluster.watch.commands.clear()  # the logs continue from the backup
-    cluster.held_down.clear()
+    site = rig.primary
+    machine = await lose_and_restore(rig)
+    await first_start(rig, machine)
     rig.ledger.roll_back(site.name, rig.saved)
     if any(name.startswith(site.tier) for name in rig.removed):
         rig.ledger.give_up(site.name)  # the damage may have hit what only this backup refers to
     rig.is_held, rig.held_data = True, _stored_data(rig)
-    await _resume(rig, site)
+    await resume(rig, site)
     await rig.check()
     return True
+
+
+async def lose_and_restore(rig: Rig, *options: object) -> Machine:
+    """Lose the primary's metadata node, run `cfs admin restore`, and leave the node stopped."""
+    site, machine = rig.primary, rig.primary.meta
+    site.cluster.held_down.add(machine.name)
+    machine.cut_power(None)
+    machine.empty()
+    _restore_onto(machine)
+    words = ("admin", "restore", METADATA, "--master-key", MASTER_KEY, *options, *S3_OPTIONS)
+    command = await site.cfs(*words, directory=rig.new_name("meta"))
+    rig.require(not command.code, f"the metadata is not restored: {command.lines}")
+    site.cluster.watch.commands.clear()  # the logs continue from the backup
+    return machine
+
+
+async def first_start(rig: Rig, machine: Machine) -> None:
+    """Start a restored node as `cfs serve meta` does. Raises Refused if it refuses to start."""
+    cluster, refusals = rig.primary.cluster, []
+
+    async def main(_machine: Machine, life: Any) -> None:
+        try:
+            await take_newer_state(life.process(machine, "process.Process"))
+        except Refused as error:
+            refusals.append(error)
+
+    await (await machine.start(cluster.nursery, main)).ended.wait()
+    rig.require(not machine.failures, f"the restored node has failed: {machine.failures}")
+    if refusals:
+        raise refusals[0]
+    cluster.held_down.discard(machine.name)
 
 
 async def release(rig: Rig) -> bool:
@@ -224,7 +250,7 @@ def _stored_data(rig: Rig) -> set[object]:
     return objects | {segment for _, segment, _ in rig.primary.fragments()}
 
 
-async def _resume(rig: Rig, site: Site) -> None:
+async def resume(rig: Rig, site: Site) -> None:
     """Wait until a restored site has located its data, for which it may need its tier again."""
     cluster = site.cluster
     with trio.fail_after(RELINK_S):
@@ -253,4 +279,5 @@ def _restore_onto(machine: Any) -> None:
     restore.LmdbStore = lambda _path: SimStore(machine.pairs, disk)
     restore.RealDirectory = lambda _path: ProcessDirectory(machine.disk, disk)
     restore.NodeDirectory = home
+    restore.RealStateFile = lambda path: MemoryNote(machine.notes, path.name)
     restore.write_configuration = restore._issue_identity = lambda *_: None

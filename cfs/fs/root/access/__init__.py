@@ -9,5 +9,8 @@ smb_domain  the rules for the Active Directory domain and for allow lists
 gateways    gateway heartbeats and service addresses
 volumes     the volume of a key, export, share or user
 disclosure  what each member receives of the three tables, and what depends on a volume
+rights      the entries of the tables, as recoveries list and merge them
+copies      keeps the tables on the storage nodes, for a metadata restore
+review      the review of the credentials that a restore brought back
 problems    the gateways' lines in `cfs status`
 """

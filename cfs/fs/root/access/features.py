@@ -6,10 +6,12 @@ from collections.abc import Callable
 
 from cfs.fs.root.access import smb_domain
 from cfs.fs.root.access.api_tokens import TOKENS, ApiTokenCommands
+from cfs.fs.root.access.copies import AccessCopies
 from cfs.fs.root.access.disclosure import protocols_with_volumes
 from cfs.fs.root.access.gateways import REGISTRY, Gateways
 from cfs.fs.root.access.nfs import EXPORTS, NfsCommands
 from cfs.fs.root.access.problems import failures, missing_paths, unserved, without_volumes
+from cfs.fs.root.access.review import Reviews
 from cfs.fs.root.access.s3 import ACCESS, S3Commands
 from cfs.fs.root.access.smb import SERVER, SMB, SmbCommands
 from cfs.fs.root.runtime.feature import Feature
@@ -32,7 +34,10 @@ class Access:
         )
         smb = SmbCommands(replica, vault, in_maintenance, gateways.require_for_volumes)
         tokens = ApiTokenCommands(replica, vault, entropy)
+        self.reviews = Reviews(runtime.jobs)
         self.features = (
+            AccessCopies(runtime).feature,
+            self.reviews.feature,
             Feature(tables=[TOKENS], commands=tokens.table, notes=tokens.problems),
             Feature(tables=[ACCESS], commands=s3.table),
             Feature(tables=[EXPORTS], commands=nfs.table),

@@ -31,7 +31,7 @@ HANDLE_KEY_BYTES = 32
 _FORMAT = Format(
     "the table of NFS exports", "running gateways keep their copy", levels=(GATEWAYS_LEVEL,)
 )
-EXPORTS = StoredTable("nfs", Exports, _FORMAT, feature="NFS", in_backup=True)
+EXPORTS = StoredTable("nfs", Exports, _FORMAT, feature="NFS")
 
 
 class NfsCommands:

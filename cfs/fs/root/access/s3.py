@@ -34,7 +34,7 @@ KEYS_MAX = 1000
 """Maximum number of S3 keys. The table is sent in one message, at about 200 bytes per key."""
 BUCKETS_MAX = 1000
 _FORMAT = Format("the table of S3 access", "gateways that run keep the one they have")
-ACCESS = StoredTable("s3", Access, _FORMAT, inline=("keys", "buckets"), in_backup=True)
+ACCESS = StoredTable("s3", Access, _FORMAT, inline=("keys", "buckets"))
 _ACCESS_CHARACTERS = string.ascii_uppercase + "234567"
 _SECRET_CHARACTERS = string.ascii_letters + string.digits
 _IMPORTED_ACCESS = re.compile(r"[A-Za-z0-9._+@~-]{3,128}")

@@ -41,9 +41,7 @@ The table is one log entry and one message. This is room for about 5,000 users.
 _FORMAT = Format(
     "the table of SMB shares and users", "running gateways keep their table", levels=(smb.LEVEL,)
 )
-SMB = StoredTable(
-    "smb", smb.Table, _FORMAT, feature="SMB", inline=("shares", "users", "domain"), in_backup=True
-)
+SMB = StoredTable("smb", smb.Table, _FORMAT, feature="SMB", inline=("shares", "users", "domain"))
 _SERVER_FORMAT = Format("the gateway that serves SMB", "SMB pauses", levels=(levels.OFFICE,))
 SERVER = StoredTable("smb-server", smb.Server, _SERVER_FORMAT, feature="SMB")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cfs.fs.root.access.review import Reviews
 from cfs.fs.root.backups.catalog import CATALOG, Catalog, backup_problems
 from cfs.fs.root.backups.checks import CHECKS, Checks
 from cfs.fs.root.backups.restores import ATTEMPT, Restores
@@ -15,7 +16,7 @@ from cfs.fs.root.runtime.runtime import Runtime
 class Backups:
     """Full backups on one metadata node."""
 
-    def __init__(self, runtime: Runtime, namespace: Namespace) -> None:
+    def __init__(self, runtime: Runtime, namespace: Namespace, reviews: Reviews) -> None:
         replica, vault, jobs = runtime.replica, runtime.vault, runtime.jobs
         self.catalog = catalog = Catalog(replica, vault)
         checks = Checks(replica, vault)
@@ -26,7 +27,7 @@ class Backups:
             limits=namespace.quotas,
             jobs=jobs,
             shards=runtime.all_shards,
-            tables=runtime.tables,
+            reviews=reviews,
         )
         service = BackupService(
             replica=replica,

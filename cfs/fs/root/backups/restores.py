@@ -11,9 +11,8 @@ adopted keys stay, because the dedupe index may offer chunks under them to the n
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
 
 import msgspec
 import trio
@@ -28,13 +27,17 @@ from cfs.core.errors import NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.ids import DEFAULT_VOLUME, volume_of_key
 from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Unload
+from cfs.core.recoveries import BACKED_UP_SECRETS, PINS
 from cfs.core.root import commands, quotas, records, sites, volume_keys, volumes
 from cfs.core.root import event_texts as texts
 from cfs.core.root.machine import read_volume_keys
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
+from cfs.core.root.restore_review import Review
 from cfs.core.root.volume_keys import KEYS_PER_COMMAND
 from cfs.core.root.volume_removal import REMOVED_KEY, Removed
 from cfs.fs.backup.tree import END
+from cfs.fs.root.access import rights
+from cfs.fs.root.access.review import Reviews
 from cfs.fs.root.backups.catalog import Catalog
 from cfs.fs.root.namespace.quotas import Quotas
 from cfs.fs.root.namespace.volume_removal import KIND as REMOVAL
@@ -43,7 +46,8 @@ from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
-from cfs.fs.root.runtime.vault import SECRET_CUTS, Vault
+from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.storage.tier.settings import CONFIG as TIER
 
 COMMAND_S = 15.0
 ABORT_STEP_S = 5.0
@@ -83,7 +87,7 @@ class Restores:
         shards: AllShards,
         limits: Quotas,
         jobs: Jobs,
-        tables: Callable[[], Iterable[StoredTable[Any]]],
+        reviews: Reviews,
     ) -> None:
         self._replica = replica
         self._vault = vault
@@ -92,15 +96,17 @@ class Restores:
         self._limits = limits
         self._jobs = jobs
         self._attempt = Stored(ATTEMPT, replica, vault)
-        self._tables = tables
+        self._reviews = reviews
         self._lock = trio.Lock()
 
     def read_settings(self) -> api.Settings:
         """Return the settings that a backup saves, and that `advance` applies."""
         state, secrets = self._replica.state, {}
-        for name in self._secrets():
+        for name in BACKED_UP_SECRETS:
             with suppress(NotFound):
                 secrets[name] = self._vault.unwrap_named(state, name)
+        if self._replica.require().level >= levels.RECOVERIES:
+            secrets[PINS] = msgspec.msgpack.encode(TIER.read(self._vault, state).pins)
         shared = (pair for pair in sites.shared(state) if pair[0][:1] != records.SNAPSHOT_PREFIX)
         return api.Settings(records=tuple(shared), secrets=secrets)
 
@@ -147,6 +153,8 @@ class Restores:
                     contents.cursor = END
                 await self._apply(request.settings)
             if request.finish:
+                names = rights.of_protocols(self._vault, self._replica.state)
+                await self._reviews.begin(Review.of("a new cluster knows only the backup", names))
                 await self._shards.command(EndLoad(), timeout_s=COMMAND_S)
                 await self._resume_removals()
                 await self._replica.note(texts.BACKUP_RESTORED(request.backup))
@@ -202,9 +210,6 @@ class Restores:
                 stopped=attempt.phase == Phase.FAILED,
             )
 
-    def _secrets(self) -> list[str]:
-        return [*(table.name for table in self._tables() if table.in_backup), SECRET_CUTS]
-
     async def _close_shards(self) -> None:
         state = self._replica.state
         if sites.read_site(state) is not None or quotas.read_all(state) or volumes.read_all(state):
@@ -254,7 +259,7 @@ class Restores:
 
     async def _apply(self, settings: api.Settings) -> None:
         propose = self._replica.propose
-        for name in settings.secrets.keys() & self._secrets():
+        for name in settings.secrets.keys() & BACKED_UP_SECRETS:
             async with self._vault.changing:
                 blob = self._vault.wrap_named(name, settings.secrets[name])
                 await propose(commands.PutSecret(name=name, blob=blob))

@@ -32,6 +32,7 @@ class AdminCommands:
     def __init__(self, replica: RootReplica) -> None:
         self._replica = replica
         self.table: dict[type[admin.Request[Any]], Run] = {}
+        self.after_change: list[Callable[[], Awaitable[object]]] = []
 
     def register(self, table: Table) -> None:
         """Add the handlers of a feature."""
@@ -57,7 +58,11 @@ class AdminCommands:
         if row is None or row.request not in self.table:
             names = [c.name for c in admin.COMMANDS if c.request in self.table]
             raise Malformed(f"there is no command {command!r}: {', '.join(names)}")
-        return admin.plain(await self.answer(read_request(row, arguments), by=by))
+        request = read_request(row, arguments)
+        reply = await self.answer(request, by=by)
+        for step in self.after_change if request.rules.audited else ():
+            await step()
+        return admin.plain(reply)
 
     async def answer(self, request: admin.Request[admin.A], *, by: str = "") -> admin.A:
         """Execute an administrative command against up-to-date (linearizable) cluster state."""

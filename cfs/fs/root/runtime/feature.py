@@ -65,6 +65,8 @@ class Feature:
     jobs: Sequence[JobKind] = ()
     on_elected: Sequence[Run] = ()
     """Steps that a new root leader completes, in order of declaration, before any worker starts."""
+    after_change: Sequence[Run] = ()
+    """Steps that run before the reply to any administrative command that may change something."""
     workers: Sequence[Duty] = ()
     troubles: Callable[[], Iterable[Problem]] = tuple
     """Returns the problems that make the cluster `degraded`."""

@@ -82,6 +82,7 @@ class Runtime:
         """Take on features; call this before `run`."""
         for feature in features:
             self.admin.register(feature.commands)
+            self.admin.after_change += feature.after_change
             assert self.handlers.keys().isdisjoint(feature.handlers), "a method has two handlers"
             self.handlers.update(feature.handlers)
             for kind in feature.jobs:

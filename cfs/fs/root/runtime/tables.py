@@ -3,6 +3,8 @@
 A table is one secret of the root group, wrapped under the master key, and is rewritten whole. Its
 plaintext is the msgpack array [version, value], or [version, field, ...] if it is `inline`. The
 state machine does not look inside, so older releases keep a table that they do not know.
+
+`cfs.core.recoveries` declares what each recovery does with a table.
 """
 
 from __future__ import annotations
@@ -37,8 +39,6 @@ class StoredTable(Generic[_T]):
     """The subject of that refusal, as in "NFS requires feature level 4"."""
     inline: tuple[str, ...] = ()
     """The fields that are stored directly after the version, if the value is not nested."""
-    in_backup: bool = False
-    """Whether a full backup saves the table and a full restore brings it back."""
 
     def encode(self, value: _T) -> bytes:
         """Serialize a value, before encryption."""

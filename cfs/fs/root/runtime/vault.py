@@ -98,7 +98,11 @@ class Vault:
 
     def unwrap_named(self, state: Reader, name: str) -> bytes:
         """Read and unwrap a named secret. Raises NotFound, Corrupt."""
-        return self._unwrap(read_secret(state, name), _named_purpose(name))
+        return self.unwrap_blob(name, read_secret(state, name))
+
+    def unwrap_blob(self, name: str, blob: bytes) -> bytes:
+        """Unwrap the result of `wrap_named`. Raises Corrupt."""
+        return self._unwrap(blob, _named_purpose(name))
 
     def wrap_volume_key(self, version: int, key: bytes) -> bytes:
         """Wrap a volume key that another site created."""

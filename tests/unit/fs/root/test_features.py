@@ -81,11 +81,10 @@ def test_each_worker_runs_in_its_scope_only(monkeypatch):
 
 def test_every_stored_table_belongs_to_a_feature(tmp_path):
     make_first(tmp_path / "m1")
-    restores = Process(tmp_path / "m1", meta=True).root_server.backups.restores
+    server = Process(tmp_path / "m1", meta=True).root_server
     source = "".join(path.read_text() for path in Path(cfs.fs.root.__file__).parent.rglob("*.py"))
     declared = re.findall(r'= StoredTable\(\s*"([\w-]+)"', source)
-    assert sorted(table.name for table in restores._tables()) == sorted(declared)
-    assert {"s3", "nfs", "smb", "cuts"} <= set(restores._secrets())
+    assert sorted(table.name for table in server.tables()) == sorted(declared)
 
 
 def test_each_package_lists_its_modules():

@@ -565,6 +565,13 @@ RESTORE_HELD = Kind(
     fact="after a metadata restore, replication and all deletions wait for an administrator",
     action="save any newer files from the second site or backups, then run cfs admin release",
 )
+RESTORE_UNREVIEWED = Kind(
+    name="restore_unreviewed",
+    severity=WARNING,
+    after_s=HOUR_S,
+    fact="a restore brought back credentials that may have been withdrawn after its backup",
+    action="check them with cfs admin review",
+)
 RESTORE_LOSSES = Kind(
     name="restore_losses",
     severity=WARNING,

@@ -14,6 +14,9 @@ A dedupe entry is trusted only if the segment's own table agrees and enough frag
 that was offline when a segment was deleted still lists it, and the restored shards do not know of
 the deletion. So the index entries of such segments are dropped in parallel with the search.
 
+A segment of a storage class that the map lacks has no placement group, so no reader could find it.
+Nothing is linked to it, and the job fails instead of declaring chunks lost that may be in one.
+
 While a storage node is down but not yet out, no chunk is declared lost and the job does not finish.
 Chunks on the other nodes are still found.
 
@@ -45,18 +48,26 @@ from cfs.core.api.methods import (
     RequestT,
 )
 from cfs.core.api.store import ChunkRef
-from cfs.core.errors import Condemned, Corrupt, NotFound, Unavailable
-from cfs.core.ids import DEFAULT_VOLUME, ShardId, group_of, volume_of_key, volume_of_segment
+from cfs.core.errors import Condemned, Corrupt, NotFound, Refused, Unavailable
+from cfs.core.ids import (
+    DEFAULT_VOLUME,
+    ShardId,
+    class_of_segment,
+    group_of,
+    volume_of_key,
+    volume_of_segment,
+)
 from cfs.core.kv import Writer
 from cfs.core.levels import Newer
 from cfs.core.meta import queries
-from cfs.core.place.classes import group_of_segment
+from cfs.core.place.classes import by_number, group_of_segment
 from cfs.core.root import jobs, records, rounds
 from cfs.core.root.records import JobRecord, JobState, Phase
 from cfs.core.root.settings import read_settings
 from cfs.core.segment.container import Row
 from cfs.fs.data.fragments import Segment
 from cfs.fs.data.segment_reader import HEAD_BYTES
+from cfs.fs.membership.directory import BEFORE_RESTORE
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.conditions import RELINK
@@ -212,6 +223,8 @@ class Relinker:
         self._relocator = Relocator(shards=shards, data=data)
         self._refused: set[bytes] = set()
         """Data segments being garbage-collected, to which metadata shards refuse new references."""
+        self._unknown_classes: set[int] = set()
+        """The numbers of the storage classes that are newer than the map, but have segments."""
         self.kind = JobKind(
             name=KIND,
             run=self.run,
@@ -248,6 +261,12 @@ class Relinker:
                 left = await self._relink(context, left, await self._locate_by_scan(context, left))
                 if left and self._offline():
                     raise Unavailable(self._waiting_message())
+                if left and self._unknown_classes:
+                    raise Refused(
+                        "missing chunks may be in a storage class that was created after the "
+                        "restored map: abort the restore, and repeat it with --map-from and the "
+                        f"directory {BEFORE_RESTORE} of a storage node that knows the class"
+                    )
                 for name in left:
                     _LOG.warning("segment_missing", segment=name.hex())
                 context.findings += len(left)
@@ -415,7 +434,10 @@ class Relinker:
 
         async def read(segment: Segment) -> None:
             name, profile = segment.segment_id, segment.profile
-            if name in self._refused:
+            cluster_map, number = self._view.map, class_of_segment(name)
+            if number > cluster_map.last_class:
+                self._unknown_classes.add(number)
+            if name in self._refused or by_number(cluster_map, number).number != number:
                 return
             await context.pace(min(HEAD_BYTES, segment.length))
             rows = [

@@ -1,0 +1,78 @@
+"""The review of the credentials that a restore has brought back.
+
+If no surviving node knows which rights were withdrawn after a backup, the restore lists all that it
+brought back, and the status has a problem until an administrator ends the review. Like the hold
+(`restore_hold`), the review is stored as a paused job, because every feature level has those.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from cfs.core.kv import Writer
+from cfs.core.root import jobs, records
+from cfs.core.root.records import JobRecord, JobState
+
+KIND = "restore-review"
+COMMAND = "cfs admin review"
+NAMES_BYTES_MAX = jobs.SPEC_BYTES_MAX - 4096
+
+
+class Review(msgspec.Struct, frozen=True, kw_only=True):
+    """The parameters of the job."""
+
+    reason: str
+    """Why later withdrawals are unknown."""
+    names: tuple[str, ...]
+    count: int
+    """The number of credentials, which is larger than that of `names` if those did not fit."""
+
+    @classmethod
+    def of(cls, reason: str, names: Sequence[str]) -> Review:
+        """Return the review of some credentials."""
+        fitting, size = [], 0
+        for name in names:
+            size += len(msgspec.msgpack.encode(name))
+            if size > NAMES_BYTES_MAX:
+                break
+            fitting.append(name)
+        return cls(reason=reason, names=tuple(fitting), count=len(names))
+
+    @property
+    def spec(self) -> dict[str, Any]:
+        """The review as it is stored."""
+        return msgspec.structs.asdict(self)
+
+    def lines(self) -> list[str]:
+        """Describe the review for an administrator."""
+        more = [f"and {self.count - len(self.names)} more"] * (self.count > len(self.names))
+        return [
+            f"these credentials may have been withdrawn after the backup, because {self.reason}:",
+            *(f"  {name}" for name in (*self.names, *more)),
+            f"withdraw again those that must not be valid, then run {COMMAND} --done",
+        ]
+
+
+def begin(kv: Writer, review: Review, now_ms: int) -> None:
+    """Add a review to a root group that is being restored, in place of any unfinished one."""
+    for job in jobs.read_jobs(kv):
+        if job.kind == KIND and not jobs.is_over(job):
+            kv.delete(records.long_key(records.JOB_PREFIX, job.number))
+    counters = records.get_counters(kv)
+    records.put_counters(kv, msgspec.structs.replace(counters, next_job=counters.next_job + 1))
+    job = JobRecord(
+        number=counters.next_job,
+        kind=KIND,
+        spec=review.spec,
+        key=KIND,
+        state=JobState.PAUSED,
+        started_by="restore",
+        started_ms=now_ms,
+        updated_ms=now_ms,
+        unit="entries",
+        message=f"waits for {COMMAND}",
+    )
+    kv.put(records.long_key(records.JOB_PREFIX, job.number), records.encode(job))

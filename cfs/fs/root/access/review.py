@@ -1,0 +1,69 @@
+"""Starts and reports the review after a restore; see `cfs.core.root.restore_review`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import trio
+
+from cfs.core.errors import Malformed, Refused
+from cfs.core.root.records import JobState
+from cfs.core.root.restore_review import COMMAND, KIND, Review
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.runtime.feature import Feature
+from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.problems import Problem
+
+EXAMPLES_MAX = 8
+
+
+class Reviews:
+    """The root leader's side of the review. Cancelling the job ends it."""
+
+    def __init__(self, jobs: Jobs) -> None:
+        self._jobs = jobs
+        kind = JobKind(
+            name=KIND,
+            run=self._wait,
+            key=lambda _spec: KIND,
+            check=_check,
+            check_control=_check_control,
+            unit="entries",
+        )
+        self.feature = Feature(jobs=[kind], notes=self._problems)
+
+    async def begin(self, review: Review) -> None:
+        """Start a review durably, unless it is empty or a repeated request has started it."""
+        if review.count and not self._jobs.active(KIND):
+            await self._jobs.start(KIND, review.spec, started_by="restore")
+
+    async def _wait(self, job: Job, _context: JobContext) -> dict[str, Any]:
+        await self._jobs.control(job.number, state=JobState.PAUSED)
+        await trio.sleep_forever()
+
+    def _problems(self) -> list[Problem]:
+        return [_problem(msgspec.convert(job.spec, Review)) for job in self._jobs.active(KIND)]
+
+
+def _problem(review: Review) -> Problem:
+    names = review.names[:EXAMPLES_MAX]
+    more = f" and {review.count - len(names)} more" if review.count > len(names) else ""
+    return Problem(
+        kinds.RESTORE_UNREVIEWED,
+        f"a restore brought back credentials that may have been withdrawn after its backup "
+        f"({', '.join(names)}{more}): check them with {COMMAND}",
+    )
+
+
+def _check(spec: dict[str, Any]) -> None:
+    try:
+        msgspec.convert(spec, Review)
+    except msgspec.ValidationError:
+        raise Malformed(f"only a restore starts a {KIND} job") from None
+
+
+def _check_control(_job: Job, state: str, rate: int | None) -> None:
+    if state == JobState.RUNNING or rate is not None:
+        raise Refused(f"a {KIND} job only waits: end it with {COMMAND} --done")

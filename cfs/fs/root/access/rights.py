@@ -1,0 +1,83 @@
+"""Treats the entries of the access tables alike, for the recoveries that list and merge them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from cfs.core.api.cluster import Role
+from cfs.core.api.s3 import Bucket
+from cfs.core.kv import Reader
+from cfs.fs.root.access.api_tokens import TOKENS, StoredToken
+from cfs.fs.root.access.nfs import EXPORTS
+from cfs.fs.root.access.s3 import ACCESS
+from cfs.fs.root.access.smb import SMB
+from cfs.fs.root.cluster.keys import admission
+from cfs.fs.root.runtime.tables import StoredTable
+from cfs.fs.root.runtime.vault import Vault
+
+
+class Rights(NamedTuple):
+    """One kind of entry in an access table. Each entry belongs to a volume."""
+
+    table: StoredTable[Any]
+    field: str
+    name_of: Callable[[Any], str]
+    """Returns a phrase that identifies an entry among those of all tables."""
+    command: str
+    """The `cfs` command that creates an entry."""
+
+    def entries(self, value: Any) -> dict[str, Any]:
+        """Return the entries in a value of the table, by name."""
+        return {self.name_of(entry): entry for entry in getattr(value, self.field)}
+
+    def with_entries(self, value: Any, entries: Iterable[Any]) -> Any:
+        """Return a value of the table with other entries."""
+        return replace(value, **{self.field: tuple(entries)})
+
+
+def _bucket_name(bucket: Bucket) -> str:
+    return f"S3 bucket {bucket.name}" + (f" of volume {bucket.volume}" if bucket.volume else "")
+
+
+S3_KEYS = Rights(ACCESS, "keys", lambda key: f"S3 key {key.access}", "s3 key create")
+S3_BUCKETS = Rights(ACCESS, "buckets", _bucket_name, "s3 bucket set")
+NFS_EXPORTS = Rights(
+    EXPORTS, "exports", lambda one: f"NFS export {one.path} to {one.network}", "nfs export add"
+)
+SMB_SHARES = Rights(SMB, "shares", lambda share: f"SMB share {share.name}", "smb share add")
+SMB_USERS = Rights(SMB, "users", lambda user: f"SMB user {user.name}", "smb user add")
+ALL = (S3_KEYS, S3_BUCKETS, NFS_EXPORTS, SMB_SHARES, SMB_USERS)
+
+
+def within_volumes(table: StoredTable[Any], value: Any, volumes: Container[int]) -> Any:
+    """Return a table's value without the entries of other volumes, whose numbers may be reused."""
+    for rights in ALL:
+        if rights.table is table:
+            entries = rights.entries(value).values()
+            value = rights.with_entries(value, (e for e in entries if e.volume in volumes))
+    return value
+
+
+def of_protocols(vault: Vault, state: Reader) -> list[str]:
+    """Name everything that admits a client of S3, NFS or SMB."""
+    return [
+        name
+        for rights in ALL
+        for name, entry in rights.entries(rights.table.read(vault, state)).items()
+        if rights is not S3_BUCKETS or entry.public
+    ]
+
+
+def of_cluster(vault: Vault, state: Reader, now_ms: int) -> list[str]:
+    """Name the valid API tokens, and the members other than nodes that are not revoked."""
+    tokens: list[StoredToken] = TOKENS.read(vault, state)
+    members = {
+        f"{certificate.role} {certificate.name}"
+        for certificate in admission.certificates(state)
+        if not certificate.revoked and certificate.role not in (Role.META, Role.STORAGE)
+    }
+    valid = (token for token in tokens if token.state(now_ms) == "valid")
+    return [*(f"API token {token.name} ({token.token_id})" for token in valid), *sorted(members)]
