@@ -55,6 +55,11 @@ def run_copy_job(
         number = mount.call(request)["id"]
         if not detach:
             job = follow_on(mount, number, as_json=as_json)
+            for lost in (job.result or {}).get("lost_classes", ()):
+                message = (
+                    f"restored directories had the storage class {lost}, which no longer exists"
+                )
+                report("class_not_restored", message, as_json=as_json, storage_class=lost)
             if unreadable := (job.result or {}).get("unreadable"):
                 raise Refused(
                     f"{target.path}: files whose data in the snapshot is damaged were left as they "

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Any
 
 from cfs.cli.mount_control import MountControl, handle_of
 from cfs.cli.mounted import locate
@@ -68,6 +69,15 @@ class MountCalls:
         (path.rmdir if is_directory else path.unlink)()
 
     def copy(self, source: Path, name: str, parent: int, *, destination: str) -> None:
+        self._restore(source, name, parent, destination)
+
+    def restore_class(self, source: Path, directory: int, *, destination: str) -> str:
+        reply = self._restore(source, "", directory, destination, class_only=True)
+        return str(reply.get("lacks", ""))
+
+    def _restore(
+        self, source: Path, name: str, parent: int, destination: str, *, class_only: bool = False
+    ) -> dict[str, Any]:
         target = self.root / destination.lstrip("/")
         mount = MountControl(target.parent if name else target, parent)
         request = ControlRequest(
@@ -76,12 +86,15 @@ class MountCalls:
             name=os.fsencode(name),
             path=stored_path(destination),
             restore=True,
+            class_only=class_only,
         )
-        if number := mount.call(request)["id"]:
+        reply = mount.call(request)
+        if number := reply["id"]:
             wait_for_job(
                 lambda: mount.call(ControlRequest(job=number)),
                 lambda: mount.call(ControlRequest(job=number, action="cancel")),
             )
+        return reply
 
     def chown(self, directory: int, uid: int, gid: int) -> None:
         os.chown(directory, uid, gid)

@@ -49,7 +49,7 @@ INVENTORIES = 8
 INCARNATIONS = 8
 """The feature level for `node.check`, and for noticing copied and reverted nodes."""
 RECOVERIES = 8
-"""From this level, storage nodes keep the access tables, and restores bring classes and pins back.
+"""From this level, storage nodes keep the access tables, backups have pins, and failbacks purge.
 
 Software that supports this level serves `store.last_state`, whatever the cluster's level.
 """

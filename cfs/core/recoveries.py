@@ -219,7 +219,12 @@ STATES = (
         keys="ir",
         secrets=("site-link", "site-follows", "site-baseline", "site-conflicts"),
     ),
-    State("jobs, findings, events and the audit log", "kkk kkk r kk", keys="jofFeEaA"),
+    State(
+        "jobs, findings, events and the audit log",
+        "kkk kkk r kk",
+        "The records by which copied and reverted nodes are noticed go with them.",
+        keys="jofFeEaAN",
+    ),
 )
 
 PINS = "pins"

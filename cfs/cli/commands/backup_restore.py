@@ -20,6 +20,7 @@ from cfs.cli.backup_options import MasterKey, Number, Place, backup_path
 from cfs.cli.backup_store import CaFile, Credentials, Endpoint, Region
 from cfs.cli.calls import actor, run_once
 from cfs.cli.commands.jobs import MaxRate
+from cfs.cli.commands.review import find_review, report_review
 from cfs.cli.location import ADMIN, Administrator, OptionalAdministrator
 from cfs.cli.output.report import Events, report
 from cfs.cli.repository import Keys, open_backup, open_repository
@@ -36,6 +37,7 @@ from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_rate
 from cfs.fs.readiness.drill import open_admin
 from cfs.fs.recovery.connection import cluster_of
+from cfs.fs.recovery.protection import SavedProtection
 from cfs.fs.recovery.volume_restore import VolumeRestore, volume_at
 from cfs.fs.root.runtime.jobs.progress import amount
 
@@ -104,6 +106,8 @@ def restore(
         return backup.header.number, restored
 
     chosen, result = run_once(run)
+    if paths is None and (pending := find_review(directory)[1]) is not None:
+        report_review(pending, as_json=as_json)
     _report("restored", path, chosen, result, as_json=as_json)
     if result.lost_extents:
         advice = "try another backup" if paths else "cfs admin scrub --deep names the files"
@@ -212,10 +216,14 @@ async def _restore(
                 whole = FullRestore(process, contents)
                 return await whole.run()
             await abort_restore(process, only_failed=True)
+            cluster, saved = cluster_of(process), SavedProtection(contents)
             if name := volume_at(paths[1]):
-                fill = partial(restore_into, directory, contents, paths[0])
-                return await VolumeRestore(cluster_of(process), name).run(contents, paths[0], fill)
-        return await restore_path(directory, contents, *paths)
+                fill = partial(restore_into, directory, contents, saved, paths[0])
+                restored = await VolumeRestore(cluster, name).run(contents, paths[0], fill)
+            else:
+                restored = await restore_path(directory, contents, saved, *paths)
+            restored.not_restored = await saved.apply(cluster)
+            return restored
     except CfsError:
         if whole is None or not whole.has_begun:  # nothing is left to resume
             await hold.release(keep_earlier=True)
@@ -241,5 +249,6 @@ async def _abort(directory: Path, paths: tuple[str, str] | None, hold: _Hold) ->
 def _report(event: str, path: str, number: int, result: Restored, *, as_json: bool) -> None:
     lines = [f"{event} {path} from backup {number}: {result.inodes} inodes, {amount(result.bytes)}"]
     lines += [f"left out: {name}" for name in result.left_out]
+    lines += [f"not restored: {what}" for what in result.not_restored]
     text = "\n".join(map(one_line, lines))
     report(event, text, as_json=as_json, number=number, path=path, **asdict(result))

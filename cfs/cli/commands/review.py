@@ -25,14 +25,14 @@ def review(
     directory: Directory = ADMIN,
     as_json: Json = False,
 ) -> None:
-    """List the credentials that a restore has brought back.
+    """List the credentials that a restore or forced failover has brought back.
 
     If no surviving node knows which members, keys, tokens, users and exports were withdrawn after
     the backup, cfs status has a problem. Withdraw them again, then run this command with --done.
     """
     number, pending = find_review(directory)
     if pending is None:
-        report("reviewed", "no restore waits for a review", as_json=as_json, changed=False)
+        report("reviewed", "nothing waits for a review", as_json=as_json, changed=False)
     elif done:
         call_admin(directory, admin.JobControl(id=number, action="cancel"))
         report("reviewed", "the review is done", as_json=as_json, changed=True)

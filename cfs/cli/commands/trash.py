@@ -137,6 +137,9 @@ def undelete(
         f", {skipped} skipped (path exists)" if skipped else ""
     )
     report("restored", message, as_json=as_json, path=inside, restored=restored, left=skipped)
+    for directory, name in outcome.lost_classes.items():
+        message = f"{one_line(directory)} had the storage class {name}, which no longer exists"
+        report("class_not_restored", message, as_json=as_json, path=directory, storage_class=name)
     for failed, reason in failures.items():
         message = f"not restored: {one_line(failed)}: {one_line(reason)}"
         report("not_restored", message, as_json=as_json, path=failed, reason=reason)

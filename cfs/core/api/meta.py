@@ -479,6 +479,8 @@ class GetAttrReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     at: int
     attr: Attr
     lease: int
+    assigned: bool | None = None
+    """Whether the storage class is the directory's own. Only `committed` and snapshot reads say."""
 
 
 class ReadDir(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

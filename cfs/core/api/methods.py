@@ -327,7 +327,7 @@ META_COMPARE_ENTRIES = _row(
     170, "meta.compare_entries", snapshots.CompareEntries, snapshots.ChangedEntries, _READERS, _OWN
 )
 META_TRASH = _row(53, "meta.trash", trash.ListTrash, trash.ListTrashReply, _READERS, _OWN)
-META_PURGE = _row(54, "meta.purge", trash.PurgeTrash, _E, _USERS, _OWN)
+META_PURGE = _row(54, "meta.purge", trash.PurgeTrash, _E, _writers, _OWN)
 META_FIND_TRASH = _row(
     131, "meta.find_trash", trash.FindTrash, trash.FindTrashReply, _READERS, _OWN
 )

@@ -37,6 +37,8 @@ class TrashEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     parent: int
     """The directory that held the inode's last link; it may be in the trash too."""
     name: bytes
+    assigned: bool = False
+    """Whether this is a directory with a storage class of its own."""
 
 
 class ListTrashReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

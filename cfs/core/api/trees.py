@@ -32,6 +32,11 @@ class CloneTree(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The rate limit in bytes of metadata per second; None selects the default."""
     started_by: str = ""
     """The user of the admin API who asked; accepted only with an administrator's certificate."""
+    class_only: bool = False
+    """Only give `parent` the storage class of `source`, without a job; for root's undelete.
+
+    The reply has the id 0, and in `lacks` the name of that class if it no longer exists.
+    """
 
 
 class GetJob(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -92,6 +92,12 @@ def inode(kv: Reader, ino: int) -> Inode | None:
     return None if value is None else INODE.decode(value)
 
 
+def has_own_class(kv: Reader, found: Attr) -> bool:
+    """Return whether an inode is a directory whose storage class was assigned, not inherited."""
+    stored = inode(kv, found.ino) if stat.S_ISDIR(found.mode) else None
+    return stored is not None and stored.assigned
+
+
 def attr(kv: Reader, ino: int) -> Attr:
     """Return an inode's attributes. Raises ENOENT."""
     record = inode(kv, ino)

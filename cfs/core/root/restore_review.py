@@ -1,8 +1,8 @@
-"""The review of the credentials that a restore has brought back.
+"""The review of the credentials that a restore or a forced failover has brought back.
 
-If no surviving node knows which rights were withdrawn after a backup, the restore lists all that it
-brought back, and the status has a problem until an administrator ends the review. Like the hold
-(`restore_hold`), the review is stored as a paused job, because every feature level has those.
+If no surviving node knows which rights were withdrawn since the copy, the recovery lists all that
+it brought back, and the status has a problem until an administrator ends the review. Like the
+hold (`restore_hold`), the review is stored as a paused job, because every feature level has those.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Review(msgspec.Struct, frozen=True, kw_only=True):
         """Describe the review for an administrator."""
         more = [f"and {self.count - len(self.names)} more"] * (self.count > len(self.names))
         return [
-            f"these credentials may have been withdrawn after the backup, because {self.reason}:",
+            f"these credentials may have been withdrawn, because {self.reason}:",
             *(f"  {name}" for name in (*self.names, *more)),
             f"withdraw again those that must not be valid, then run {COMMAND} --done",
         ]

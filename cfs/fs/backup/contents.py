@@ -34,6 +34,8 @@ class Restored:
     lost_extents: int = 0
     left_out: list[str] = field(default_factory=list)
     """The files that the restore of a path omitted, because some of their data is lost."""
+    not_restored: list[str] = field(default_factory=list)
+    """The classes, quotas, schedules and pins that could not come back, each with the reason."""
 
 
 class Contents:

@@ -9,7 +9,8 @@ The directory's extended attributes describe entries in JSON and accept commands
 
     user.cfs.entry.NAME             the entry NAME: removed_ns, ino, mode, size, parent, name,
                                     directory (its path in the volume), file (the file's inode,
-                                    also for a note), quota (a directory that had a quota)
+                                    also for a note), quota (a directory that had a quota), and
+                                    class, if it is a directory with a storage class of its own
     user.cfs.entries.POSITION       a page: `entries` (as above, plus `entry`, the NAME) and
                                     `next`, the position of the next page, empty at the end
     user.cfs.now                    the time in ns that the cluster has certainly reached
@@ -402,6 +403,7 @@ class Trash:
             "quota": is_top(attr, attr.ino),
             "parent": former.parent,
             "name": os.fsdecode(former.name),
+            **({"class": attr.storage_class} if record.assigned else {}),
         }
 
     # --- paths

@@ -43,6 +43,7 @@ import trio
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError, Refused
+from cfs.core.ids import CLASS_NUMBER_MAX
 from cfs.fs.client import bucket_settings
 from cfs.fs.client.entry_copier import EntryCopier, alike, flagged, untouched
 from cfs.fs.client.files import Files
@@ -77,6 +78,11 @@ _ONLY_PASS, _FIRST_PASS, _LAST_PASS = range(3)
 
 RestoreQuota = Callable[[int, int], Awaitable[None]]
 """Callback that transfers a deleted directory's quota to the restored one, given both inodes."""
+RestoreClass = Callable[[Attr, int, bool], Awaitable[str]]
+"""Callback that gives a directory the storage class of its source, before it is filled.
+
+It is told whether that is the top of the tree, and returns the class if it no longer exists.
+"""
 
 
 class DirectoryFrame(msgspec.Struct, array_like=True):
@@ -127,6 +133,8 @@ class Cursor(msgspec.Struct, array_like=True):
     It holds a link to each of them.
     """
     passes: int = _ONLY_PASS
+    lost_classes: list[str] = []
+    """The storage classes of restored directories that no longer exist."""
 
 
 class Guard:
@@ -171,6 +179,7 @@ class TreeCopy:
         working: Callable[[int], bool] = lambda _: False,
         never_in_place: bool = False,
         restore_quota: RestoreQuota | None = None,
+        restore_class: RestoreClass | None = None,
         guard: Guard | None = None,
     ) -> None:
         """Prepare to clone or restore a directory tree.
@@ -191,6 +200,7 @@ class TreeCopy:
         self._working = working
         self._never_in_place = never_in_place
         self._restore_quota = restore_quota
+        self._restore_class = restore_class
         self._guard = guard or Guard()
         self._temporary_count = 0
         self._allowing = trio.Lock()
@@ -360,6 +370,7 @@ class TreeCopy:
             if self._caller is not None and entries.owns(existing) and closed:
                 mode = stat.S_IMODE(existing.mode) | stat.S_IRWXU  # until `_finish` sets the mode
                 await self._files.setattr(existing.ino, mode=mode, caller=self._caller)
+        await self._set_class(wanted, existing)
         in_annex = listed.name == ANNEX or any(frame.in_annex for frame in self.cursor.stack[-1:])
         self.cursor.stack.append(
             DirectoryFrame(
@@ -367,6 +378,14 @@ class TreeCopy:
             )
         )
         self._unvisited.append([])
+
+    async def _set_class(self, wanted: Attr, directory: Attr) -> None:
+        is_other = identity(wanted.ino) != identity(directory.ino)
+        if self._restore_class is not None and is_other and self._entries.owns(directory):
+            lost = self.cursor.lost_classes
+            name = await self._restore_class(wanted, directory.ino, not self.cursor.stack)
+            if name and name not in lost and len(lost) < CLASS_NUMBER_MAX:
+                lost.append(name)
 
     async def _is_allowed(
         self, wanted: Attr, parent: int, name: bytes, existing: Attr | None

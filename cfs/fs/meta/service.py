@@ -339,8 +339,7 @@ class MetaService:
 
         def now() -> meta.GetAttrReply:
             if request.committed:
-                attr = read.attr(leader.group.state, request.ino)
-                return meta.GetAttrReply(at=leader.group.applied, attr=attr, lease=0)
+                return snapshot_view.unleased(leader.group, leader.group.state, request.ino)
             leader.check_pinnable(request.ino, request.lease)
             leader.check_readable(request.on_behalf or request.session, (request.ino,))
             attr = read.attr(leader.group.state, request.ino)

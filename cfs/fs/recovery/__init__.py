@@ -16,5 +16,6 @@ connection     connects a `cfs backup` command to its cluster
 full_restore   restores the file system into an empty cluster
 chunk_repair   fetches lost chunks back from a backup or the other site
 path_restore   restores one file or tree into a running cluster
+protection     restores the classes, quotas, schedules and pins of directories
 volume_restore restores a tree as a new volume
 """

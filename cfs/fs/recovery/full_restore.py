@@ -41,6 +41,7 @@ from cfs.fs.backup.tree import END, Record
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.node.process import Process
 from cfs.fs.recovery.connection import cluster_of
+from cfs.fs.recovery.protection import SavedProtection
 from cfs.net.clocks import format_time
 from cfs.net.retry import retry
 
@@ -71,6 +72,8 @@ class FullRestore:
         self._uploader: Uploader
         self._result = Restored()
         self._fence = 0
+        self._classes: set[str] = set()
+        """The names of the storage classes that the backup's directories have."""
 
     @property
     def has_begun(self) -> bool:
@@ -92,6 +95,10 @@ class FullRestore:
 
     async def _restore(self, cursor: bytes) -> Restored:
         tree, settings = self._contents.tree, self._contents.manifest.body.settings
+        if cursor:  # an earlier run has restored these
+            async for page in tree.pages(b"", min(cursor + b"\0", packs.PACK), PAGE_RECORDS):
+                inodes = (INODE.decode(value) for key, value in page if packs.kind_of(key) == b"i")
+                self._classes.update(inode.storage_class for inode in inodes if inode.nlink)
         async for page in tree.pages(cursor + b"\0", packs.PACK, PAGE_RECORDS):
             others = [record for record in page if _ino_of(record[0]) != ROOT_INO]
             entries = list(_log_entries(await self._linked(others)))
@@ -108,6 +115,8 @@ class FullRestore:
         for record in settings.records:
             await self._advance(END, api.Settings(records=(record,)))
         await self._advance(END, finish=True)
+        saved = SavedProtection(self._contents)
+        self._result.not_restored = await saved.apply_to_cluster(self._cluster, self._classes)
         return self._result
 
     async def _begin(self) -> bytes:
@@ -164,6 +173,7 @@ class FullRestore:
                 inode = INODE.decode(value)
                 if inode.nlink:
                     self._result.inodes += 1
+                    self._classes.add(inode.storage_class)
                     unsettled = inode.doomed or inode.charged
                     kept.append((key, await self._settled(ino, inode) if unsettled else value))
             elif kind == b"d" or (

@@ -33,6 +33,7 @@ from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.client.trash import PURGE
 from cfs.fs.client.tree_removal import empty_tree
 from cfs.fs.node.client_node import open_files
+from cfs.fs.recovery.protection import SavedProtection
 from cfs.fs.root.sites import copying
 from cfs.fs.root.sites.differences import ANNEX_PART, Permissions, Tree, is_directory, opened
 
@@ -46,15 +47,21 @@ _T = TypeVar("_T")
 
 
 async def restore_path(
-    directory: Path, contents: Contents, source: str, destination: str
+    directory: Path, contents: Contents, saved: SavedProtection, source: str, destination: str
 ) -> Restored:
     """Restore a path as the client in `directory`."""
-    return await _as_client(directory, lambda f: PathRestore(f, contents).run(source, destination))
+    return await _as_client(
+        directory, lambda files: PathRestore(files, contents, saved).run(source, destination)
+    )
 
 
-async def restore_into(directory: Path, contents: Contents, source: str, root: str) -> Restored:
+async def restore_into(
+    directory: Path, contents: Contents, saved: SavedProtection, source: str, root: str
+) -> Restored:
     """Replace the contents of an incomplete volume, as the client in `directory`."""
-    return await _as_client(directory, lambda f: PathRestore(f, contents).fill_root(source, root))
+    return await _as_client(
+        directory, lambda files: PathRestore(files, contents, saved).fill_root(source, root)
+    )
 
 
 async def abort_path(directory: Path, destination: str) -> bool:
@@ -82,7 +89,10 @@ async def _as_client(directory: Path, work: Callable[[Files], Awaitable[_T]]) ->
 class PathRestore:
     """One run of the restore of a path."""
 
-    def __init__(self, files: Files, contents: Contents) -> None:
+    def __init__(self, files: Files, contents: Contents, saved: SavedProtection) -> None:
+        """Prepare a restore that notes its directories in `saved`, which the caller applies."""
+        self._saved = saved
+        self._source = self._destination = self._inherited = ""
         self._files = files
         self._live = Tree(files)
         self._contents = contents
@@ -99,6 +109,8 @@ class PathRestore:
         parent, name = await _parent_of(files, destination)
         if not name or await self._live.child(parent, name) is not None:
             raise Refused(f"{destination} exists: move it away, or choose a new name with --to")
+        self._source, self._destination = source, destination
+        self._inherited = parent.storage_class
         temporary = _staging_name(name)
         staging = await self._staging(parent.ino, temporary)
         try:
@@ -123,6 +135,8 @@ class PathRestore:
         """Make the root of an incomplete volume a copy of the directory `source`, durably."""
         ino, inode = await self._resolve(source)
         root = await self._files.walk(destination)
+        self._source, self._destination = source, destination
+        self._inherited = root.storage_class
         await empty_tree(self._files, root.ino, _ignore)
         await self._fill(source, ino, inode, root.ino)
         while self._directories:
@@ -155,6 +169,7 @@ class PathRestore:
                 below = posixpath.join(path, os.fsdecode(name).lstrip("/"))
                 await self._restore(below, child, attributes, copy, name)
 
+        self._note(path, ino, inode, copy)
         async for entries in self._contents.entries(ino):
             by_inode: dict[int, list[tuple[bytes, int, Inode]]] = {}
             for entry in entries:  # the names of one inode must not race to create it
@@ -162,6 +177,11 @@ class PathRestore:
                     by_inode.setdefault(entry[1], []).append(entry)
             await gather(restore_names, by_inode.values())
         await self._finish(ino, inode, copy)
+
+    def _note(self, path: str, ino: int, inode: Inode, copy: int) -> None:
+        below = path.removeprefix(self._source).lstrip("/")
+        new_path = posixpath.join(self._destination, below) if below else self._destination
+        self._saved.note(new_path, copy, ino, inode, None if below else self._inherited)
 
     async def _restore(self, path: str, ino: int, inode: Inode, parent: int, name: bytes) -> None:
         files = self._files
@@ -178,6 +198,8 @@ class PathRestore:
                 await files.unlink(parent, name)
             else:
                 await self._finish(ino, inode, copy)
+                if path == self._source and stat.S_ISREG(inode.mode):
+                    self._note(path, ino, inode, copy)
                 if inode.nlink > 1:
                     self._links[ino] = copy
         except FsError as error:

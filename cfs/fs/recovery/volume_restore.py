@@ -12,22 +12,16 @@ import stat
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-import trio
-
 from cfs.core.api import admin
-from cfs.core.api.methods import ROOT_ADMIN
 from cfs.core.api.quota import VOLUME, Domain
 from cfs.core.api.volumes import DIRECTORY, Phase, path_of
 from cfs.core.errors import NotFound, Refused
 from cfs.core.kv import MemoryStore
 from cfs.core.meta.records import Inode
 from cfs.core.root import quotas, volumes
-from cfs.core.root.records import JobState
 from cfs.fs.backup.cluster import Cluster
 from cfs.fs.backup.contents import Contents, Restored
-
-POLL_S = 0.2
-JOB_S = 600.0
+from cfs.fs.recovery.connection import administer, wait_for_job
 
 Fill = Callable[[str], Awaitable[Restored]]
 """A function that replaces the contents of the directory at a path with the restored files."""
@@ -93,18 +87,7 @@ class VolumeRestore:
         )
 
     async def _wait_for(self, number: int) -> None:
-        """Wait for a job, unless its number is 0. Raises Refused if it does not succeed."""
-        deadline = trio.current_time() + JOB_S
-        while number:
-            jobs = (await self._call(admin.JobList())).jobs
-            state = next((job.state for job in jobs if job.id == number), JobState.DONE)
-            if state == JobState.DONE:
-                return
-            if state != JobState.RUNNING or trio.current_time() > deadline:
-                raise Refused(
-                    f"job {number} for the volume {self._name} is {state}: see cfs admin jobs"
-                )
-            await trio.sleep(POLL_S)
+        await wait_for_job(self._cluster, number, f"the volume {self._name}")
 
     async def _call(self, request: admin.Request[admin.A]) -> admin.A:
-        return admin.unpack(request, await self._cluster.call_root(ROOT_ADMIN, admin.pack(request)))
+        return await administer(self._cluster, request)

@@ -103,7 +103,7 @@ class RootServer:
             held=self._is_arriving,
         )
         self.backups = Backups(runtime, self.namespace, access.reviews)
-        self.sites = self._sites(runtime, links, data)
+        self.sites = self._sites(runtime, links, data, access)
         self.reports = Reports(runtime, self.status, background=is_main)
         runtime.add(
             *cluster.features,
@@ -156,7 +156,7 @@ class RootServer:
         return [grants.feature, claims.feature]
 
     def _sites(
-        self, runtime: Runtime, links: Links | None, data: DataPath | None
+        self, runtime: Runtime, links: Links | None, data: DataPath | None, access: Access
     ) -> SiteReplication | None:
         namespace = self.namespace
         if links is None or data is None or namespace.trees is None:
@@ -170,6 +170,7 @@ class RootServer:
             capacity=self.storage.capacity,
             growth=namespace.growth,
             observed=self.status.observed,
+            reviews=access.reviews,
         )
 
     def _service(self, runtime: Runtime, cluster: Cluster, number: Number) -> Feature:

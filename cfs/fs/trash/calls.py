@@ -58,6 +58,13 @@ class FileCalls(Protocol):
         """
         ...
 
+    def restore_class(self, source: Path, directory: int, *, destination: str) -> str:
+        """Give a directory the storage class of a trash entry. Raises Refused.
+
+        Returns the name of that class if it no longer exists.
+        """
+        ...
+
     def chown(self, directory: int, uid: int, gid: int) -> None: ...
 
     def chmod(self, directory: int, mode: int) -> None: ...

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
 from pathlib import Path
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import trio
 
@@ -89,24 +89,35 @@ class ClientCalls:
         _call(remove, self._ino(path.parent), os.fsencode(path.name))
 
     def copy(self, source: Path, name: str, parent: int, *, destination: str) -> None:
-        files, attr = self._files, self._attr(source)
         if name:
-            _call(copy_file, files, attr, parent, os.fsencode(name), None)
-            return
+            _call(copy_file, self._files, self._attr(source), parent, os.fsencode(name), None)
+        else:
+            self._restore(source, parent, destination)
+
+    def restore_class(self, source: Path, directory: int, *, destination: str) -> str:
+        return str(self._restore(source, directory, destination, class_only=True).get("lacks", ""))
+
+    def _restore(
+        self, source: Path, parent: int, destination: str, *, class_only: bool = False
+    ) -> dict[str, Any]:
+        files = self._files
         request = CloneTree(
-            source=attr.ino,
+            source=self._ino(source),
             parent=parent,
             name=b"",
             path=stored_path(destination),
             restore=True,
             remove=False,
             caller=None,
+            class_only=class_only,
         )
-        number = _call(files.take_tree, request)["id"]
-        cancel = ControlJob(number=number, action="cancel", rate=None, caller=None)
-        wait_for_job(
-            lambda: _call(files.job, number, None), lambda: _call(files.control_job, cancel)
-        )
+        reply = _call(files.take_tree, request)
+        if number := reply["id"]:
+            cancel = ControlJob(number=number, action="cancel", rate=None, caller=None)
+            wait_for_job(
+                lambda: _call(files.job, number, None), lambda: _call(files.control_job, cancel)
+            )
+        return reply
 
     def chown(self, directory: int, uid: int, gid: int) -> None:
         new_uid, new_gid = (None if number < 0 else number for number in (uid, gid))

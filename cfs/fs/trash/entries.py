@@ -39,6 +39,8 @@ class Entry:
     It differs from `ino` for a removed hard link.
     """
     had_quota: bool
+    had_class: bool = False
+    """Whether the entry is a directory with a storage class of its own."""
 
     @property
     def is_directory(self) -> bool:
@@ -163,4 +165,5 @@ def parse_entry(trash_path: Path, fields: dict[str, Any]) -> Entry:
         fields["parent"],
         fields.get("file", fields["ino"]),
         fields.get("quota", False),
+        "class" in fields,
     )

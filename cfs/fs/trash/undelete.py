@@ -50,6 +50,8 @@ class Outcome:
     """Number of files not restored from the trash because their original path is in use."""
     failures: dict[str, str] = field(default_factory=dict)
     """The error message for each path that could not be restored from the trash."""
+    lost_classes: dict[str, str] = field(default_factory=dict)
+    """The storage class of each restored directory, if that class no longer exists."""
 
     def check(self) -> None:
         """Raise Refused if a path could not be restored."""
@@ -237,6 +239,7 @@ class _Undelete:
                 self._enter(names)
             else:
                 self._allowance.run(lambda: self._directory(names))
+                self._restore_class(entry)
         except (FileExistsError, NotADirectoryError):
             self._outcome.left += not entry.is_directory
         except (OSError, Refused) as error:
@@ -291,6 +294,15 @@ class _Undelete:
             self._enter(names)
         else:
             self._stack.append(_Directory(names, created))
+
+    def _restore_class(self, entry: Entry) -> None:
+        """Assign a directory's storage class before its files return, so that none is moved."""
+        if entry.had_class and (
+            lacking := self._calls.restore_class(
+                entry.trash_path, self._stack[-1].descriptor, destination=entry.path
+            )
+        ):
+            self._outcome.lost_classes[entry.path] = lacking
 
     def _finish(self, entry: Entry, directory: _Directory) -> None:
         try:

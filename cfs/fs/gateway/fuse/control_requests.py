@@ -56,6 +56,8 @@ class ControlRequest(msgspec.Struct, frozen=True, kw_only=True):
     path: str = ""
     restore: bool = False
     remove: bool = False
+    class_only: bool = False
+    """See `CloneTree.class_only`."""
     rate: int | None = None
     warm_up: tuple[Part, ...] | None = None
     """Parts of files to load into the disk cache; if present, all other fields are ignored."""

@@ -177,6 +177,7 @@ class ControlService:
                 remove=request.remove,
                 caller=caller,
                 rate=request.rate,
+                class_only=request.class_only,
             )
         )
 

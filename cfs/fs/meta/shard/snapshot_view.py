@@ -34,8 +34,14 @@ def lookup(group: Group, request: meta.Lookup, volume: int | None) -> meta.Looku
 
 def attributes(group: Group, request: meta.GetAttr) -> meta.GetAttrReply:
     """Read an inode's attributes from a snapshot."""
-    attr = read.attr(history.snapshot_view(group.state, request.snapshot), request.ino)
-    return meta.GetAttrReply(at=group.applied, attr=attr, lease=0)
+    return unleased(group, history.snapshot_view(group.state, request.snapshot), request.ino)
+
+
+def unleased(group: Group, state: Reader, ino: int) -> meta.GetAttrReply:
+    """Read an inode's attributes from a snapshot or the committed state, without a lease."""
+    attr = read.attr(state, ino)
+    assigned = read.has_own_class(state, attr)
+    return meta.GetAttrReply(at=group.applied, attr=attr, lease=0, assigned=assigned)
 
 
 def listing(group: Group, request: meta.ReadDir, volume: int | None) -> meta.ReadDirReply:

@@ -170,10 +170,14 @@ def _needs_index(leader: ShardLeader) -> bool:
 
 
 def _entries(state: Reader, rows: Iterable[TrashRow]) -> tuple[TrashEntry, ...]:
-    return tuple(
-        TrashEntry(stamp=t.stamp, attr=read.attr(state, t.ino), parent=t.parent, name=t.name)
-        for t in rows
-    )
+    def entry(row: TrashRow) -> TrashEntry:
+        attr = read.attr(state, row.ino)
+        own = read.has_own_class(state, attr)
+        return TrashEntry(
+            stamp=row.stamp, attr=attr, parent=row.parent, name=row.name, assigned=own
+        )
+
+    return tuple(map(entry, rows))
 
 
 async def _wait_for_reaper(leader: ShardLeader, entries: int) -> None:

@@ -39,6 +39,12 @@ class Reviews:
         if review.count and not self._jobs.active(KIND):
             await self._jobs.start(KIND, review.spec, started_by="restore")
 
+    async def end(self, reason: str) -> None:
+        """End the review with this reason, if any, because the withdrawals are known now."""
+        for job in self._jobs.active(KIND):
+            if job.spec["reason"] == reason:
+                await self._jobs.control(job.number, state=JobState.CANCELLED)
+
     async def _wait(self, job: Job, _context: JobContext) -> dict[str, Any]:
         await self._jobs.control(job.number, state=JobState.PAUSED)
         await trio.sleep_forever()
@@ -52,7 +58,7 @@ def _problem(review: Review) -> Problem:
     more = f" and {review.count - len(names)} more" if review.count > len(names) else ""
     return Problem(
         kinds.RESTORE_UNREVIEWED,
-        f"a restore brought back credentials that may have been withdrawn after its backup "
+        "a recovery brought back credentials that may have been withdrawn since its copy "
         f"({', '.join(names)}{more}): check them with {COMMAND}",
     )
 
@@ -61,7 +67,7 @@ def _check(spec: dict[str, Any]) -> None:
     try:
         msgspec.convert(spec, Review)
     except msgspec.ValidationError:
-        raise Malformed(f"only a restore starts a {KIND} job") from None
+        raise Malformed(f"only a recovery starts a {KIND} job") from None
 
 
 def _check_control(_job: Job, state: str, rate: int | None) -> None:

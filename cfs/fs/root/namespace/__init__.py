@@ -13,6 +13,7 @@ volume_removal     the job that removes a volume
 volume_watch       watches how full the volumes are
 tree_jobs          the jobs that clone and restore directory trees
 tree_admission     confines those jobs to their caller's volume
+former_classes     gives a restored directory the storage class of its original
 undo_snapshots     keeps what a snapshot restore replaces
 shard_growth       the job that adds metadata shards
 shard_commands     the commands that list and add shards

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from cfs.core.api.snapshots import Snapshot
 from cfs.fs.root.cluster.health.status import StatusBuilder
+from cfs.fs.root.namespace.former_classes import FormerClasses
 from cfs.fs.root.namespace.quota_commands import QuotaCommands
 from cfs.fs.root.namespace.quota_job import QuotaJob
 from cfs.fs.root.namespace.quotas import Quotas
@@ -107,6 +108,7 @@ class Namespace:
             connect=connect,
             undo=self.undo,
             admission=TreeAdmission(runtime.replica, runtime.view, committed),
+            classes=FormerClasses(runtime.replica, runtime.shards, committed),
             quotas=self.quota_commands,
         )
         clients = Duty(Worker("job-clients"), trees.host_clients, Scope.NODE)

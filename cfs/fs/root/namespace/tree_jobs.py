@@ -4,7 +4,7 @@
             volume
     cursor  `cfs.fs.client.tree_copy.Cursor`
     result  files, bytes, directories, removed, unchanged; locked and unreadable, if there are such
-            files
+            files; lost_classes, if restored directories had classes that no longer exist
 
 An `abort` job cancels one of those, removes its work (`cfs.fs.client.tree_undo`), and puts back
 what it has replaced (`undo_snapshots`, `cfs.fs.client.put_back`). Its spec adds the fields of
@@ -52,6 +52,7 @@ from cfs.fs.client.trash import is_trash
 from cfs.fs.client.tree_copy import Guard, TreeCopy, count
 from cfs.fs.client.tree_undo import TreeUndo
 from cfs.fs.display.escaping import stored_path
+from cfs.fs.root.namespace.former_classes import FormerClasses
 from cfs.fs.root.namespace.tree_admission import RATE, TreeAdmission
 from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
 from cfs.fs.root.runtime.jobs.commands import control
@@ -122,8 +123,10 @@ class TreeJobs:
         connect: Connect,
         undo: UndoSnapshots,
         admission: TreeAdmission,
+        classes: FormerClasses,
         quotas: FormerQuotas | None = None,
     ) -> None:
+        self._classes = classes
         self._admission = admission
         self._starting = trio.Lock()
         self._undo_snapshots = undo
@@ -197,6 +200,13 @@ class TreeJobs:
                 await files.sync()
                 await self._quotas.restore(former, directory, anywhere=spec.caller is None)
 
+        async def restore_class(former: Attr, directory: int, is_top: bool) -> str:  # noqa: FBT001
+            if not (spec.restore and (former.storage_class or self._replica.cluster().classes)):
+                return ""
+            return await self._classes.restore(
+                former.ino, directory, is_top=is_top, sync=files.sync
+            )
+
         return TreeCopy(
             files,
             restore=spec.restore,
@@ -207,6 +217,7 @@ class TreeJobs:
             working=lambda number: number != context.number and self._is_active(number),
             never_in_place=files.beside_exclusive,
             restore_quota=restore_quota,
+            restore_class=restore_class,
             guard=guard,
         )
 
@@ -249,7 +260,7 @@ class TreeJobs:
             tasks.cancel_scope.cancel()
         if not self._abort_of(job.number):
             await self._undo_snapshots.delete(job.number)
-        done = copy.cursor.done
+        done, lost = copy.cursor.done, copy.cursor.lost_classes
         context.total = context.done
         return {
             "files": done.files,
@@ -259,6 +270,7 @@ class TreeJobs:
             "unchanged": done.unchanged,
             **({"locked": done.locked} if done.locked else {}),
             **({"unreadable": done.spared} if done.spared else {}),
+            **({"lost_classes": lost} if lost else {}),
         }
 
     async def _abort(self, job: Job) -> int:
@@ -374,6 +386,11 @@ class TreeJobs:
         self._replica.require()
         _check_ends(request.source, request.parent, request.name)
         request, volume = await self._admission.bind(request, context.peer.scope)
+        if request.class_only:
+            if request.caller is not None or request.name:
+                raise Refused("only root can restore the storage class of a directory")
+            lacks = await self._classes.restore(request.source, request.parent)
+            return root.AdminReply(value={"id": 0, "lacks": lacks})
         async with self._starting:
             return root.AdminReply(value={"id": await self._start(context, request, volume)})
 

@@ -10,7 +10,6 @@ import stat
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any
 
 import trio
 
@@ -158,8 +157,16 @@ class Paths:
         self, ino: int, snapshot: int = 0, *, committed: bool = False
     ) -> meta.Attr:
         """Return an inode's attributes; with `committed`, without recalling a lease."""
+        return (await self._getattr(ino, snapshot, committed=committed)).attr
+
+    async def with_assignment(self, ino: int, snapshot: int = 0) -> tuple[meta.Attr, bool]:
+        """Return an inode's committed attributes, and whether its storage class is its own."""
+        reply = await self._getattr(ino, snapshot, committed=True)
+        return reply.attr, bool(reply.assigned)
+
+    async def _getattr(self, ino: int, snapshot: int, *, committed: bool) -> meta.GetAttrReply:
         shard = shard_of(Ino(ino))
-        reply: Any = await self._shards.call(
+        return await self._shards.call(
             group_of(shard),
             META_GETATTR,
             meta.GetAttr(
@@ -171,8 +178,6 @@ class Paths:
             ),
             timeout_s=CALL_TIMEOUT_S,
         )
-        attr: meta.Attr = reply.attr
-        return attr
 
     async def _name(self, parent: int, ino: int) -> queries.Named:
         shard = shard_of(Ino(parent))

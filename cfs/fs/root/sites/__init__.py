@@ -24,5 +24,8 @@ set_aside     stores the changes that were not merged
 conflicts     lists those changes
 resolving     applies or discards those changes
 volume_merge  reconciles the sites' volumes at failback
+class_merge   carries the old primary's storage classes over
+rights_merge  carries its withdrawals of NFS and SMB rights over
+work_files    purges a failback's work files from the trash
 settings      reconciles the sites' settings at failback
 """

@@ -42,6 +42,8 @@ from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.sweep import Shards
+from cfs.fs.root.sites.class_merge import ClassMerge
 from cfs.fs.root.sites.conflicts import KEPT_BYTES_MAX, Client, Conflicts, bounded
 from cfs.fs.root.sites.differences import spelled
 from cfs.fs.root.sites.failover import Administer
@@ -98,6 +100,7 @@ class Failback:
         settings: Settings,
         take_keys: Callable[[Link], Awaitable[object]],
         administer: Administer,
+        shards: Shards,
     ) -> None:
         """Set up the job that returns the primary role to the original site after a failover.
 
@@ -115,6 +118,7 @@ class Failback:
         self._settings = settings
         self._take_keys = take_keys
         self._administer = administer
+        self._shards = shards
         self.kind = JobKind(
             name=KIND, run=self.run, unit="entries", key=lambda _spec: KIND, check=self._check
         )
@@ -263,6 +267,10 @@ class Failback:
             settings.carried.extend(f"the volume {v.name} is added" for v in both.new())
             async with self._merging(link, remote, site, context, both) as mergings:
                 plans = {each.prefix: await each.plan(spec.options) for each in mergings}
+                for each in mergings:
+                    carried, listed = await each.preview_classes(plans[each.prefix])
+                    settings.carried.extend(carried)
+                    settings.listed.extend(listed)
         return _report(remote.name, plans, settings)
 
     async def _poll_remote(
@@ -305,11 +313,11 @@ class Failback:
         if site.common:  # its snapshot stays until an administrator deletes it
             async with self._client() as files:
                 mark = mark_of(remote.name, site.term)
-                await SetAside(files, mark).remove_if_empty()
+                await _remove_if_empty(SetAside(files, mark))
                 for aside in await SetAside.all(files, volumes.read_ready(self._replica.state)):
                     if aside.prefix and aside.mark == mark:
                         with suppress(FsError):  # a tenant has protected it
-                            await aside.remove_if_empty()
+                            await _remove_if_empty(aside)
             await self._site_state.change(site, msgspec.structs.replace(site, common=0))
         remote = await link.call(SITE_STATE, GetSite())
         while not remote.moment:
@@ -357,9 +365,11 @@ class Failback:
             context.message = message
 
         async with self._client() as here, open_tasks() as nursery:
+            there = await link.client(nursery)
             merging = partial(
                 Merging,
-                there=await link.client(nursery),
+                there=there,
+                classes=ClassMerge(self._replica, self._shards, there, link.map),
                 here=here,
                 slot=self._common(site).epoch % SLOTS,
                 mark=mark_of(remote.name, site.term),
@@ -409,6 +419,12 @@ class Failback:
             "conflict_count": len(conflicts),
             "snapshots": list(snapshot_names(mark, promoted)) if mark else [],
         }
+
+
+async def _remove_if_empty(aside: SetAside) -> None:
+    since_ns = await aside.created_ns()
+    await aside.remove_if_empty()
+    await aside.purge_work(since_ns)
 
 
 def _require_stopped(remote: Site) -> None:

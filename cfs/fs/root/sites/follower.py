@@ -57,10 +57,12 @@ from cfs.fs.data.segment_reader import SegmentReader
 from cfs.fs.meta.state.recovery_point import DELETED
 from cfs.fs.meta.state.snapshot import records_of
 from cfs.fs.root.access import nfs, s3, smb
+from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.replication_lag import rate_limit
 from cfs.fs.root.runtime.all_shards import AllShards, repeat
 from cfs.fs.root.runtime.jobs.pace import Pace
 from cfs.fs.root.runtime.jobs.progress import amount
+from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.runtime.tables import Stored
@@ -163,6 +165,7 @@ class Follower:
         self._retry_s = FULL_RETRY_S
         """The interval between replication attempts while this site is out of space."""
         self._woken = False
+        self._primary_classes: list[str] = []
         self._deciding = trio.Lock()
         """The lock that keeps a replication pause from racing with applying received changes.
 
@@ -175,6 +178,22 @@ class Follower:
         """
         self._urgent = False
         """Whether the current replication pass is the final one of a failover."""
+
+    def lacking_classes(self) -> list[Problem]:
+        """Report the primary's storage classes that this site lacks, also after its promotion."""
+        site = self._site_state.record
+        if site is None or (site.role == SiteRole.WRITES and not site.common):
+            return []
+        own = {each.name for each in self._replica.cluster().classes if not each.closed}
+        return [
+            Problem(
+                kinds.CLASS_UNUSABLE,
+                f"{site.peer} has the storage class {name}, which this site lacks, so such data is "
+                f"in the default class here: run cfs class create {name}",
+            )
+            for name in self._primary_classes
+            if name not in own
+        ]
 
     def wake(self) -> None:
         """Begin the next replication pass now."""
@@ -295,6 +314,7 @@ class Follower:
     async def _fetch_peer_state(self, link: Link) -> Site:
         remote: Site = await link.call(SITE_STATE, GetSite())
         self._site_state.observed.peer = remote
+        self._primary_classes = [each.name for each in link.map.classes if not each.closed]
         return remote
 
     async def _watch_peer(self, link: Link) -> None:

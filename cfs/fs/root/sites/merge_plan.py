@@ -27,6 +27,7 @@ import stat
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
 from cfs.core.api.volumes import DIRECTORY
@@ -41,6 +42,7 @@ from cfs.fs.root.sites.differences import (
     differs,
     equal,
     is_directory,
+    is_within,
     lineage,
     name_of,
     parent_of,
@@ -102,6 +104,18 @@ class Unit:
     """The reason why failback cannot merge these changes; empty if it can."""
 
 
+class ClassChange(NamedTuple):
+    """A directory whose storage class the old primary may have assigned or unassigned."""
+
+    path: bytes
+    attr: Attr
+    """The directory at the old primary."""
+    before: str | None
+    """The class at this path in the common snapshot; None if that had no directory."""
+    was_own: bool
+    """Whether that class differed from its parent's."""
+
+
 @dataclass
 class _Directory:
     """A directory under which either site has changed something since the sites diverged."""
@@ -110,6 +124,8 @@ class _Directory:
     application: str
     at_both_sites: bool
     sticky: bool
+    classes: tuple[str | None, str | None]
+    """Its storage class in the common snapshot and at the old primary."""
     files_changed: bool = False
 
 
@@ -124,6 +140,7 @@ class Plan:
     old_primary: list[Change] = field(default_factory=list)
     promoted: list[Change] = field(default_factory=list)
     directories: dict[bytes, _Directory] = field(default_factory=dict)
+    classes: list[ClassChange] = field(default_factory=list)
 
     def key_of(self, path: bytes) -> bytes:
         """Return the id of the set of changes, merged atomically by failback, that covers a path.
@@ -227,6 +244,7 @@ class _Survey:
                 if not path:
                     self.root_names = names
                 stack.append((path, _describe(versions, names)))
+                self._compare_classes(versions, stack)
                 waiting += [
                     (path + b"/" + name, [listing.get(name) for listing in listings])
                     for name in sorted(names, reverse=True)
@@ -235,6 +253,20 @@ class _Survey:
                 self.plan.directories.update(stack)
                 if any(attr is not None and not is_directory(attr) for attr in versions):
                     self.plan.directories[parent_of(path)].files_changed = True
+
+    def _compare_classes(
+        self, versions: list[Attr | None], stack: list[tuple[bytes, _Directory]]
+    ) -> None:
+        """Note the last directory of the stack, unless its class is unchanged or its parent's."""
+        (base, there, _), (path, directory) = versions, stack[-1]
+        before, after = directory.classes
+        if there is None or after is None or is_within(path, {AREA}):
+            return
+        was_above, is_above = stack[-2][1].classes if path else (before, None)
+        was_own = before not in (None, was_above)
+        is_new = bool(path) and (base is None or identity(base.ino) != identity(there.ino))
+        if (after != is_above and (is_new or after != before)) or (was_own and after != before):
+            self.plan.classes.append(ClassChange(path, there, before, was_own))
 
     async def _list_old_primary(
         self, path: bytes, attr: Attr | None, waiting: list[tuple[bytes, list[Attr | None]]]
@@ -283,7 +315,12 @@ def _describe(versions: list[Attr | None], names: Collection[bytes]) -> _Directo
         application=application_of(names),
         at_both_sites=all(map(is_directory, [*existing, *versions[1:]])),
         sticky=all(attr.mode & stat.S_ISVTX for attr in existing),
+        classes=(_class_of(versions[0]), _class_of(versions[1])),
     )
+
+
+def _class_of(attr: Attr | None) -> str | None:
+    return attr.storage_class if attr is not None and is_directory(attr) else None
 
 
 class _Joined:

@@ -5,7 +5,8 @@
 3. The old primary's tree is copied to the promoted site and kept as a snapshot (`set_aside`). Only
    files that it changed cross the link.
 4. Each unit that the promoted site left alone is installed in the live tree (`install`).
-5. All other changes are listed in an index, and stay where step 3 put them.
+5. Directories get the storage classes that the old primary has assigned (`class_merge`).
+6. All other changes are listed in an index, and stay where step 3 put them.
 
 Each volume is a tree of its own, which goes through these steps with the same snapshots.
 
@@ -31,6 +32,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import identity, live_ino, snapshot_ino
 from cfs.fs.root.sites import copying
 from cfs.fs.root.sites.applications import database_files
+from cfs.fs.root.sites.class_merge import ClassMerge
 from cfs.fs.root.sites.differences import (
     ANNEX_PART,
     Change,
@@ -91,6 +93,7 @@ class Merging:
         note: Callable[[str], None],
         pace: Pace,
         took: Callable[[int], None],
+        classes: ClassMerge,
         pair: Pair | None = None,
     ) -> None:
         """Set up a merge from the old primary (`there`) into the promoted site (`here`).
@@ -100,6 +103,7 @@ class Merging:
         `note` receives progress messages, and `took` the number of entries copied.
         """
         self._there, self._here = there, here
+        self._classes = classes
         self._volume = pair.volume if pair else None
         self._aside = SetAside(here, mark, self._volume)
         self._old_primary = Tree(there, pair.other_root if pair else ROOT_INO)
@@ -149,7 +153,7 @@ class Merging:
             plans: dict[Merging, Plan] = {}
             for merging in (*volumes, self):
                 plan = await merging.plan(options, merging.in_snapshot(slot))
-                if plan.units or merging is self:
+                if plan.units or plan.classes or merging is self:
                     plans[merging] = plan
             kept = snapshots.find(names.old_primary)
             if not kept:
@@ -163,6 +167,11 @@ class Merging:
         for merging in (*volumes, self):
             await merging.tidy(names.common)
         await self._here.sync()
+
+    async def preview_classes(self, plan: Plan) -> tuple[list[str], list[Entry]]:
+        """Describe the storage classes that a merge would carry over, and list the others."""
+        carried, listed = await self._classes.preview(plan, self._live, self.prefix)
+        return carried, [self._aside.shown(entry) for entry in listed]
 
     def in_snapshot(self, slot: int) -> Tree:
         """Return this volume's tree in a snapshot of the promoted site."""
@@ -183,13 +192,16 @@ class Merging:
             if not await aside.is_listed():
                 top = snapshot_ino(kept, await aside.directory(b"tree"))
                 source = KeptTree(self._here, top, self._common, common_name)
-                entries = await self._install(plan, self.in_snapshot(promoted), source)
+                before = self.in_snapshot(promoted)
+                entries = await self._install(plan, before, source)
+                entries += await self._classes.carry_over(plan, self._live, before, self.prefix)
                 await aside.write_index([*entries, *settings])
 
     async def tidy(self, common_name: str) -> None:
-        """Remove the copies that no conflict needs."""
+        """Remove the copies that no conflict needs, and purge all work files from the trash."""
         with self._naming_volume():
             await self._aside.tidy(common_name)
+            await self._aside.purge_work(await self._aside.created_ns())
 
     @contextmanager
     def _naming_volume(self) -> Iterator[None]:
@@ -234,6 +246,7 @@ class Merging:
         waiting = [(b"", await self._there.getattr(self._old_primary.root), top)]
         while waiting:
             path, wanted, ino = waiting.pop()
+            await self._classes.match(self._here, ino, wanted)
             listing = await self._old_primary.entries(wanted, path)
             present = await self._live.entries(await self._here.getattr(ino), path)
             for name in present.keys() & listing.keys():

@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager
 
 from cfs.core.api.admin import SiteStatus, TokenCreate, UpgradeFinish
 from cfs.core.api.cluster import Role
+from cfs.fs.root.access.review import Reviews
 from cfs.fs.root.cluster.health.replication_lag import Observed
 from cfs.fs.root.namespace.shard_growth import ShardGrowth
 from cfs.fs.root.namespace.snapshots import Snapshots
@@ -43,6 +44,7 @@ class SiteReplication:
         capacity: Callable[[], int | None],
         growth: ShardGrowth,
         observed: Observed,
+        reviews: Reviews,
     ) -> None:
         replica, vault, jobs = runtime.replica, runtime.vault, runtime.jobs
         shards, all_shards, administer = runtime.shards, runtime.all_shards, runtime.admin.answer
@@ -86,7 +88,7 @@ class SiteReplication:
             take_keys=self.follower.take_volume_keys,
         )  # fmt: skip
         conflicts = Conflicts(replica=replica, resolve=runtime.paths.resolve, client=client)
-        settings = Settings(replica=replica, vault=vault)
+        settings = Settings(replica=replica, vault=vault, reviews=reviews)
         failover = Failover(
             replica=replica, follower=self.follower, connect=connect, site_state=site_state,
             forget=lambda: links.forget(replica), administer=administer, conflicts=conflicts,
@@ -95,7 +97,7 @@ class SiteReplication:
         failback = Failback(
             replica=replica, connect=connect, snapshots=snapshots, jobs=jobs, client=client,
             site_state=site_state, conflicts=conflicts, take_keys=self.follower.take_volume_keys,
-            settings=settings, administer=administer,
+            settings=settings, administer=administer, shards=shards,
         )  # fmt: skip
         resolving = Resolving(replica=replica, snapshots=snapshots, jobs=jobs, client=client)
         self.feature = self._declare(
@@ -129,6 +131,7 @@ class SiteReplication:
             },
             jobs=[failback.kind, failback.plan_kind, resolving.kind],
             on_elected=[self.follower.begin],
+            notes=self.follower.lacking_classes,
             workers=[
                 Duty(worker, self.follower.run, Scope.SECONDARY),
                 Duty(self.source.worker, self.source.watch, Scope.PRIMARY),

@@ -111,9 +111,11 @@ class Resolving:
                         source=source,
                         pace=context.pace,
                     )
+                since_ns = await aside.created_ns()
                 await aside.close(done)
                 await aside.tidy(snapshot_names(aside.mark, "").common)
                 await aside.remove_if_empty()
+                await aside.purge_work(since_ns, copies=request.apply)
                 context.advance(len(done))
         if request.apply:
             return {"applied": context.done, "snapshot": before}

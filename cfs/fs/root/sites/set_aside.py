@@ -35,7 +35,7 @@ from cfs.core.api.volumes import Volume
 from cfs.core.errors import Refused, suppress_errno
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
-from cfs.fs.root.sites import copying
+from cfs.fs.root.sites import copying, work_files
 from cfs.fs.root.sites.applications import database_files
 from cfs.fs.root.sites.differences import (
     ANNEX_PART,
@@ -289,6 +289,25 @@ class SetAside:
             if not await self._live.entries(area, AREA):
                 await self._files.rmdir(self.root, name_of(AREA))
         await self._files.sync()
+
+    async def created_ns(self) -> int:
+        """Return when this failback began to work in the volume; 0 if it has no directory there."""
+        own = await self._live.find(self.path)
+        return 0 if own is None else own.btime_ns
+
+    async def purge_work(self, since_ns: int, *, copies: bool = True) -> None:
+        """Purge what was removed from this directory, or had a temporary name, from the trash.
+
+        Without `copies`, the old primary's files stay in the trash. A time of 0 purges nothing.
+        """
+
+        def is_work(path: bytes) -> bool:
+            is_copy = not copies and is_within(path, {self.path + b"/tree"})
+            is_ours = path == AREA or is_within(path, {self.path})
+            return (is_ours and not is_copy) or work_files.is_temporary(path)
+
+        if since_ns:
+            await work_files.purge(self._files, self.root, since_ns, is_work)
 
     async def _drop(self, parent: int, name: bytes) -> None:
         with suppress_errno(errno.EPERM):  # a copy that a user has protected stays

@@ -6,13 +6,13 @@ group: msgpack of `Baseline`.
 
 An S3 key that either site revoked stays revoked, and a bucket that either site closed to the public
 stays closed. New keys and other changes of buckets are carried over unless they collide. Changes of
-snapshots, schedules, quotas and the trash are only listed.
+snapshots, schedules, quotas and the trash are only listed. `rights_merge` handles NFS and SMB.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
@@ -26,18 +26,25 @@ from cfs.core.errors import NotFound
 from cfs.core.ids import ALL_VOLUMES
 from cfs.core.kv import Reader
 from cfs.core.root import commands, quotas, sites, snapshots, volumes
-from cfs.fs.root.access import s3
+from cfs.core.root.restore_review import Review
+from cfs.fs.root.access import rights, s3
+from cfs.fs.root.access.nfs import EXPORTS
+from cfs.fs.root.access.review import Reviews
+from cfs.fs.root.access.smb import SMB
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.runtime.tables import Stored
+from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.sites import rights_merge
 from cfs.fs.root.sites.link import Link
 from cfs.fs.root.sites.set_aside import SETTING, Entry
 from cfs.fs.root.sites.volume_merge import list_changes, state_of
 from cfs.net.handlers import Context, Handler, handles
 
 SECRET = "site-baseline"  # noqa: S105 - a name
+_UNREPLICATED = "the old primary's last changes were not replicated"
 
 Records = tuple[tuple[bytes, bytes], ...]
+Tables = Mapping[StoredTable[Any], Any]
 
 
 class Baseline(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -51,6 +58,8 @@ class Baseline(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     keys: tuple[str, ...]
     buckets: tuple[Bucket, ...]
     records: Records
+    rights: Annotated[dict[str, bytes] | None, levels.Since(levels.RECOVERIES)] = None
+    """The digests of the NFS exports and of the SMB shares and users; see `rights_merge`."""
 
 
 class Outcome(NamedTuple):
@@ -67,7 +76,8 @@ class Outcome(NamedTuple):
 class Settings:
     """Records, serves and reconciles replicated settings on either site's root Raft leader."""
 
-    def __init__(self, *, replica: RootReplica, vault: Vault) -> None:
+    def __init__(self, *, replica: RootReplica, vault: Vault, reviews: Reviews) -> None:
+        self._reviews = reviews
         self._replica = replica
         self._vault = vault
         self.handlers: Mapping[str, Handler] = handles(SITE_SETTINGS, self._export)
@@ -75,10 +85,14 @@ class Settings:
     async def remember(self, term: int) -> None:
         """Record the replicated settings as the baseline for a later failback.
 
-        This site must still be the secondary.
+        This site must still be the secondary. It cannot know the primary's last withdrawals, so a
+        review lasts until the failback.
         """
         state = self._replica.state
-        await self._store(_baseline(term, s3.read_access(self._vault, state), sites.shared(state)))
+        base = _baseline(term, s3.read_access(self._vault, state), sites.shared(state))
+        tables = {table: table.read(self._vault, state) for table in (EXPORTS, SMB)}
+        await self._store(base, tables)
+        await self._reviews.begin(Review.of(_UNREPLICATED, rights.of_protocols(self._vault, state)))
 
     def common(self, term: int) -> Reader:
         """Return the replicated records as they were at a promotion, or else as they are now."""
@@ -94,7 +108,10 @@ class Settings:
 
         Without `merge`, only revocations are carried over.
         """
-        reply: root.GetVolumeKeysReply = await link.call(ROOT_KEYS, root.GetVolumeKeys(access=True))
+        request = root.GetVolumeKeys(access=True, nfs=True, smb=True)
+        reply: root.GetVolumeKeysReply = await link.call(ROOT_KEYS, request)
+        sent: Tables = {EXPORTS: reply.nfs, SMB: reply.smb}
+        tables = {table: value for table, value in sent.items() if value is not None}
         theirs, records = reply.access or Access(), None
         if remote.safe_failback:
             records = (await link.call(SITE_SETTINGS, GetSettings())).records
@@ -107,8 +124,19 @@ class Settings:
             outcome.listed.extend(list_records(base, records, shared))
             if commit and outcome.access != ours:
                 await s3.write_access(self._vault, self._replica, outcome.access)
+            for table, value in tables.items():
+                stored = Stored(table, self._replica, self._vault)
+                merged, carried, listed = rights_merge.merge(
+                    table, base.rights, value, stored.get()
+                )
+                outcome.carried.extend(carried)
+                outcome.listed.extend(listed)
+                if commit:
+                    await stored.put(merged)
             if commit and merge and base.term:  # a repetition must not undo a later revocation
-                await self._store(_baseline(term, theirs, base.records))
+                await self._store(_baseline(term, theirs, base.records), tables)
+        if commit and base.rights is not None:
+            await self._reviews.end(_UNREPLICATED)
         return outcome
 
     async def _export(
@@ -124,7 +152,11 @@ class Settings:
         baseline = msgspec.msgpack.decode(packed, type=Baseline)
         return baseline if baseline.term == term else None
 
-    async def _store(self, baseline: Baseline) -> None:
+    async def _store(self, baseline: Baseline, tables: Tables) -> None:
+        if self._replica.require().level >= levels.RECOVERIES:
+            parts = (rights_merge.digests(table, value) for table, value in tables.items())
+            digests = {name: digest for part in parts for name, digest in part.items()}
+            baseline = msgspec.structs.replace(baseline, rights=digests)
         blob = self._vault.wrap_named(SECRET, levels.pack(baseline))
         await self._replica.propose(commands.PutSecret(name=SECRET, blob=blob))
 
@@ -151,6 +183,8 @@ def merge_access(
             carried.append(f"the S3 key {key.access} of {key.user} is added")
         else:
             listed.append(_entry(f"s3-key:{key.access}", f"a key of {key.user}", "s3 key create"))
+    if theirs.private and not ours.private:
+        listed.append(_entry("s3-defaults:private", "private new buckets", "s3 defaults"))
     access = msgspec.structs.replace(ours, keys=tuple(keys.values()))
     return _merge_buckets(base, theirs, Outcome(access, carried, listed), volumes, merge=merge)
 

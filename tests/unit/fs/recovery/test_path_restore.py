@@ -11,7 +11,7 @@ from tests.unit.fs.client.world import run
 
 
 async def interrupted(files):
-    restore = PathRestore(files, Mock())
+    restore = PathRestore(files, Mock(), Mock())
     staging = await restore._staging(ROOT_INO, b"staging")
     await files.mkdir((await files.mkdir(staging, TREE, 0o700)).ino, b"partial", 0o700)
     return restore

@@ -55,6 +55,7 @@ class Cluster(test_compactor.Cluster):
             data=DataPath(me, me, self.ready),
         )
         self.shard_count, self.placement, self.classes = 2, [(1, 2, 3)] * 8, ()
+        self.last_class = 0
 
     async def store_call(
         self, node: int, method: str, request: Any, *, timeout_s: float

@@ -21,7 +21,8 @@ from cfs.fs.root.namespace.tree_jobs import TreeJobs, TreeSpec
 def test_an_invalid_source_or_target_is_refused_before_the_job_starts(
     source: int, parent: int, message: str
 ) -> None:
-    kinds = TreeJobs(replica=None, jobs=None, connect=None, undo=None, admission=None).kinds  # type: ignore[arg-type]
+    parts = ("replica", "jobs", "connect", "undo", "admission", "classes")
+    kinds = TreeJobs(**dict.fromkeys(parts)).kinds
     spec = TreeSpec(
         source=source, parent=parent, name=b"x", path="/x", restore=False, remove=False, caller=None
     )

@@ -569,7 +569,7 @@ RESTORE_UNREVIEWED = Kind(
     name="restore_unreviewed",
     severity=WARNING,
     after_s=HOUR_S,
-    fact="a restore brought back credentials that may have been withdrawn after its backup",
+    fact="a restore or failover brought back credentials that may have been withdrawn",
     action="check them with cfs admin review",
 )
 RESTORE_LOSSES = Kind(

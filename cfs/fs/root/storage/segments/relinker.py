@@ -60,7 +60,7 @@ from cfs.core.ids import (
 from cfs.core.kv import Writer
 from cfs.core.levels import Newer
 from cfs.core.meta import queries
-from cfs.core.place.classes import by_number, group_of_segment
+from cfs.core.place.classes import group_of_segment, numbers
 from cfs.core.root import jobs, records, rounds
 from cfs.core.root.records import JobRecord, JobState, Phase
 from cfs.core.root.settings import read_settings
@@ -437,7 +437,7 @@ class Relinker:
             cluster_map, number = self._view.map, class_of_segment(name)
             if number > cluster_map.last_class:
                 self._unknown_classes.add(number)
-            if name in self._refused or by_number(cluster_map, number).number != number:
+            if name in self._refused or number not in (0, *numbers(cluster_map)):
                 return
             await context.pace(min(HEAD_BYTES, segment.length))
             rows = [

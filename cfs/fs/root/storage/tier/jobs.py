@@ -28,6 +28,7 @@ from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.storage.tier.audit import Audit
 from cfs.fs.root.storage.tier.moves import Moved, Moves
 from cfs.fs.root.storage.tier.nodes import Located, StorageNodes
+from cfs.fs.root.storage.tier.pins import PinBinding
 from cfs.fs.root.storage.tier.settings import Settings, require_active, require_tier
 from cfs.fs.root.storage.tier.trees import SegmentFilter, TreeWalk
 from cfs.net.tasks import run_all
@@ -62,7 +63,9 @@ class TierJobs:
         collectable: Callable[[list[bytes]], Awaitable[list[bytes]]],
         free: Callable[[Iterable[bytes]], None],
         held: Callable[[], bool],
+        pins: PinBinding,
     ) -> None:
+        self._pins = pins
         self._replica = replica
         self._settings = settings
         self._detector = detector
@@ -107,7 +110,7 @@ class TierJobs:
             )
 
     async def _evict(self, job: Job, context: JobContext) -> dict[str, Any]:
-        config = require_active(self._settings.get())
+        config = require_active(await self._pins.rebind(self._settings.get()))
         pinned = SegmentFilter(str(job.number).encode())
         moved, kept, began = Moved(), 0, trio.current_time()
 

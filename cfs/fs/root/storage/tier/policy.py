@@ -32,6 +32,7 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.storage.tier.moves import Moved, Moves
 from cfs.fs.root.storage.tier.nodes import Located, StorageNodes
+from cfs.fs.root.storage.tier.pins import PinBinding
 from cfs.fs.root.storage.tier.trees import SegmentFilter, TreeWalk
 
 PERIOD_S_MIN, PERIOD_S_MAX = 2.0, 3600.0
@@ -76,7 +77,9 @@ class Policy:
         shards: Shards,
         nodes: StorageNodes,
         moves: Moves,
+        pins: PinBinding,
     ) -> None:
+        self._pins = pins
         self._replica = replica
         self._detector = detector
         self._shards = shards
@@ -99,6 +102,7 @@ class Policy:
         due = began >= self._rested_at and (self._excess or began >= self._due_at)
         if config.state != TierState.ACTIVE or not (due or config.revision != self._revision):
             return
+        config = await self._pins.rebind(config)
         try:
             moved = await self._run_pass(config)
         except BucketUnavailable:  # do not scan without pause for as long as the bucket is down

@@ -29,6 +29,7 @@ from cfs.fs.root.storage.tier.commands import TierCommands
 from cfs.fs.root.storage.tier.jobs import TierJobs
 from cfs.fs.root.storage.tier.moves import Moved, Moves
 from cfs.fs.root.storage.tier.nodes import BUCKET_TIMEOUT_S, Located, StorageNodes
+from cfs.fs.root.storage.tier.pins import PinBinding
 from cfs.fs.root.storage.tier.policy import Policy
 from cfs.fs.root.storage.tier.settings import CONFIG, Settings
 from cfs.fs.store.tier.heat import SegmentQueue
@@ -38,6 +39,7 @@ from cfs.net.ports import Calls, Entropy
 from cfs.net.tasks import open_tasks, run_all
 from cfs.net.workers import Worker
 
+PINS_S = 15.0
 STEP_S = 1.0
 POLL_S = 3.0
 PROBE_S = 30.0
@@ -71,8 +73,9 @@ class Tiering:
         sweep = Sweep(view=view, shards=shards, calls=calls)
         self._moves = moves = Moves(replica, nodes, sweep, self._count_upload)
         self._audit = Audit(nodes, moves, sweep, collector.free)
+        self._pins = pins = PinBinding(settings, Paths(view=view, shards=shards, committed=True))
         self._policy = Policy(
-            replica=replica, detector=detector, shards=shards, nodes=nodes, moves=moves
+            replica=replica, detector=detector, shards=shards, nodes=nodes, moves=moves, pins=pins
         )
         self._hot, self._unreadable = SegmentQueue(), SegmentQueue()
         tier_jobs = TierJobs(
@@ -86,6 +89,7 @@ class Tiering:
             collectable=collector.collectable,
             free=collector.free,
             held=lambda: relinker.in_progress(jobs.active),
+            pins=pins,
         )
         commands = TierCommands(
             replica=replica,
@@ -160,6 +164,7 @@ class Tiering:
                 tasks.start_soon(self._work, "tier-poll", self._poll, POLL_S)
                 tasks.start_soon(self._work, "tier-probe", self._probe, PROBE_S)
                 tasks.start_soon(self._work, "tier-policy", self._policy.step, STEP_S)
+                tasks.start_soon(self._work, "tier-pins", self._pins.rebind, PINS_S)
                 tasks.start_soon(self._work, "tier-reads", self._follow_reads, STEP_S)
                 tasks.start_soon(self._work, "tier-audit", self._audit.step, STEP_S)
             self._has_tier = bool(tier_id)
@@ -172,7 +177,7 @@ class Tiering:
             tasks.cancel_scope.cancel()
 
     async def _work(
-        self, name: str, step: Callable[[TierConfig], Awaitable[None]], interval_s: float
+        self, name: str, step: Callable[[TierConfig], Awaitable[object]], interval_s: float
     ) -> None:
         worker = Worker(name)
         worker.state = "watching"

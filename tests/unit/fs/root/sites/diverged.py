@@ -21,6 +21,7 @@ from cfs.fs.client.listing import Listed
 from cfs.fs.client.names import RENAME_EXCHANGE, RENAME_NOREPLACE
 from cfs.fs.client.numbers import snapshot_ino
 from cfs.fs.root.sites import resolving
+from cfs.fs.root.sites.class_merge import ClassMerge
 from cfs.fs.root.sites.differences import Tree, is_within
 from cfs.fs.root.sites.install import Installer
 from cfs.fs.root.sites.merge_plan import AREA, Options
@@ -74,6 +75,7 @@ class Sites:
 
     def merging(self, here: Files) -> Merging:
         return Merging(
+            classes=ClassMerge(None, None, None, None),  # these trees have no classes
             there=self.a,
             here=here,
             slot=SLOT,

@@ -117,6 +117,7 @@ class Site:
             settings=None,
             take_keys=None,
             administer=None,
+            shards=None,
         )  # type: ignore[arg-type]
         self.jobs.kind = self.failback.kind
         self.site_state = site_state
@@ -183,7 +184,7 @@ class Site:
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[Any]:
-        yield SimpleNamespace(call=self.call)
+        yield SimpleNamespace(call=self.call, map=SimpleNamespace(classes=()))
 
     async def call(self, method: str, request: Any, **_: Any) -> Any:
         context: Any = SimpleNamespace(peer=SimpleNamespace(name=self.name, serial=1))

@@ -1,0 +1,81 @@
+"""Carries the old primary's withdrawals of NFS exports, SMB shares and SMB users over at failback.
+
+An entry that the old primary has removed is removed, and one that only it has changed is changed,
+because a change may have narrowed it. If both sites have changed an entry, neither version is known
+to be safe, so it is removed and listed. New entries are listed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import blake2b
+from typing import Any
+
+from msgspec.structs import replace
+
+from cfs.core import levels
+from cfs.core.api import smb
+from cfs.fs.root.access import rights
+from cfs.fs.root.runtime.tables import StoredTable
+from cfs.fs.root.sites.set_aside import SETTING, Entry
+
+KINDS = (rights.NFS_EXPORTS, rights.SMB_SHARES, rights.SMB_USERS)
+_DOMAIN = "SMB domain"
+
+
+def digests(table: StoredTable[Any], value: Any) -> dict[str, bytes]:
+    """Return a digest of each entry of a table, for the baseline."""
+    entries = {
+        n: e for kind in KINDS if kind.table is table for n, e in kind.entries(value).items()
+    }
+    if isinstance(value, smb.Table):
+        entries[_DOMAIN] = value.domain
+    return {name: _digest(entry) for name, entry in entries.items()}
+
+
+def merge(
+    table: StoredTable[Any], base: Mapping[str, bytes] | None, theirs: Any, ours: Any
+) -> tuple[Any, list[str], list[Entry]]:
+    """Return the merged table, the changes that are carried over, and those that are listed.
+
+    `base` has the digests at the promotion. Without them, all differences are only listed.
+    """
+    carried: list[str] = []
+    listed: list[Entry] = []
+    for kind in (kind for kind in KINDS if kind.table is table):
+        there, here = kind.entries(theirs), kind.entries(ours)
+        for name in sorted(there.keys() | here.keys()):
+            new, now = (_digest(side[name]) if name in side else None for side in (there, here))
+            old = None if base is None else base.get(name)
+            if new == now or (base is not None and new == old):
+                continue
+            if base is None or old is None or now is None:
+                fact = "lacked it" if new is None else "had other settings" if now else "had it"
+                listed.append(_entry(name, f"the old primary {fact}", kind))
+            elif new is None:
+                del here[name]
+                carried.append(f"the {name} stays removed")
+            elif now == old:
+                here[name] = there[name]
+                carried.append(f"the change of the {name} is carried over")
+            else:
+                del here[name]
+                listed.append(_entry(name, "both sites changed it, so it is removed", kind))
+        ours = kind.with_entries(ours, here.values())
+    before = base.get(_DOMAIN) if base and isinstance(ours, smb.Table) else None
+    if before and _digest(ours.domain) == before != _digest(theirs.domain):
+        ours = replace(ours, domain=theirs.domain)
+        carried.append(f"the change of the {_DOMAIN} is carried over")
+    return ours, carried, listed
+
+
+def _digest(entry: object) -> bytes:
+    return blake2b(b"" if entry is None else levels.pack(entry), digest_size=16).digest()
+
+
+def _entry(name: str, fact: str, kind: rights.Rights) -> Entry:
+    protocol, noun, subject = name.split(" ", 2)
+    reason = f"{fact}; check whether it is wanted, and see cfs {kind.command}"
+    return Entry(
+        path=f"{protocol.lower()}-{noun}:{subject}".encode(), change=SETTING, reason=reason
+    )
