@@ -15,6 +15,8 @@ shell        runs `cfs` commands on a simulated machine
 timers       shortens the delays before deletions, and slows down idle polling
 steps        what users and administrators do
 volumes      what tenants do beside the run's files, and what administrators do with their volumes
+classes      assigns storage classes, and recovers the directories that have one
+rights       grants and withdraws access, and checks that it stays withdrawn
 mishaps      damaged and unreachable buckets, wrong clocks, and lost metadata
 protections  checks that settings, locks, schedules and the audit log have survived
 deleters     directed scenarios: each deleter under each kind of doubt

@@ -45,6 +45,8 @@ class Promises:
     versions: list[Version] = dataclasses.field(default_factory=list)
     protections: set[str] = dataclasses.field(default_factory=set)
     """The names of the protections that are on; see `protections`."""
+    classes: dict[str, str] = dataclasses.field(default_factory=dict)
+    """The storage class that was assigned to each directory, by path."""
     edits: dict[str, int] = dataclasses.field(default_factory=dict)
     """A number for each path, which changes whenever its file does."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -194,6 +195,22 @@ async def restore_metadata(rig: Rig) -> bool:
     return True
 
 
+async def restore_after(rig: Rig, change: Callable[[Rig], Awaitable[bool]]) -> bool:
+    """Make a change between a metadata backup and its restore, unless the seed is doing so too."""
+    if rig.saved is not None or rig.is_held:
+        return False
+    await back_up_metadata(rig)
+    is_changed = await change(rig)
+    return await restore_metadata(rig) and await release(rig) and is_changed
+
+
+async def diverge_and_fail_back(rig: Rig, change: Callable[[Rig], Awaitable[bool]]) -> bool:
+    """Make a change at the primary that a forced failover misses, and fail back."""
+    if rig.had_mishap or not await steps.add_secondary(rig):
+        return False
+    return await steps.force_failover_and_fail_back(rig, change)
+
+
 async def lose_and_restore(rig: Rig, *options: object) -> Machine:
     """Lose the primary's metadata node, run `cfs admin restore`, and leave the node stopped."""
     site, machine = rig.primary, rig.primary.meta
@@ -217,6 +234,8 @@ async def first_start(rig: Rig, machine: Machine) -> None:
             await take_newer_state(life.process(machine, "process.Process"))
         except Refused as error:
             refusals.append(error)
+        life.scope.cancel()  # the cluster starts the node's own process
+        await trio.sleep_forever()
 
     await (await machine.start(cluster.nursery, main)).ended.wait()
     rig.require(not machine.failures, f"the restored node has failed: {machine.failures}")

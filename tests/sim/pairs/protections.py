@@ -30,8 +30,22 @@ async def check_settings(rig: Rig, site: Site) -> None:
     if SNAPSHOT_SCHEDULE in on:
         schedules = (await site.command("schedule_list"))["schedules"]
         rig.require(schedules, f"{site.name}: the snapshot schedule is gone")
+    for directory, name in rig.promises.classes.items():
+        await check_class(rig, site, directory, name)
     if OBJECT_LOCK in on:
         await check_locks(rig, site)
+
+
+async def check_class(rig: Rig, site: Site, directory: str, name: str) -> None:
+    """Check that a directory and its entries have a storage class."""
+
+    async def work(files: Any) -> set[str]:
+        inos = [(await files.walk(directory)).ino]
+        inos += [entry.ino for entry in await files.list_directory(directory)]
+        return {(await files.getattr(ino)).storage_class for ino in inos}
+
+    found = await site.client(work)
+    rig.require(found == {name}, f"{site.name}: {directory} has the classes {found}, not {name}")
 
 
 async def check_locks(rig: Rig, site: Site) -> None:

@@ -68,6 +68,9 @@ class Rig:
         self.volume_numbers: set[int] = set()
         self.keys: dict[int, bytes] = {}
         """Every number that a volume has had, and every key of such a volume, by version."""
+        self.granted: list[str] = []
+        self.withdrawn: list[str] = []
+        """The users whose rights are valid, and those whose rights no recovery may bring back."""
         self.nursery: trio.Nursery
         self._names = 0
 

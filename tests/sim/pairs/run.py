@@ -16,7 +16,7 @@ from cfs.core.root import snapshots
 from cfs.fs.root.namespace.snapshots import UNDO_TAG
 from tests.sim.engine import simulate
 from tests.sim.machine import causes
-from tests.sim.pairs import mishaps, protections, shell, steps, volumes
+from tests.sim.pairs import classes, mishaps, protections, rights, shell, steps, volumes
 from tests.sim.pairs.rig import CODED, MIRRORED, TINY, Rig, Violation
 from tests.sim.pairs.timers import SETTLE_S
 from tests.sim.trace import Trace
@@ -88,6 +88,13 @@ FEATURES = {
             volumes.diverge_and_fail_back,
         ),
     ),
+    "storage classes": Feature(
+        (classes.assign,),
+        (classes.assign, classes.delete_and_recover, classes.assign_after_backup, classes.diverge),
+    ),
+    "revocations": Feature(
+        (rights.grant, rights.withdraw), (rights.withdraw_after_backup, rights.withdraw_diverged)
+    ),
     "wrong clocks": Feature(
         (mishaps.set_wrong_clock,), (mishaps.set_wrong_clock, mishaps.correct_clocks, steps.wait)
     ),
@@ -104,7 +111,9 @@ class PairsRun:
         rng = random.Random(seed)
         self.features = list(options.focus) or rng.sample(list(FEATURES), rng.choice(DRAWN))
         shape = rng.choice((TINY, TINY, TINY, MIRRORED, CODED))
-        if "wrong clocks" in self.features and shape is TINY:
+        if "storage classes" in self.features:
+            shape = CODED
+        elif "wrong clocks" in self.features and shape is TINY:
             shape = MIRRORED
         self.plan = draw_steps(rng, self.features)
         self.rig = Rig(seed, shape, clock, trace)
@@ -137,6 +146,7 @@ class PairsRun:
                 return
             rig.ledger.release_unpromised()
             volumes.check_keys(rig)
+            rights.check(rig)
             self.report.checked += 1
             self.trace.counts[f"step {step.__name__}"] += 1
             ran.update(name for name, feature in FEATURES.items() if step is feature.core[-1])

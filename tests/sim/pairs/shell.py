@@ -15,9 +15,11 @@ import functools
 import os
 import random
 import time
+from collections.abc import Callable
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
+from types import SimpleNamespace
 from typing import Any
 
 import trio
@@ -29,6 +31,7 @@ from cfs.core.errors import cause_of
 from cfs.fs.bucket.client import S3Bucket
 from cfs.fs.node import process
 from cfs.fs.node.configuration import FILE_NAME
+from cfs.fs.trash import undelete
 from tests.sim.buckets import SimBucket
 from tests.sim.engine import CURRENT
 from tests.sim.machine import Machine, SimPorts, SimThreads
@@ -46,6 +49,8 @@ class Command:
     words: tuple[str, ...]
     code: int = 0
     lines: list[str] = dataclasses.field(default_factory=list)
+    main: Callable[[], object] | None = None
+    """The function to run instead of the command line."""
     _requests: SimpleQueue[Any] = dataclasses.field(default_factory=SimpleQueue)
     _replies: SimpleQueue[Any] = dataclasses.field(default_factory=SimpleQueue)
 
@@ -60,7 +65,7 @@ class Command:
             except Exception as error:  # noqa: BLE001 - raised in the command's thread
                 self._replies.put((None, error))
         if request is not None:
-            if (cause := cause_of(request)) is None:
+            if self.main is not None or (cause := cause_of(request)) is None:
                 raise request
             self.code = exit_code_of(cause)
             self.lines.append(str(cause))
@@ -75,11 +80,21 @@ class Command:
 
     def _main(self) -> None:
         try:
-            self.code = parser(self.words[0]).main(self.words, standalone_mode=False) or 0
+            if self.main is not None:
+                self.main()
+            else:
+                self.code = parser(self.words[0]).main(self.words, standalone_mode=False) or 0
         except Exception as error:  # noqa: BLE001 - examined by the simulator's thread
             self._requests.put(error)
         else:
             self._requests.put(None)
+
+
+async def call_blocking(function: Callable[[], Any]) -> Any:
+    """Call a function that blocks on `trio.from_thread`, as the console does in a thread."""
+    results = []
+    await Command((), main=lambda: results.append(function())).run()
+    return results[0]
 
 
 @functools.cache
@@ -103,7 +118,8 @@ def install(seed: str) -> None:
     time.gmtime = lambda at=None: gmtime(time.time() if at is None else at)
     os.urandom = random.Random(f"{seed}/urandom").randbytes
     trio.to_thread.run_sync = _run_in_thread
-    trio.run = lambda *arguments: _COMMAND.get().run_in_simulator(*arguments)
+    trio.run = trio.from_thread.run = lambda *arguments: _COMMAND.get().run_in_simulator(*arguments)
+    undelete.time = SimpleNamespace(sleep=lambda seconds: trio.run(trio.sleep, seconds))
     typer.echo = lambda text="", **_: _COMMAND.get().lines.append(str(text))
     Meter._display = lambda *_: None
     process.SystemPorts = lambda _directory: SimPorts(_machine(), _machine().life)

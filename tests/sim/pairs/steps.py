@@ -10,19 +10,25 @@ import dataclasses
 import os
 import posixpath
 import time
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import trio
 
 from cfs.core.api.quota import TREE
 from cfs.core.api.trees import CloneTree
+from cfs.core.api.volumes import path_of, split_path
 from cfs.core.errors import CfsError, FsError, Refused
 from cfs.core.ids import ROOT_INO
+from cfs.fs.trash.calls import Place
+from cfs.fs.trash.client_calls import ClientCalls
+from cfs.fs.trash.undelete import Outcome, undelete_at
 from tests.sim.clocks import EPOCH_NS
 from tests.sim.pairs import protections, survey
 from tests.sim.pairs.ledger import BACKUPS, BLOCK, Blocks, Tree, Version
 from tests.sim.pairs.rig import TINY, Rig
 from tests.sim.pairs.s3 import BUCKET, S3
+from tests.sim.pairs.shell import call_blocking
 from tests.sim.pairs.site import MASTER_KEY, Site
 from tests.sim.pairs.timers import SCHEDULE_S, SETTLE_S
 
@@ -297,6 +303,9 @@ async def restore_snapshot(rig: Rig, *, abort: bool = False) -> bool:
     after, old = await inodes(rig), dict(rig.promises.live)
     changed = [path for path in tree if path in old and old[path] != tree[path]]
     spared = {path: old[path] for path in changed if before[path] == after[path]}
+    if remove:  # a directory that the snapshot lacks is gone, and its class with it
+        kept = {posixpath.dirname(path) for path in tree}
+        rig.promises.classes = {d: name for d, name in rig.promises.classes.items() if d in kept}
     _replace_files(rig, (tree if remove else old | tree) | spared)
     damaged = rig.ledger.damaged[rig.primary.name]
     rig.require(damaged or not spared, f"{sorted(spared)} are not restored")
@@ -310,7 +319,7 @@ async def restore_snapshot(rig: Rig, *, abort: bool = False) -> bool:
     if protections.S3_BUCKET in rig.promises.protections:
         # As a write through a mount does, the restore replaces a current version that has no lock.
         rig.promises.versions[:] = [version for version in rig.promises.versions if version.locked]
-        await _copy_tree(rig, f"/.snapshots/{name}/{BUCKET}", f"/{BUCKET}", restore=True)
+        await copy_tree(rig, f"/.snapshots/{name}/{BUCKET}", f"/{BUCKET}", restore=True)
     return True
 
 
@@ -349,7 +358,7 @@ async def clone(rig: Rig) -> bool:
     if len(rig.promises.live) >= FILES_MAX or not (path := _any_file(rig)):
         return False
     source, target = posixpath.dirname(path), f"{rig.ledger.top}/{rig.new_name('clone')}"
-    rig.require(await _copy_tree(rig, source, target), f"the clone of {source} failed")
+    rig.require(await copy_tree(rig, source, target), f"the clone of {source} failed")
     for original, blocks in list(rig.promises.live.items()):
         if posixpath.dirname(original) == source:
             rig.ledger.set_file(target + original.removeprefix(source), blocks)
@@ -386,7 +395,19 @@ async def undelete(rig: Rig) -> bool:
     return True
 
 
-async def _copy_tree(rig: Rig, source: str, target: str, *, restore: bool = False) -> bool:
+async def undelete_path(site: Site, path: str) -> Outcome:
+    """Restore a path from the trash of its volume, as `cfs undelete` does."""
+    volume, inside = split_path(path)
+
+    async def work(files: Any) -> Outcome:
+        root = await files.walk("/" if inside == path else path_of(volume))
+        place = Place(ClientCalls(files, root.ino), inside)
+        return await call_blocking(lambda: undelete_at(place))
+
+    return await site.client(work)
+
+
+async def copy_tree(rig: Rig, source: str, target: str, *, restore: bool = False) -> bool:
     try:
         return await rig.primary.follow(await _start_copy(rig, source, target, restore=restore))
     except CfsError as error:
@@ -483,7 +504,9 @@ async def fail_over_and_back(rig: Rig) -> bool:
     return True
 
 
-async def force_failover_and_fail_back(rig: Rig) -> bool:
+async def force_failover_and_fail_back(
+    rig: Rig, change: Callable[[Rig], Awaitable[bool]] | None = None
+) -> bool:
     """Promote the secondary while the primary, which it cannot reach, gets a new file."""
     new = rig.secondary
     if new is None or not await rig.catch_up():
@@ -492,6 +515,8 @@ async def force_failover_and_fail_back(rig: Rig) -> bool:
     with rig.partitioned():
         path = f"{rig.ledger.top}/{rig.new_name('d')}/diverged"
         await write_file(rig, path, rig.ledger.new_blocks(6))
+        if change is not None:
+            await change(rig)
         await new.command("site_failover", site=new.name, accept_loss=True)
     await trio.sleep(SETTLE_S)
     if not rig.succeeded(await new.job("site_failback"), "the failback"):

@@ -31,6 +31,7 @@ FASTER = {
     "cfs.fs.root.runtime.sweep": {"AGE_MIN_S": 2},
     "cfs.fs.root.storage.segments.collector": {"GRACE_S": 0.0, "SWEEP_EVERY": 3},
     "cfs.fs.root.storage.segments.compactor": {"PERIOD_S": 2.0, "BRIEF_S": 0.0, "THIN_BYTES": 1},
+    "cfs.fs.root.storage.tier.service": {"PINS_S": 2.0},
 }
 
 
