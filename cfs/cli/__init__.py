@@ -56,5 +56,6 @@ Help and generated files
     manual          man pages; run by `make man`
     reference       the configuration reference
     formats         the list of stored formats
+    recoveries_page the table of what each recovery brings back
     settings_page   the table of cluster settings
 """

@@ -13,7 +13,7 @@ from typing import Any
 
 import typer.main
 
-from cfs.cli import completion, formats, reference, settings_page
+from cfs.cli import completion, formats, recoveries_page, reference, settings_page
 from cfs.cli.examples import examples_of
 from cfs.cli.main import tree
 from cfs.fs.gateway.s3 import manual as s3_manual
@@ -186,4 +186,5 @@ if __name__ == "__main__":
     s3_manual.PAGE.write_text(s3_manual.page(s3_manual.PAGE.read_text()))
     formats.PAGE.write_text(formats.page(formats.PAGE.read_text()))
     settings_page.PAGE.write_text(settings_page.page(settings_page.PAGE.read_text()))
+    recoveries_page.PAGE.write_text(recoveries_page.page(recoveries_page.PAGE.read_text()))
     completion.FILE.write_text(completion.text_of(typer.main.get_command(tree())))

@@ -589,6 +589,13 @@ groups:
         annotations:
           summary: "After a metadata restore, replication and all deletions wait for an administrator"
           description: "save any newer files from the second site or backups, then run cfs admin release; cfs status shows the details"
+      - alert: CfsRestoreUnreviewed
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_unreviewed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_unreviewed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A restore or failover brought back credentials that may have been withdrawn"
+          description: "check them with cfs admin review; cfs status shows the details"
       - alert: CfsRestoreLosses
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_losses"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_losses"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         labels: {severity: warning}
