@@ -139,6 +139,8 @@ cfs admin events -n 200
 cfs admin events --follow
 # List open findings and the files at risk
 cfs admin findings --files
+# Stop reporting data that cannot be fetched back
+cfs admin findings --accept-loss
 # Check without changing anything
 cfs admin fsck
 # Also make the repairs that are safe

@@ -137,7 +137,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Scrub or fsck found damage that has not been repaired"
+          summary: "Data is lost, or other damage has not been repaired"
           description: "list the files at risk with cfs admin findings --files; cfs status shows the details"
       - alert: CfsCertificateEnding
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="certificate_ending"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="certificate_ending"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0

@@ -13,6 +13,7 @@ workload      the clients' operations
 races         clients that use inodes while they are being unlinked
 faults        fault schedules and fault injection
 changes       membership changes, lost disks, snapshots, rebalancing
+accidents     an operator's mistakes with the machines and disks of storage nodes
 limits        quota changes and quota checks
 versions      two product versions in one process
 next_version  the features that the simulated next version adds
@@ -25,6 +26,7 @@ sketch        a faster linearizability check for file contents
 models        the sequential models
 explanations  requires an injected fault behind every error
 watch         invariants checked during a run
+truth         compares the status with the fragments on the disks, during a run
 checks        invariants checked after a run
 stored        checks that every referenced segment has all its fragments
 space         checks that unused space is reclaimed
@@ -37,6 +39,7 @@ pairs         runs that combine features, and scenarios for everything that dele
 journals      scripted scenarios for fsync journals
 copies        scripted scenarios of reverted, copied and removed machines
 images        snapshots of machines
+losses        scripted scenarios for lost and missing fragments
 everyday      a fault-free run that detects buffers in reference cycles
 command       the command line and its process pool
 kept          minimised regression seeds

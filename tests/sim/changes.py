@@ -125,16 +125,22 @@ class Changes:
             for meta in self.cluster.metas()
         )
 
-    async def _storage_out(self, rng: random.Random, length: float) -> None:
-        """Lose a storage node permanently, replace it if necessary, and remove it."""
-        del length
+    def _victim(self, rng: random.Random) -> Any:
+        """Choose the one storage node that may lose data in a run; None if one has already."""
         # A machine that has never run is still being admitted.
         stores = [m for m in self.cluster.storages() if m.lives and self.damaged in (None, m.name)]
         if not stores or self.counts["disks lost"]:
-            return
+            return None
         machine = rng.choice(stores)
         self.damaged = machine.name
         self.counts["disks lost"] += 1
+        return machine
+
+    async def _storage_out(self, rng: random.Random, length: float) -> None:
+        """Lose a storage node permanently, replace it if necessary, and remove it."""
+        del length
+        if (machine := self._victim(rng)) is None:
+            return
         self.cluster.lose(machine)
         if len(self.cluster.storages()) < self.cluster.profile.total:
             await self._join(rng, 0.0)
@@ -155,12 +161,8 @@ class Changes:
 
     async def _disk_lost(self, rng: random.Random, length: float) -> None:
         """Replace a storage node's disk with an empty one."""
-        stores = [m for m in self.cluster.storages() if self.damaged in (None, m.name)]
-        if not stores or self.counts["disks lost"]:
+        if (machine := self._victim(rng)) is None:
             return
-        machine = rng.choice(stores)
-        self.damaged = machine.name
-        self.counts["disks lost"] += 1
         machine.cut_power(None)
         machine.lose_disk()
         machine.swapped = bool(machine.notes)  # false if no disk was recorded yet

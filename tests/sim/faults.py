@@ -19,7 +19,7 @@ from typing import Any
 
 import trio
 
-from tests.sim.changes import Changes
+from tests.sim import accidents
 from tests.sim.history import History
 from tests.sim.limits import Limits
 from tests.sim.machine import RESTART_S
@@ -144,7 +144,15 @@ def draw_stalls(rng: random.Random, work_s: float) -> list[Fault]:
     ]
 
 
-class Nemesis(Changes):
+def draw_accidents(rng: random.Random, work_s: float) -> list[Fault]:
+    """Generate the operator's accidents."""
+    return [
+        Fault(work_s * 0.6 * rng.random(), kind, length, rng.getrandbits(32))
+        for kind, length in accidents.draw(rng)
+    ]
+
+
+class Nemesis(accidents.Accidents):
     """Executes a fault schedule on a cluster."""
 
     def __init__(self, cluster: Any, history: History, world: Any) -> None:

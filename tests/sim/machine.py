@@ -140,14 +140,18 @@ class SimPorts:
     def disks(self) -> list[Any]:
         machine, life = self._machine, self._life
 
-        def open_store(fresh: bool) -> SimStore:  # noqa: FBT001 - the port
-            if fresh:
-                machine.pairs.clear()
-            return SimStore(machine.pairs, life)
-
-        directory = ProcessDirectory(machine.disk, life)
         place = life.version.module("cfs.fs.store.layout").DiskHandle
-        return [place(name=machine.name, directory=directory, open_store=open_store)]
+
+        def handle(name: str, disk: SimDisk, pairs: Pairs) -> Any:
+            def open_store(fresh: bool) -> SimStore:  # noqa: FBT001 - the port
+                if fresh:
+                    pairs.clear()
+                return SimStore(pairs, life)
+
+            return place(name=name, directory=ProcessDirectory(disk, life), open_store=open_store)
+
+        disks = {machine.name: (machine.disk, machine.pairs), **machine.more_disks}
+        return [handle(name, *parts) for name, parts in disks.items()]
 
     def buckets(self) -> SimBuckets:
         return SimBuckets(self._machine, self._life)
@@ -194,6 +198,8 @@ class Machine:
         self.capacity = capacity
         self.disk = SimDisk(name, capacity=capacity)
         self.pairs = Pairs()
+        self.more_disks: dict[str, tuple[SimDisk, Pairs]] = {}
+        """A storage node's further disks with their indexes, by path."""
         self.notes: dict[str, bytes] = {}
         self.files: dict[str, bytes] = {}
         """The in-memory contents of a simulated node's identity and state files, by path."""
@@ -313,7 +319,8 @@ class Machine:
             life.ended.set()
 
     def _end_quietly(self) -> None:
-        self.disk.generation += 1
+        for disk in self._all_disks():
+            disk.generation += 1
         self.network.forget(self.name)
         self.network.break_connections(self.name, reset=True, part=True)
 
@@ -336,8 +343,12 @@ class Machine:
         self.life.alive = False
         self.off = True
         self.network.silence(self.name)
-        self.disk.crash(rng.randrange if rng is not None else None)
+        for disk in self._all_disks():
+            disk.crash(rng.randrange if rng is not None else None)
         self._cancel()
+
+    def _all_disks(self) -> list[SimDisk]:
+        return [self.disk, *(disk for disk, _ in self.more_disks.values())]
 
     def corrupt(self, rng: random.Random) -> None:
         """Corrupt a metadata node's log bytes or state values."""

@@ -36,6 +36,10 @@ class Operator:
         self._cluster.trace.counts[f"operator {name}"] += 1
         return result
 
+    async def status(self) -> Any:
+        """Return the cluster status. Raises the cluster's error or DeadlineExceeded."""
+        return await self.call("root.status", root.GetStatus())
+
     async def call(self, method: str, request: Any) -> Any:
         """Send an RPC to the root Raft group's leader. Raises its error or DeadlineExceeded."""
         cluster = self._cluster

@@ -15,7 +15,7 @@ import trio
 
 from cfs.core.errors import CfsError
 from cfs.core.root import commands
-from tests.sim import checks, space, stored
+from tests.sim import checks, space, stored, truth
 from tests.sim.clocks import DRIFT_MAX
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.engine import simulate
@@ -24,6 +24,7 @@ from tests.sim.faults import (
     Fault,
     Nemesis,
     draw,
+    draw_accidents,
     draw_journal_faults,
     draw_stalls,
 )
@@ -56,6 +57,8 @@ LONG = 0.1
 `LONG_S` is their duration.
 """
 LONG_S = 9.0
+BEYOND_PARITY = 0.25
+"""Fraction of simulations that end with the loss of more disks than the parity covers."""
 NO_MAP_ERROR = "Unavailable: no metadata node returned the cluster map"
 """The error with which a client may exit if it starts while no metadata node responds."""
 
@@ -208,6 +211,7 @@ class Run:
                 self.schedule += draw_journal_faults(random.Random(f"{seed}/journals"), self.work_s)
             if not options.focus and not any(fault.kind == "upgrade" for fault in self.schedule):
                 self.schedule += draw_stalls(random.Random(f"{seed}/stalls"), self.work_s)
+                self.schedule += draw_accidents(random.Random(f"{seed}/accidents"), self.work_s)
         self.stalls = any(fault.kind == "client_stall" for fault in self.schedule)
         if self.stalls:
             self.plan.lock, self.plan.holds = max(1, self.plan.lock), max(0.1, self.plan.holds)
@@ -245,6 +249,8 @@ class Run:
         async with trio.open_nursery() as nursery:
             await cluster.make(nursery)
             await self._prepare()
+            judge = truth.StatusJudge(cluster)
+            nursery.start_soon(judge.run)
             began = self.clock.now
             self.world.stop_at = began + self.work_s
             try:
@@ -260,7 +266,11 @@ class Run:
                 await self._read_all()
                 await self._settled()
                 self._check()
+                loss = random.Random(f"{self.seed}/loss")
+                if loss.random() < BEYOND_PARITY and not report.violations:
+                    report.violations += await self.nemesis.beyond_parity(loss)
             finally:
+                report.violations += judge.violations
                 report.operations += len(self.history.ops)
                 self.trace.end()
             nursery.cancel_scope.cancel()

@@ -9,18 +9,14 @@ from collections import defaultdict
 from typing import Any
 
 from cfs.core.errors import CfsError
-from cfs.core.ids import SEGMENT_ID_BYTES
+from tests.sim.truth import referenced
 
 REPORTED_MAX = 3
 
 
 def missing_fragments(cluster: Any, leaders: dict[int, Any]) -> list[str]:
     """Describe the segments with fewer fragments or copies than their profile requires."""
-    used = {
-        bytes(key[1 : 1 + SEGMENT_ID_BYTES])
-        for group in leaders.values()
-        for key, _ in group.state.scan(b"r", b"s")
-    }
+    used = referenced(leaders)
     fragments: dict[bytes, dict[int | str, tuple[str, Any]]] = defaultdict(dict)
     for machine in cluster.storages():
         if machine.node is None:

@@ -28,6 +28,8 @@ class Watch:
         self.leaders: dict[tuple[int, int], int] = {}
         self.commands: dict[tuple[int, int], bytes] = {}
         self.applied = 0
+        self.highest: dict[int, int] = {}
+        """The highest index of a command that any replica has applied, by group."""
         self.violations: list[str] = []
 
     def adopt(self, machine: Any, node: Any) -> None:
@@ -45,6 +47,7 @@ class Watch:
     def saw(self, node: int, group: int, index: int, command: bytes) -> None:
         """Check that a command equals the one that other replicas applied at its index."""
         self.applied += 1
+        self.highest[group] = max(index, self.highest.get(group, 0))
         digest = hashlib.blake2b(command, digest_size=8).digest()
         first = self.commands.setdefault((group, index), digest)
         if first != digest:

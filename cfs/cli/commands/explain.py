@@ -63,6 +63,9 @@ def _show(console: Console, path: str, details: admin.Explained) -> None:
         _segments(console, details.segments)
     if details.segments and details.segments_not_shown:
         console.print(f"and {details.segments_not_shown} more segments")
+        if isinstance(spare := details.survives, int):
+            sure = f"survives the loss of {_count(spare, 'node')}"
+            console.print(f"the whole file {sure if spare >= 0 else 'may be unreadable'}")
     for name, took in (details.slow or {}).items():
         message = "does not respond" if took is None else f"took {took} ms to respond"
         console.print(styled(f"! storage node {name} {message}", "yellow"))
@@ -102,7 +105,8 @@ def _segments(console: Console, rows: Sequence[admin.SegmentRow]) -> None:
         belongs = row.belongs_on if "+" in row.form else ()
         places = Text("  ").join(
             Text.assemble(
-                f"{index}:", "+".join(map(one_line, nodes)) or _missing(belongs, int(index))
+                f"{index}:",
+                "+".join(_holder(row, node) for node in nodes) or _missing(belongs, int(index)),
             )
             for index, nodes in row.fragments.items()
         )
@@ -113,6 +117,11 @@ def _segments(console: Console, rows: Sequence[admin.SegmentRow]) -> None:
         names = (row.segment, row.storage_class) if row.storage_class else (row.segment,)
         table.add_row(*names, "tiered" if row.tiered else row.form, size(row.bytes), places, safe)
     console.print(table)
+
+
+def _holder(row: admin.SegmentRow, node: str) -> str:
+    fault = "(misplaced)" if node in row.misplaced else "(damaged)" if node in row.damaged else ""
+    return one_line(node) + fault
 
 
 def _missing(belongs: Sequence[str], index: int) -> Text:

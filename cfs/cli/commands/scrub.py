@@ -89,9 +89,18 @@ def findings(
     directory: Directory = ADMIN,
     every: Annotated[bool, typer.Option("--all", help="Include resolved findings.")] = False,  # noqa: FBT002
     files: Annotated[bool, typer.Option("--files", help="List the files at risk.")] = False,  # noqa: FBT002
+    accept_loss: Annotated[  # noqa: FBT002
+        bool, typer.Option("--accept-loss", help="Stop reporting the data that is lost now.")
+    ] = False,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
-    """List the problems that scrub and fsck have found."""
+    """List lost data, and the other faults that checks, repairs and reads have found.
+
+    Lost data lowers the health until it is back, its files are deleted, or you accept the loss.
+    Accepting changes no file: the lost parts stay unreadable.
+    """
+    if accept_loss:
+        call_admin(directory, admin.AcceptLosses())
     reply = call_admin(directory, admin.FindingList(all=every, files=files))
     if as_json:
         typer.echo(json.dumps(admin.plain(reply), indent=2))
@@ -110,9 +119,21 @@ def path_inside(path: str) -> str:
 
 
 def _show(reply: admin.Findings, *, empty: str) -> None:
-    if not reply.findings:
-        typer.echo(empty)
-        return
+    if reply.findings:
+        _show_rows(reply)
+    else:
+        typer.echo("no findings are open" if reply.accepted or reply.unverified else empty)
+    if reply.accepted:
+        typer.echo(
+            f"the loss of {reply.accepted} segments was accepted: cfs admin findings --all --files "
+            "lists their files"
+        )
+    if reply.unverified:
+        names = one_line(", ".join(reply.unverified))
+        typer.echo(f"the fragments of {names} are not accounted for yet: see cfs status")
+
+
+def _show_rows(reply: admin.Findings) -> None:
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
     for column in ("what", "where", "since", "state", "detail"):
         table.add_column(column, overflow="fold")

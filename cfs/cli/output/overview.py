@@ -153,7 +153,9 @@ def _survives(status: Status) -> Text | None:
     if status.survives is None or status.meta_survives is None:
         return None
     if status.survives < 0:
-        return Text("more storage nodes are offline than the redundancy covers", style="red")
+        return Text(
+            "more fragments are lost, offline or unverified than the redundancy covers", style="red"
+        )
     return Text(
         f"can lose {_count(status.survives, 'storage node')} and "
         f"{_count(status.meta_survives, 'metadata node')} now"

@@ -208,6 +208,11 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         """Find a node in the cluster map by its id."""
         return next((n for n in self.nodes if n.node_id == node_id), None)
 
+    def holders(self, group: int) -> tuple[int, ...]:
+        """Return the nodes where reads look for a placement group's fragments, members first."""
+        moving = [m.source if m.switched else m.target for m in self.moves if m.group == group]
+        return (*self.placement[group], *moving)
+
 
 class MapDelta(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The changes that turn an earlier cluster map into the current one."""

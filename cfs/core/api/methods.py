@@ -246,6 +246,7 @@ ROOT_SPACE = _row(175, "root.space", _E, root.FreeSpace, _ANY, _OWN)
 ROOT_ADMIN = _row(8, "root.admin", root.Admin, root.AdminReply, _admins, idempotent=False)
 ROOT_AUDIT = _row(115, "root.audit", audit.Action, audit.Recorded, _NODES | {_ADMIN})
 ROOT_FINDINGS = _row(10, "root.findings", scrub.ReportFindings, _E, _NODES)
+ROOT_MISSING = _row(320, "root.missing", scrub.ReportMissing, _E, _ENROLLED, _OWN)
 ROOT_ROLLOUT = _row(215, "root.rollout", rollout.Report, rollout.Order, _NODES | _USERS, _DENIED)
 ROOT_SNAPSHOTS = _row(
     9, "root.snapshots", snapshots.GetSnapshots, snapshots.GetSnapshotsReply, _ANY, _OWN

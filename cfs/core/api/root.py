@@ -353,8 +353,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     survives: int | None = None
     """How many more storage nodes can fail, in the worst case, with all data readable.
 
-    Negative if some data may be unreadable now. None if no storage node has data yet, or if the
-    leader runs an older release.
+    Negative if some data may be unreadable now. None if no storage node has data yet, if a new
+    leader has not heard from all of them, or if the leader runs an older release.
     """
     meta_survives: int | None = None
     """How many more metadata nodes can fail with every Raft group keeping its quorum."""

@@ -126,6 +126,14 @@ class ReportFindings(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     findings: tuple[Finding, ...]
 
 
+class ReportMissing(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Report that a read has missed a fragment of a segment (feature level 8)."""
+
+    segment: bytes
+    unreadable: bool = False
+    """Whether the read has failed, instead of using the other fragments."""
+
+
 class DigestOf(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Ask a metadata node for the state digests of its replica of a Raft group.
 

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from cfs.core.api.moving import Fetch, Held
+from cfs.core.api.store import FragmentInfo
 
 Holders = Mapping[int, Held]
 
@@ -82,6 +83,12 @@ def is_unrecoverable(copies: Copies, index: int) -> bool:
         return False  # one stub is enough
     indexes = {row.index for _, row in copies.held}
     return geometry.data > 1 and index not in indexes and len(indexes) < geometry.data
+
+
+def is_readable(held: Sequence[tuple[int, FragmentInfo]]) -> bool:
+    """Return whether the fragments that some nodes list for a segment suffice to read it."""
+    indexes = {info.index for _, info in held}
+    return any(info.tiered or len(indexes) >= info.data for _, info in held)
 
 
 def fetch_of(copies: Copies, index: int) -> Fetch:

@@ -72,7 +72,7 @@ def change(kv: Writer, command: commands.SetClass) -> int:
         nodes.fence_groups(kv, pool.groups)
     _store(kv, replace(cluster, classes=changed))
     if new.profile != old.profile:
-        nodes.note_degraded(kv)
+        nodes.note_new_profile(kv, new.number, old.profile, new.profile)
     return new.number
 
 

@@ -25,6 +25,7 @@ from cfs.core.root.class_commands import LabelDisks as LabelDisks
 from cfs.core.root.class_commands import SetClass as SetClass
 from cfs.core.root.command import Command
 from cfs.core.root.incarnations import NoteIncarnations as NoteIncarnations
+from cfs.core.root.notes import AcceptLosses as AcceptLosses
 from cfs.core.root.notes import CloseFindings as CloseFindings
 from cfs.core.root.notes import NoteEvent as NoteEvent
 from cfs.core.root.notes import NoteFindings as NoteFindings
@@ -488,6 +489,7 @@ AnyCommand = (
     | ControlJob
     | NoteFindings
     | CloseFindings
+    | AcceptLosses
     | NoteEvent
     | Audit
     | AuditWithExpiry

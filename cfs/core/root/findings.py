@@ -1,8 +1,9 @@
-"""The cluster-control Raft group's records of the problems that scrub and fsck have found.
+"""The cluster-control Raft group's records of the faults that checks, repairs and reads have found.
 
 A finding is one fault of one object, identified by its key; a repeated report updates it. It is
-*open* until it is repaired or a later check no longer finds it (*gone*). The oldest closed findings
-are discarded first. Once `KEPT_MAX` are open, new ones are only counted.
+*open* until it is repaired, a later check no longer finds it (*gone*), or an administrator has
+*accepted* the loss. The oldest closed findings are discarded first, and accepted ones last. Once
+`KEPT_MAX` are open, new ones are only counted.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import enum
 
 import msgspec
 
+from cfs.core.api.scrub import Finding
 from cfs.core.errors import Malformed
 from cfs.core.kv import Reader, Writer
 from cfs.core.root import commands, records
@@ -21,6 +23,11 @@ KEPT_MAX = 1000
 BATCH_MAX = 200
 KEY_MAX = 200
 TEXT_MAX = 500
+LOSS = "stripe"
+"""The kind of finding that a segment cannot be read. Without a segment, it stands for many."""
+FRAGMENT = "fragment"
+"""The kind of finding that one fragment is damaged or missing. Its key ends with the node's id."""
+OF_DATA = (LOSS, FRAGMENT)
 
 
 class FindingState(enum.StrEnum):
@@ -29,6 +36,8 @@ class FindingState(enum.StrEnum):
     OPEN = "open"
     REPAIRED = "repaired"
     GONE = "gone"
+    ACCEPTED = "accepted"
+    """The data is lost, which is no longer a problem of the cluster (feature level 8)."""
 
 
 class FindingRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -77,6 +86,8 @@ def note(kv: Writer, command: commands.NoteFindings) -> int:
         key = finding.key[:KEY_MAX]
         before = stored.get(key)
         alive = before is not None and before.state == FindingState.OPEN
+        if before is not None and before.state == FindingState.ACCEPTED and not finding.repaired:
+            continue
         if before is None and len(stored) >= KEPT_MAX and not _evict_oldest(kv, stored):
             kv.put(OVERFLOW_KEY, records.encode(Overflow(count=overflow(kv) + 1)))
             continue
@@ -113,11 +124,44 @@ def close(kv: Writer, command: commands.CloseFindings) -> int:
     return closed
 
 
+def accept(kv: Writer, _command: commands.AcceptLosses) -> int:
+    """Accept the losses that have open findings, and return the number of those."""
+    stored = read_findings(kv)
+    unresolved = [f for f in stored if f.state == FindingState.OPEN]
+    standing = (FindingState.OPEN, FindingState.ACCEPTED)
+    lost = {f.segment for f in stored if f.kind == LOSS and f.state in standing}
+    for record in unresolved:
+        if record.kind in OF_DATA and record.segment in lost:
+            # The finding for many segments must be able to report the next loss.
+            state = FindingState.ACCEPTED if record.segment else FindingState.GONE
+            _put(kv, msgspec.structs.replace(record, state=state))
+    return sum(f.kind == LOSS for f in unresolved)
+
+
+def holder_of(record: FindingRecord) -> int:
+    """Return the node whose fragment a finding is about, or 0 for other kinds of findings."""
+    node = record.key.rpartition(" ")[2]
+    return int(node) if record.kind == FRAGMENT and node.isdecimal() else 0
+
+
+def resolved(record: FindingRecord, outcome: str) -> Finding:
+    """Return the report that closes a finding."""
+    return Finding(
+        kind=record.kind,
+        key=record.key,
+        where=record.where,
+        detail=outcome,
+        repaired=True,
+        segment=record.segment,
+        index=record.index,
+    )
+
+
 def _evict_oldest(kv: Writer, stored: dict[str, FindingRecord]) -> bool:
     closed = [f for f in stored.values() if f.state != FindingState.OPEN]
     if not closed:
         return False
-    oldest = min(closed, key=lambda f: (f.seen_ms, f.key))
+    oldest = min(closed, key=lambda f: (f.state == FindingState.ACCEPTED, f.seen_ms, f.key))
     kv.delete(FINDING_PREFIX + oldest.key.encode())
     del stored[oldest.key]
     return True

@@ -367,10 +367,7 @@ def _admit_node(kv: Writer, command: commands.Admit, existing_id: int) -> int:
         serial=command.serial,
     )
     resting = NodeState.JOINING if before is None else before.resting
-    suspected, verified = (0, 0) if before is None else (before.suspected, before.verified)
-    records.put_node(
-        kv, NodeRecord(node=node, resting=resting, suspected=suspected, verified=verified)
-    )
+    records.put_node(kv, NodeRecord(node=node, resting=resting))
     records.bump(kv, placed=True, next_node=max(counters.next_node, node_id + 1))
     return node_id
 
@@ -466,6 +463,7 @@ _APPLY: dict[type, Any] = {
     commands.CloseRound: rounds.close,
     commands.NoteFindings: findings.note,
     commands.CloseFindings: findings.close,
+    commands.AcceptLosses: findings.accept,
     commands.NoteEvent: events.note_event,
     commands.Audit: audit.append,
     commands.AuditWithExpiry: audit.append,

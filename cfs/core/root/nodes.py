@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.api.cluster import Node, NodeState, Profile, Role, ShardPlacement
 from cfs.core.errors import Malformed, NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
@@ -260,7 +261,7 @@ def set_profile(kv: Writer, command: commands.SetProfile) -> int:
         kv.put(records.CLUSTER_KEY, records.encode(changed))
         fence_groups(kv, range(cluster.placement_count))
         records.bump(kv, placed=True)
-        note_degraded(kv)
+        note_new_profile(kv, 0, cluster.profile, profile)
     return profile.total
 
 
@@ -280,9 +281,28 @@ def degraded_since(kv: Reader) -> int:
     return 0 if record is None else record.epoch
 
 
+def earlier_parities(kv: Reader) -> dict[int, int]:
+    """Return the lowest parity that data may still have, by storage class, if it was raised."""
+    record = get(kv, records.DegradedRecord, records.DEGRADED_KEY)
+    return {} if record is None else dict(record.parities)
+
+
 def note_degraded(kv: Writer) -> None:
     """Record that segments may deviate from their erasure profile from now on."""
-    record = records.DegradedRecord(epoch=get_counters(kv).epoch)
+    _put_degraded(kv, earlier_parities(kv))
+
+
+def note_new_profile(kv: Writer, storage_class: int, old: Profile, new: Profile) -> None:
+    """Record that the segments of a storage class have an earlier profile from now on."""
+    parities, counters = earlier_parities(kv), get_counters(kv)
+    if old.parity < new.parity and counters.written and counters.level >= levels.INVENTORIES:
+        parities[storage_class] = min(old.parity, parities.get(storage_class, old.parity))
+    _put_degraded(kv, parities)
+
+
+def _put_degraded(kv: Writer, parities: dict[int, int]) -> None:
+    epoch = get_counters(kv).epoch
+    record = records.DegradedRecord(epoch=epoch, parities=tuple(sorted(parities.items())))
     kv.put(records.DEGRADED_KEY, records.encode(record))
 
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, ClassVar
 
 from cfs.core.api.scrub import Finding
-from cfs.core.levels import CODED_EVENTS, Since
+from cfs.core.levels import CODED_EVENTS, INVENTORIES, Since
 from cfs.core.root.command import Command
 
 
@@ -37,3 +37,9 @@ class CloseFindings(Command, frozen=True, kw_only=True, tag="unfound"):
     kinds: tuple[str, ...]
     before_ms: int
     where: tuple[str, ...] = ()
+
+
+class AcceptLosses(Command, frozen=True, kw_only=True, tag="accept_losses"):
+    """Stop reporting the lost segments that have open findings. Returns the number of those."""
+
+    LEVEL: ClassVar[int] = INVENTORIES

@@ -250,6 +250,8 @@ class DegradedRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """The cluster map epoch since which data may lack the configured erasure coding layout."""
 
     epoch: int
+    parities: Annotated[tuple[tuple[int, int], ...], Since(levels.INVENTORIES)] = ()
+    """The storage classes whose parity was raised, each with the lowest that its data may have."""
 
 
 class JobState(enum.StrEnum):

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Protocol
 
 from cfs.core.api.cluster import ClusterMap
-from cfs.core.api.methods import Method, ReplyT, RequestT
+from cfs.core.api.methods import ROOT_MISSING, Method, ReplyT, RequestT
 from cfs.core.ids import ROOT_GROUP
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
+from cfs.fs.data.missing import MissingReporter
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.membership.view import ClusterView
 from cfs.net.ports import Calls
@@ -37,6 +39,7 @@ class Cluster:
             nodes=Nodes(self.map),
             refresh=view.refresh,
             counters=ReadCounters(),
+            missing=MissingReporter(self.map, partial(self.call_root, ROOT_MISSING)),
         )
 
     def map(self) -> ClusterMap:

@@ -13,6 +13,7 @@
     cache_directory  its files, space accounting and eviction
     native_reader    fetches and decrypts healthy chunks on the native engine's threads
     fragments        reads byte ranges of segments, healthy or degraded
+    missing          reports the segments whose fragments a read has missed
     segment_reader   reads the tables and encrypted chunks of segments
     repacker         copies chunks into a new segment, on a storage node
     nodes            tracks which storage nodes are usable

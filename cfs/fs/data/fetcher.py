@@ -26,6 +26,7 @@ from cfs.fs.data.cache_directory import Range
 from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters, Segment
+from cfs.fs.data.missing import MissingReporter
 from cfs.fs.data.native_reader import NativeReader
 from cfs.fs.data.nodes import Nodes
 from cfs.net.ports import Calls, Threads
@@ -82,6 +83,7 @@ class Fetcher:
         keys: Callable[[], Awaitable[Mapping[int, bytes]]] | None = None,
         few_cores: bool = False,
         disk: DiskCache | None = None,
+        missing: MissingReporter | None = None,
     ) -> None:
         """Create a fetcher; `cache_bytes` limits the plaintext chunk cache (0 disables it).
 
@@ -99,6 +101,7 @@ class Fetcher:
             nodes=nodes or Nodes(cluster_map),
             refresh=refresh,
             counters=self.counters,
+            missing=missing,
         )
         self._cache: OrderedDict[bytes, bytes] = OrderedDict()
         self._cache_bytes_max = cache_bytes
@@ -442,6 +445,7 @@ class Fetcher:
                 return blob, self._decrypt(extent, blob)
             except CfsError:
                 await trio.lowlevel.checkpoint()
+        await self._fragments.report(segment, unreadable=True)
         raise corrupt
 
     def _decrypt(self, extent: Extent, blob: Buffer) -> bytes:

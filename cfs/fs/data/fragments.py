@@ -36,6 +36,7 @@ from cfs.core.errors import (
     Unavailable,
 )
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
+from cfs.fs.data.missing import MissingReporter
 from cfs.fs.data.nodes import Nodes
 from cfs.net.tasks import open_tasks
 
@@ -92,7 +93,9 @@ class Fragments:
         nodes: Nodes,
         refresh: Callable[[], Awaitable[object]] | None,
         counters: ReadCounters,
+        missing: MissingReporter | None = None,
     ) -> None:
+        self._missing = missing
         self._client = client
         self._nodes = nodes
         self._refresh = refresh
@@ -114,6 +117,18 @@ class Fragments:
             raise Corrupt(
                 f"segment {segment.segment_id.hex()} cannot be as its extents describe it"
             )
+        try:
+            return await self._read(segment, at, length)
+        except (Corrupt, NotFound):
+            await self.report(segment, unreadable=True)
+            raise
+
+    async def report(self, segment: Segment, *, unreadable: bool) -> None:
+        """Report to the cluster that a segment lacks a fragment, or cannot be read at all."""
+        if self._missing is not None:
+            await self._missing.report(segment.segment_id, unreadable=unreadable)
+
+    async def _read(self, segment: Segment, at: int, length: int) -> Buffer:
         pieces = erasure.locate(at, length, segment.profile, segment.length)
         if len(pieces) == 1:
             return await self._piece(segment, *pieces[0])
@@ -184,6 +199,8 @@ class Fragments:
         for attempt in range(2):
             columns = await self._columns(span, others, need, failed)
             if len(columns) >= need:
+                if any(isinstance(error, NotFound) for error in failed):
+                    await self.report(segment, unreadable=False)
                 return erasure.reconstruct(index, columns, segment.profile)
             data = (
                 await self._from_tier(span, index, failed)

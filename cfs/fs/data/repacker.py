@@ -21,6 +21,7 @@ from cfs.core.ids import volume_of_segment
 from cfs.core.segment import container
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
+from cfs.fs.data.missing import MissingReporter
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.segment_reader import SegmentReader
 from cfs.fs.data.sender import Encoded, encode, refs_of
@@ -44,11 +45,16 @@ class Repacker:
         cluster_map: Callable[[], ClusterMap],
         refresh: Callable[[], Awaitable[object]],
         threads: Threads,
+        missing: MissingReporter | None = None,
     ) -> None:
         self.handlers: Mapping[str, Handler] = handles(STORE_REPACK, self._handle)
         self._client = FragmentClient(calls)
         fragments = Fragments(
-            client=self._client, nodes=Nodes(cluster_map), refresh=refresh, counters=ReadCounters()
+            client=self._client,
+            nodes=Nodes(cluster_map),
+            refresh=refresh,
+            counters=ReadCounters(),
+            missing=missing,
         )
         self._reader = SegmentReader(fragments)
         self._threads = threads

@@ -213,6 +213,7 @@ async def connect(
         nodes=nodes,
         keys=keys.fetch,
         few_cores=process.ports.core_count <= 2,
+        missing=process.missing,
         disk=disk,
     )
     if reads is None:

@@ -184,6 +184,7 @@ class MetaNode:
                 nodes=uploader.nodes,
                 refresh=self.process.view.refresh,
                 counters=ReadCounters(),
+                missing=self.process.missing,
             ),
             uploader=uploader,
             ready=self._ensure_session,

@@ -20,7 +20,9 @@ import trio
 
 from cfs.core.api.cluster import Role
 from cfs.core.api.incarnations import ID_BYTES, DiskMark
+from cfs.core.api.methods import ROOT_MISSING
 from cfs.core.errors import NotFound, Unavailable, cause_of
+from cfs.fs.data.missing import MissingReporter
 from cfs.fs.membership.directory import Membership
 from cfs.fs.membership.incarnation import EXCLUDED_NAME, ThisIncarnation, require_not_excluded
 from cfs.fs.membership.leader import RootLeader
@@ -115,6 +117,9 @@ class Process:
         self.view.attach(self.pool)
         self.view.watch(lambda _map: self.pool.close_old())
         self.leader = RootLeader(self.pool, self.view)
+        self.missing = MissingReporter(
+            lambda: self.view.map, functools.partial(self.leader.call, ROOT_MISSING)
+        )
 
     @functools.cached_property
     def trust(self) -> cfs_engine.Trust | None:

@@ -140,6 +140,7 @@ class StorageNode:
             cluster_map=lambda: process.view.map,
             refresh=process.view.refresh,
             threads=process.threads,
+            missing=process.missing,
         )
         last_state = LastStateKeeper(
             process.ports.note(ACCESS_FILE),

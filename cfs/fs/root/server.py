@@ -104,7 +104,7 @@ class RootServer:
         )
         self.backups = Backups(runtime, self.namespace, access.reviews)
         self.sites = self._sites(runtime, links, data, access)
-        self.reports = Reports(runtime, self.status, background=is_main)
+        self.reports = Reports(runtime, self.status, self.storage.census, background=is_main)
         runtime.add(
             *cluster.features,
             *self.namespace.features,

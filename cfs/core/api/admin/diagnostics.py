@@ -28,6 +28,10 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
 
     findings: tuple[FindingRow, ...]
     overflow: int
+    accepted: int = 0
+    """The number of lost segments whose loss an administrator has accepted."""
+    unverified: tuple[str, ...] = ()
+    """The storage nodes that are offline or may lack fragments, so that more may be found."""
 
 
 class FindingList(Request[Findings], frozen=True, kw_only=True):
@@ -40,6 +44,18 @@ class FindingList(Request[Findings], frozen=True, kw_only=True):
 
     all: bool = False
     files: bool = False
+
+
+class AcceptedLosses(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of findings about lost data that were accepted."""
+
+    findings: int
+
+
+class AcceptLosses(Request[AcceptedLosses], frozen=True, kw_only=True):
+    """Stop reporting the lost data that has open findings. Its files stay unreadable."""
+
+    RULES = Rules("accept_losses", level=levels.INVENTORIES, feature="accepting a loss")
 
 
 class EventRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -169,11 +185,15 @@ class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
     """The nodes that store each fragment, by fragment index."""
     belongs_on: tuple[str, ...]
     survives: int
-    """How many more fragments may be lost; negative if the segment is unreadable now."""
+    """How many more nodes may be lost; negative if the segment is unreadable now."""
     tiered: bool = False
     """Whether the data is in the tier's bucket, with stubs in place of fragments."""
     storage_class: str | msgspec.UnsetType = msgspec.UNSET
     """The storage class that holds the segment, if the cluster has classes."""
+    misplaced: tuple[str, ...] = ()
+    """The nodes whose fragments do not count, because they are outside the placement group."""
+    damaged: tuple[str, ...] = ()
+    """The nodes whose fragments do not count, because they have an open finding."""
 
 
 class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

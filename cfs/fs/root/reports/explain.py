@@ -1,14 +1,18 @@
 """Reports a file's data locations, redundancy and causes of delay (`cfs explain`).
 
-Queries the shard leader for extents, and every storage node for the fragments of
-each segment. Slow and unresponsive nodes are named. At most `SEGMENTS_MAX` segments are examined;
-the rest are only counted. `contention` reports the clients that hold and want the file.
+Queries the shard leader for extents, and every storage node for the fragments of each segment. A
+fragment counts only where a read looks for it, and unless a finding says that it is damaged. Slow
+and unresponsive nodes are named. At most `SEGMENTS_MAX` segments are examined, those with findings
+first; the others count with the lower bound of the cluster status. `contention` reports the clients
+that hold and want the file.
 """
 
 from __future__ import annotations
 
 import stat
 from collections import Counter
+from collections.abc import Sequence
+from itertools import accumulate
 
 import msgspec
 import trio
@@ -21,6 +25,8 @@ from cfs.core.errors import CfsError
 from cfs.core.ids import Ino, group_of, shard_of
 from cfs.core.place import classes
 from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.cluster.health.census import Census
+from cfs.fs.root.cluster.health.shortfalls import Shortfalls
 from cfs.fs.root.runtime.paths import Paths
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.net.ports import Calls
@@ -48,7 +54,8 @@ class _Segment(msgspec.Struct, kw_only=True):
     length: int
     bytes_here: int = 0
     extents: int = 0
-    stubs: int = 0
+    stubs: set[int] = set()
+    """The storage nodes that have a stub in place of a fragment."""
     held: dict[int, list[int]] = {}
     """The storage nodes that hold each fragment of a data segment, by fragment index."""
 
@@ -56,7 +63,10 @@ class _Segment(msgspec.Struct, kw_only=True):
 class Explainer:
     """Collects the information for `cfs explain`."""
 
-    def __init__(self, *, view: ClusterView, calls: Calls, shards: Shards, paths: Paths) -> None:
+    def __init__(
+        self, *, view: ClusterView, calls: Calls, shards: Shards, paths: Paths, census: Census
+    ) -> None:
+        self._census = census
         self._view = view
         self._calls = calls
         self._shards = shards
@@ -86,15 +96,19 @@ class Explainer:
     async def _contents(self, report: Explained, snapshot: int) -> Explained:
         """Add the data locations of a regular file to a report."""
         segments, kinds = await self._segments(report.ino, report.size, snapshot)
-        chosen = dict(list(segments.items())[:SEGMENTS_MAX])
+        known = self._census.shortfalls()
+        lost = known.lost | known.accepted
+        ordered = sorted(segments, key=lambda s: (s not in lost, s not in known.damaged))
+        chosen = {segment: segments[segment] for segment in ordered[:SEGMENTS_MAX]}
         latencies = await self._fragments(chosen)
-        rows = tuple(self._row(segment, state) for segment, state in chosen.items())
+        rows = tuple(self._row(segment, state, known) for segment, state in chosen.items())
+        margins = [row.survives for row in rows] + self._bounds(ordered[SEGMENTS_MAX:])
         return msgspec.structs.replace(
             report,
             bytes={kind.name.lower(): count for kind, count in kinds.items()},
             segments=rows,
             segments_not_shown=len(segments) - len(chosen),
-            survives=min((row.survives for row in rows), default=None),
+            survives=min(margins, default=None),
             nodes={self._name(n): ms for n, ms in latencies.items()},
             slow={self._name(n): ms for n, ms in latencies.items() if ms is None or ms > SLOW_MS},
         )
@@ -146,7 +160,7 @@ class Explainer:
                 for info in reply.fragments:
                     if info.segment == segment:
                         state.held.setdefault(info.index, []).append(node)
-                        state.stubs += info.tiered
+                        state.stubs |= {node} if info.tiered else set()
             latencies[node] = round(slowest, 1)
 
         async with open_tasks() as nursery:
@@ -155,12 +169,23 @@ class Explainer:
                     nursery.start_soon(list_node, node.node_id)
         return latencies
 
-    def _row(self, segment: bytes, state: _Segment) -> SegmentRow:
+    def _bounds(self, segments: Sequence[bytes]) -> list[int]:
+        """Return the failures that the placement groups of some segments certainly survive."""
+        spares = self._census.spares() if segments else {}
+        groups = {classes.group_of_segment(self._view.map, segment) for segment in segments}
+        return [spares.get(group, -1) for group in groups]
+
+    def _row(self, segment: bytes, state: _Segment, known: Shortfalls) -> SegmentRow:
         copies = state.data == 1
-        available = sum(map(len, state.held.values())) if copies else len(state.held)
         cluster_map = self._view.map
-        members = cluster_map.placement[classes.group_of_segment(cluster_map, segment)]
+        group = classes.group_of_segment(cluster_map, segment)
+        members = cluster_map.placement[group]
         total = state.data + state.parity
+        holders = {node for nodes in state.held.values() for node in nodes}
+        misplaced = holders.difference(cluster_map.holders(group))
+        damaged = holders & known.damaged.get(segment, frozenset())
+        survives = _survives(state, holders - misplaced - damaged)
+        is_lost = segment in known.lost or segment in known.accepted
         return SegmentRow(
             segment=segment.hex(),
             form=f"{total} copies" if copies else f"{state.data}+{state.parity}",
@@ -170,9 +195,9 @@ class Explainer:
                 str(i): tuple(self._name(n) for n in state.held.get(i, ())) for i in range(total)
             },
             belongs_on=tuple(self._name(n) for n in members),
-            survives=max(available - state.data, state.stubs - 1)
-            if state.stubs
-            else available - state.data,
+            survives=min(survives, -1) if is_lost else survives,
+            misplaced=tuple(map(self._name, sorted(misplaced))),
+            damaged=tuple(map(self._name, sorted(damaged))),
             tiered=bool(state.stubs),
             storage_class=classes.shown(classes.of_segment(cluster_map, segment).name)
             if cluster_map.classes
@@ -186,3 +211,16 @@ class Explainer:
     def _name(self, node: int) -> str:
         member = self._view.node(node)
         return member.name if member is not None else f"node {node}"
+
+
+def _survives(state: _Segment, nodes: set[int]) -> int:
+    """Return how many of the nodes with usable fragments may fail; negative if too few are left."""
+    if state.data == 1:
+        return len(nodes) - 1
+    usable = [min(found) for held in state.held.values() if (found := nodes.intersection(held))]
+    spare = len(usable) - state.data
+    if spare >= 0:  # in the worst case, the nodes with the most fragments fail first
+        lost = accumulate(sorted(Counter(usable).values(), reverse=True))
+        spare = sum(count <= spare for count in lost)
+    stubs = state.stubs & nodes
+    return max(spare, len(stubs) - 1) if stubs else spare

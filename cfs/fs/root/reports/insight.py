@@ -12,6 +12,7 @@ from cfs.core.meta.entries import SNAPSHOTS
 from cfs.core.root import events, findings
 from cfs.core.root.findings import FindingRecord, FindingState
 from cfs.core.root.snapshots import ready
+from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.reports.contention import ContentionReports, with_openers
 from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.reports.usage import ClusterUsage
@@ -35,10 +36,12 @@ class Insight:
         *,
         replica: RootReplica,
         paths: Paths,
+        census: Census,
         explainer: Explainer,
         usage: ClusterUsage,
         contention: ContentionReports,
     ) -> None:
+        self._census = census
         self._contention = contention
         self._explainer = explainer
         self._usage = usage
@@ -75,7 +78,15 @@ class Insight:
             )
             for finding in selected
         )
-        return admin.Findings(findings=rows, overflow=findings.overflow(state))
+        absent = {node for node in self._census.absent() if self._census.is_member(node)}
+        return admin.Findings(
+            findings=rows,
+            overflow=findings.overflow(state),
+            accepted=len(self._census.shortfalls().accepted),
+            unverified=tuple(
+                r.node.name for r in self._replica.nodes() if r.node.node_id in absent
+            ),
+        )
 
     async def _events(self, request: admin.EventList, _by: str) -> admin.Events:
         state = self._replica.state

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 import trio
 
 from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.reports import space
 from cfs.fs.root.reports.alerting import Alerter
@@ -32,7 +33,9 @@ LEADER_POLL_S = 1.0
 class Reports:
     """The reporting services of one metadata node."""
 
-    def __init__(self, runtime: Runtime, status: StatusBuilder, *, background: bool) -> None:
+    def __init__(
+        self, runtime: Runtime, status: StatusBuilder, census: Census, *, background: bool
+    ) -> None:
         """Without `background` nothing runs, as that needs real processes and sockets."""
         node, replica, vault = runtime.member.name, runtime.replica, runtime.vault
         view, calls, shards, paths = runtime.view, runtime.calls, runtime.shards, runtime.paths
@@ -66,7 +69,8 @@ class Reports:
         insight = Insight(
             replica=replica,
             paths=paths,
-            explainer=Explainer(view=view, calls=calls, shards=shards, paths=paths),
+            census=census,
+            explainer=Explainer(view=view, calls=calls, shards=shards, paths=paths, census=census),
             usage=ClusterUsage(view=view, calls=calls, paths=paths, replica=replica),
             contention=ContentionReports(view=view, shards=shards),
         )

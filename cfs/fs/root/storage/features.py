@@ -8,6 +8,7 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.root import restore_hold
 from cfs.core.root.jobs import read_jobs
 from cfs.core.root.settings import read_settings
+from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.namespace.features import Namespace
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
@@ -15,7 +16,9 @@ from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.runtime.sweep import Sweep
 from cfs.fs.root.storage.checks.comparer import Comparer
+from cfs.fs.root.storage.checks.examiner import Examiner
 from cfs.fs.root.storage.checks.fsck import FsckJob
+from cfs.fs.root.storage.checks.inventory import Inventory
 from cfs.fs.root.storage.checks.replicas import Replicas
 from cfs.fs.root.storage.checks.scrub import ScrubJob
 from cfs.fs.root.storage.checks.stripes import Stripes
@@ -77,7 +80,8 @@ class Storage:
         self._fragments = Fragments(
             view=view, calls=calls, unreferred=self._sweep.unreferred, throttle=self.throttle
         )
-        self._mover = Mover(replica=replica, fragments=self._fragments)
+        self.census = Census(replica, view, detector)
+        self._mover = Mover(replica=replica, fragments=self._fragments, judge=self._inventory())
         self.scheduler = RepairScheduler(
             replica=replica,
             jobs=runtime.jobs,
@@ -119,6 +123,7 @@ class Storage:
         )
         self.features = [
             self._checks(scrub_days),
+            self._losses(),
             self._placement(),
             DiskDrains(replica, runtime.jobs, calls, self.scheduler.store_of).feature,
             Feature(
@@ -177,6 +182,26 @@ class Storage:
         )
         return Feature(jobs=[scrub.kind, fsck.kind], workers=[Duty(worker, comparer.run)])
 
+    def _inventory(self) -> Inventory:
+        return Inventory(
+            replica=self._runtime.replica,
+            view=self._runtime.view,
+            census=self.census,
+            fragments=self._fragments,
+            shards=self._runtime.shards,
+            sweep=self._sweep,
+        )
+
+    def _losses(self) -> Feature:
+        return Examiner(
+            replica=self._runtime.replica,
+            view=self._runtime.view,
+            census=self.census,
+            fragments=self._fragments,
+            stripes=self.stripes,
+            sweep=self._sweep,
+        ).feature
+
     def _placement(self) -> Feature:
         runtime, detector, mover = self._runtime, self._detector, self._mover
         replica, jobs, threads = runtime.replica, runtime.jobs, runtime.threads
@@ -198,8 +223,9 @@ class Storage:
         balancer = Balancer(replica=replica, plans=plans, scheduler=scheduler)
         splitter = Splitter(replica, jobs)
         processes = ProcessPlacer(replica, runtime.view, detector, runtime.calls)
+        commands = NodeCommands(replica, redundancy, plans, jobs, self.census)
         return Feature(
-            commands={**NodeCommands(replica, redundancy, plans, jobs).table, **splitter.table},
+            commands={**commands.table, **splitter.table},
             jobs=[*redundancy.kinds, shortener.kind],
             workers=[
                 Duty(placing, Placer(replica, placing, threads).run),

@@ -11,7 +11,8 @@ from cfs.core.place import domains
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import commands
 from cfs.core.root.processes import PROCESSES_MAX
-from cfs.core.root.records import JobState
+from cfs.core.root.records import JobState, NodeRecord
+from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.nodes import find_node
 from cfs.fs.root.cluster.rollout.progress import KIND as UPGRADE
 from cfs.fs.root.runtime.dispatcher import Table
@@ -28,8 +29,9 @@ class NodeCommands:
     """Handles the node and profile commands on the root Raft leader."""
 
     def __init__(
-        self, replica: RootReplica, redundancy: Redundancy, plans: Plans, jobs: Jobs
+        self, replica: RootReplica, redundancy: Redundancy, plans: Plans, jobs: Jobs, census: Census
     ) -> None:
+        self._census = census
         self._replica = replica
         self._plans = plans
         self._redundancy = redundancy
@@ -127,7 +129,10 @@ class NodeCommands:
             raise Refused("an upgrade is in progress: wait until it has ended (cfs admin jobs)")
 
     async def _remove(self, request: admin.NodeRemove, _by: str) -> admin.NodeName:
-        node = find_node(self._replica, request.node).node
+        record = find_node(self._replica, request.node)
+        node = record.node
+        if node.role == Role.STORAGE and not self._census.is_member(node.node_id):
+            await self._check_empty(record)
         try:
             await self._replica.propose(commands.RemoveNode(node_id=node.node_id))
         except Refused as error:
@@ -135,6 +140,23 @@ class NodeCommands:
                 raise
             raise Refused(f"{node.name} is {node.state}{REPLACE_ADVICE}") from error
         return admin.NodeName(node=node.name)
+
+    async def _check_empty(self, record: NodeRecord) -> None:
+        """Raise Refused if files may need fragments on a node that has left its groups."""
+        node = record.node
+        if node.state == NodeState.DRAINING:
+            if (segment := await self._redundancy.needed_segment(node)) is not None:
+                raise Refused(
+                    f"{node.name} still has a fragment of segment {segment.hex()}, which files "
+                    f"use: run cfs node drain {node.name}, and wait until it has ended"
+                )
+        elif record.stray and node.state != NodeState.IN:
+            is_exposed = min(self._census.spares().values(), default=0) < 0
+            if is_exposed or self._census.shortfalls().has_losses:
+                raise Refused(
+                    f"some data is or may be lost, and {node.name} may have its last fragments: "
+                    "start it, or first resolve what cfs status lists"
+                )
 
     async def _plan(self, request: admin.RebalancePlan, _by: str) -> admin.Plan:
         changed = None if request.node is None else self._changed(request.node, request)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -12,8 +13,9 @@ import trio.testing
 
 from cfs.core.api.cluster import Node, NodeState, Profile, Role
 from cfs.core.errors import Refused
+from cfs.core.kv import MemoryStore
 from cfs.core.root import commands
-from cfs.core.root.records import NodeRecord
+from cfs.core.root.records import NodeRecord, PlacementRecord
 from cfs.fs.root.runtime.jobs.jobs import JobContext
 from cfs.fs.root.storage.placement.batches import BATCH_GROUPS
 from cfs.fs.root.storage.placement.plans import Plans
@@ -33,10 +35,13 @@ class Cluster:
         self.plans = Plans(
             replica=cast("Any", self), mover=cast("Any", self), detector=detector, threads=threads
         )
+        self.state = MemoryStore()
+        fragments = AsyncMock(throttle=Throttle())
+        fragments.occupied.return_value, fragments.used_on.return_value = set(), None
         self.redundancy = Redundancy(
             replica=cast("Any", self),
             mover=cast("Any", self),
-            fragments=cast("Any", SimpleNamespace(throttle=Throttle())),
+            fragments=fragments,
             plans=self.plans,
             detector=detector,
             threads=threads,
@@ -165,7 +170,7 @@ def test_groups_endangered_by_a_second_failure_are_repaired_first() -> None:
     """
     cluster = Cluster(nodes=9)
     lists = [(1, 2, 4), (1, 3, 5)] * 2 * BATCH_GROUPS
-    cluster.lists = lambda: [SimpleNamespace(members=m) for m in lists]  # type: ignore[method-assign]
+    cluster.lists = lambda: [PlacementRecord(members=m) for m in lists]  # type: ignore[method-assign]
     cluster.states[1] = NodeState.OUT
     batches = []
 
@@ -194,7 +199,7 @@ def test_groups_moved_by_another_job_are_replanned() -> None:
     """
     cluster = Cluster(nodes=6)
     lists = [(1, 2, 3)] * 2 * BATCH_GROUPS
-    cluster.lists = lambda: [SimpleNamespace(members=m) for m in lists]  # type: ignore[method-assign]
+    cluster.lists = lambda: [PlacementRecord(members=m) for m in lists]  # type: ignore[method-assign]
 
     async def move(
         _: JobContext, wanted: list[commands.Replacement], planned: list[Any], _risk: int

@@ -64,12 +64,16 @@ class Stores:
             listing[2][SEGMENT] = Copies(held=held)
         return listing, None
 
-    async def fetch(self, _context: Any, wanted: dict[int, list[Any]]) -> dict[int, str]:
+    async def fetch(self, _context: Any, wanted: dict[int, list[Any]]) -> Any:
         await trio.lowlevel.checkpoint()
         for node, rows in wanted.items():
             for _group, fetch in rows:
                 self.fetched.append(node)
                 self.holders.insert(fetch.index, node)
+        return {}, {}
+
+    async def find_unlisted(self, *_: Any) -> dict[int, str]:
+        await trio.lowlevel.checkpoint()
         return {}
 
 
@@ -90,7 +94,9 @@ def test_a_lost_member_leaves_and_its_fragments_are_rebuilt_on_the_others() -> N
         propose=propose,
         nodes=lambda: records.get_all(root.kv, records.NodeRecord, records.NODE_PREFIX),
     )
-    mover = Mover(replica=cast("Any", replica), fragments=cast("Fragments", stores))
+    mover = Mover(
+        replica=cast("Any", replica), fragments=cast("Fragments", stores), judge=cast("Any", stores)
+    )
     context = cast("Any", SimpleNamespace(message="", last_error=""))
 
     assert trio.run(mover.cut, context, range(4)) == 4

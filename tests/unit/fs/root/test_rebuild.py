@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 import trio
 
 from bench.synthetic import Stores
 from cfs.core.api import admin
 from cfs.core.api.cluster import NodeState, Profile
+from cfs.core.api.methods import InternalReply
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import Refused, Unavailable
+from cfs.core.meta.referenced import ReferencedPage
 from cfs.core.root import commands
 from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState
+from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.settings import SettingCommands
 from cfs.fs.root.runtime.jobs.jobs import JobContext
 from cfs.fs.root.runtime.jobs.pace import ClusterPace
 from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.storage.checks.inventory import Inventory
 from cfs.fs.root.storage.node_commands import NodeCommands
 from cfs.fs.root.storage.placement import listing
 from cfs.fs.root.storage.placement.batches import next_batch, targets_for
@@ -51,19 +57,35 @@ class Rig:
             unreferred=self._unreferred,
             throttle=Throttle(lambda: self.node_rate, cluster.detector.clients_queue_at),
         )
+        census = Census(self.replica, cluster.view, cluster.detector)
+        census.hear_from = AsyncMock()  # these nodes send no further heartbeats
+        inventory = Inventory(
+            replica=self.replica,
+            view=cluster.view,
+            census=census,
+            fragments=self.fragments,
+            shards=self,
+            sweep=None,
+        )
         parts = {
             "replica": self.replica,
-            "mover": Mover(replica=self.replica, fragments=self.fragments),
+            "mover": Mover(replica=self.replica, fragments=self.fragments, judge=inventory),
             "detector": cluster.detector,
             "threads": InlineThreads(),
         }
         plans = Plans(**parts)
         self.jobs = Redundancy(**parts, fragments=self.fragments, plans=plans, store_of=None)
-        self.commands = NodeCommands(self.replica, self.jobs, plans, None).table
+        self.commands = NodeCommands(self.replica, self.jobs, plans, None, census).table
         self.commands = {**self.commands, **SettingCommands(self.replica).table}
 
     async def _unreferred(self, _segments):
         return []
+
+    async def call(self, _group, _method, _request, *, timeout_s):
+        """Answer as a shard whose references are not simulated."""
+        del timeout_s
+        page = ReferencedPage(segments={}, keys_read=0, resume=b"")
+        return InternalReply(result=msgspec.msgpack.encode(page))
 
     @property
     def placement(self):

@@ -17,7 +17,7 @@ from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta.commands import Condemn, TakeSnapshot
-from cfs.core.root import jobs, records, rounds
+from cfs.core.root import findings, jobs, records, rounds
 from cfs.core.root.records import JobRecord, JobState, Phase, RoundRecord
 from cfs.core.segment import container
 from cfs.fs.root.runtime.jobs.jobs import JobContext
@@ -48,7 +48,9 @@ class Cluster(test_compactor.Cluster):
         ]
         me = cast("Any", self)
         self.relinker = Relinker(
-            replica=cast("Any", SimpleNamespace(state=self.root)),
+            replica=cast(
+                "Any", SimpleNamespace(state=self.root, propose=self.note, now_ms=lambda: 1)
+            ),
             view=cast("Any", SimpleNamespace(map=self)),
             calls=cast("Any", SimpleNamespace(call=self.store_call)),
             shards=me,
@@ -56,6 +58,10 @@ class Cluster(test_compactor.Cluster):
         )
         self.shard_count, self.placement, self.classes = 2, [(1, 2, 3)] * 8, ()
         self.last_class = 0
+
+    async def note(self, command: Any) -> int:
+        await trio.lowlevel.checkpoint()
+        return findings.note(self.root, command)
 
     async def store_call(
         self, node: int, method: str, request: Any, *, timeout_s: float
@@ -225,6 +231,7 @@ def test_lost_chunks_are_counted_and_the_others_are_still_relinked() -> None:
     missing = referred(cluster) - set(cluster.segments)
     assert missing == {e.segment for e in layout(cluster.world, lost)}
     assert result["missing"] == context.findings == len(missing)
+    assert {finding.segment for finding in findings.read_findings(cluster.root)} == missing
     assert result["found_again"] >= len(gone) - len(missing)
 
 

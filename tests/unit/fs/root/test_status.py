@@ -43,6 +43,7 @@ from cfs.core.root.records import (
 )
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.cluster.rollout.service import Rollouts
@@ -262,10 +263,9 @@ class World:
         status = await self.builder.build()
         self.silent_shards.clear()
         paths: Any = self
-        explained = await Explainer(view=self.view, calls=self, shards=shards, paths=paths).explain(
-            1
-        )
-        return status, explained
+        census = Census(RootReplica(self.host, self.view), self.view, detector)
+        explainer = Explainer(view=self.view, calls=self, shards=shards, paths=paths, census=census)
+        return status, await explainer.explain(1)
 
 
 def observe(world: World) -> tuple[root.Status, Explained]:

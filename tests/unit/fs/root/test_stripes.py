@@ -25,6 +25,18 @@ CHUNK = Chunk(chunk_id=b"c" * 32, at=0, stored=5, raw=5, key_version=1)
 HOLDERS = ((1, 0), (2, 1), (3, 2))
 
 
+def one_group(nodes: list[Any], shard_count: int) -> Any:
+    """Return a cluster map whose only placement group has all the nodes."""
+    placement = [tuple(node.node_id for node in nodes)]
+    return SimpleNamespace(
+        nodes=nodes,
+        shard_count=shard_count,
+        placement=placement,
+        classes=(),
+        holders=placement.__getitem__,
+    )
+
+
 class Cluster:
     """A fake cluster in which a data segment is still being written while a scrub runs.
 
@@ -41,7 +53,7 @@ class Cluster:
         nodes = [
             SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in held_after
         ]
-        view = SimpleNamespace(map=SimpleNamespace(nodes=nodes, shard_count=1))
+        view = SimpleNamespace(map=one_group(nodes, shard_count=1))
         self.stripes = Stripes(
             view=cast("Any", view),
             calls=cast("Any", self),
@@ -131,7 +143,7 @@ class LargeCluster:
         nodes = [
             SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in range(20)
         ]
-        self.map = SimpleNamespace(nodes=nodes, shard_count=2)
+        self.map = one_group(nodes, shard_count=2)
 
     async def call(self, target: int, method: str, request: Any, **_options: Any) -> Any:
         if method == "store.entries":

@@ -28,7 +28,7 @@ export function healthOf({ health, problems }) {
 
 export function tolerance({ storage_survives: storage, metadata_survives: metadata, weaker }) {
   if (storage === null || metadata === null) return "";
-  if (storage < 0 || metadata < 0) return "More nodes are offline than the redundancy covers.";
+  if (storage < 0 || metadata < 0) return "More is lost, offline or unverified than the redundancy covers.";
   const some = (value, noun) => (value ? count(value, noun) : `no ${noun}`);
   const limit = weaker ? ` ${sentence(weaker)} is the weaker.` : "";
   return `It can lose ${some(storage, "storage node")} and ${some(metadata, "metadata node")} now.${limit}`;

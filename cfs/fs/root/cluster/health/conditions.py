@@ -235,14 +235,21 @@ def lagging(name: str, heartbeat: Heartbeat, lag: Lag) -> tuple[Problem, ...]:
 
 
 def open_findings(kv: Reader) -> tuple[Problem, ...]:
-    """Report unrepaired findings of scrub and fsck."""
-    open_kinds = [f.kind for f in findings.read_findings(kv) if f.state == FindingState.OPEN]
-    if not open_kinds:
+    """Report the open findings, and what they mean if data is lost."""
+    unresolved = [f for f in findings.read_findings(kv) if f.state == FindingState.OPEN]
+    if not unresolved:
         return ()
+    open_kinds = [f.kind for f in unresolved]
     counts = ", ".join(f"{open_kinds.count(k)} {k}" for k in sorted(set(open_kinds)))
     if more := findings.overflow(kv):
         counts += f"; {more} more were not recorded"
     message = f"{len(open_kinds)} faults are open ({counts}): see cfs admin findings --files"
+    if findings.LOSS in open_kinds:
+        message = (
+            f"{len(open_kinds)} faults are open ({counts}), and data is lost: list the unreadable "
+            "files with cfs admin findings --files, then run cfs admin repair, delete them, or "
+            "accept the loss (cfs admin findings --accept-loss)"
+        )
     return (Problem(kinds.DAMAGE_OPEN, message),)
 
 
@@ -422,16 +429,17 @@ def reencoding_pending(cluster_map: ClusterMap) -> Problem:
 
 
 def notices(
-    cluster_map: ClusterMap, outgrown: Mapping[tuple[str, str], str]
+    cluster_map: ClusterMap, nodes: Iterable[NodeStatus], outgrown: Mapping[tuple[str, str], str]
 ) -> tuple[Problem, ...]:
     """Report limits of the cluster's layout, which do not lower its health."""
-    return _few_metas(cluster_map) + _empty_nodes(cluster_map, outgrown)
+    return _few_metas(cluster_map) + _empty_nodes(cluster_map, nodes, outgrown)
 
 
 def _empty_nodes(
-    cluster_map: ClusterMap, outgrown: Mapping[tuple[str, str], str]
+    cluster_map: ClusterMap, nodes: Iterable[NodeStatus], outgrown: Mapping[tuple[str, str], str]
 ) -> tuple[Problem, ...]:
-    """Report storage nodes without data: new, drained or lost nodes."""
+    """Report storage nodes without placement groups: new, drained or lost nodes."""
+    left = {n.node_id: s.fragments for n in nodes if n.heartbeat and (s := n.heartbeat.store)}
     held = {node_id for members in cluster_map.placement for node_id in members}
     messages = {
         NodeState.IN: "holds no data yet: run cfs admin rebalance",
@@ -444,6 +452,11 @@ def _empty_nodes(
         software = outgrown.get((node.role, node.name)) if node.state == NodeState.OUT else None
         if software or node.state in messages:
             message = _refused(software, cluster_map.level) if software else messages[node.state]
+            if node.state == NodeState.DRAINING and (count := left.get(node.node_id)):
+                message = (
+                    f"has left its placement groups, but has {count} fragments: cfs node remove "
+                    "checks that no file needs them"
+                )
             result.append(Problem(kinds.NODE_EMPTY, f"storage node {node.name} {message}"))
     return tuple(result)
 

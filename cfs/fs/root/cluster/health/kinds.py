@@ -97,7 +97,7 @@ REPAIR_HELD = Kind(
 DAMAGE_OPEN = Kind(
     name="damage_open",
     severity=CRITICAL,
-    fact="scrub or fsck found damage that has not been repaired",
+    fact="data is lost, or other damage has not been repaired",
     action="list the files at risk with cfs admin findings --files",
 )
 CERTIFICATE_ENDING = Kind(

@@ -30,6 +30,7 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster import upgrade
 from cfs.fs.root.cluster.health import conditions, replication_lag, storage_classes, survival
 from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
 from cfs.fs.root.cluster.health.skew import future_time, skews
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
@@ -103,6 +104,10 @@ class StatusBuilder:
         Problems of the `tolerated` kinds are omitted, and do not lower the health.
         """
         await self._fetch_totals()
+        return self.describe(tolerated)
+
+    def describe(self, tolerated: Collection[str] = ()) -> root.Status:
+        """Build the cluster status with the totals that the shards have last reported."""
         cluster_map, state, now_ms = self._view.map, self._replica.state, self._replica.now_ms()
         nodes = self.nodes()
         repeatedly_failing = (worker for worker in self._remote_workers() if worker.failing_s)
@@ -110,13 +115,14 @@ class StatusBuilder:
         jobs, settings = read_jobs(state), read_settings(state)
         node_records = self._replica.nodes()
         unreached = conditions.probe_errors(nodes)
-        absent = survival.absences(node_records, nodes, conditions.unreachable_ids(unreached))
+        stores, known = survival.stores_of(nodes), read_shortfalls(state)
+        absent = survival.absences(node_records, stores, conditions.unreachable_ids(unreached))
+        spares = survival.spares_by_group(cluster_map, absent, known)
         troubles = conditions.problems(
             cluster_map, nodes, self._silent, self._outgrown, settings.meta_replicas
         )
-        troubles += survival.endangered(cluster_map, absent) + survival.quorum_at_risk(
-            cluster_map, nodes
-        )
+        troubles += survival.endangered(cluster_map, absent, known, spares)
+        troubles += survival.quorum_at_risk(cluster_map, nodes)
         troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
         troubles += conditions.open_findings(state)
         troubles += conditions.missing_disks(node_records, nodes, settings)
@@ -125,10 +131,12 @@ class StatusBuilder:
         troubles += conditions.worker_failures(state, workers, now_ms)
         troubles += conditions.expiring(state, nodes, now_ms)
         troubles += tuple(self._troubles())
+        is_known = not survival.unheard(cluster_map, stores)
+        survives = survival.with_losses(cluster_map, spares, known) if is_known else {}
         classes: tuple[root.ClassStatus, ...] = ()
         if cluster_map.classes:
             space = self._capacity.measure(cluster_map, nodes, 0)
-            classes = storage_classes.describe(cluster_map, space, absent)
+            classes = storage_classes.describe(cluster_map, space, survives)
             troubles += tuple(storage_classes.troubles(cluster_map, space))
         notes = self._version_and_time_notes(cluster_map, nodes)
         notes += conditions.unapplied_keys(nodes)
@@ -159,7 +167,7 @@ class StatusBuilder:
             tier=self._tier(),
             classes=classes,
             sessions=records.get_counters(state).next_session - 1,
-            survives=survival.data_survives(cluster_map, absent),
+            survives=min(survives.values(), default=None),
             meta_survives=min(survival.voters_left(cluster_map, nodes).values(), default=None),
             site=replication_lag.summarise(replication),
             gateways=gateways,
@@ -169,7 +177,7 @@ class StatusBuilder:
     def _version_and_time_notes(
         self, cluster_map: ClusterMap, nodes: tuple[NodeStatus, ...]
     ) -> tuple[Problem, ...]:
-        notes = conditions.notices(cluster_map, self._outgrown) + conditions.versions(nodes)
+        notes = conditions.notices(cluster_map, nodes, self._outgrown) + conditions.versions(nodes)
         notes += skews(nodes)
         newest_ms = max((totals.newest_ms for totals in self._totals.values()), default=0)
         notes += future_time(

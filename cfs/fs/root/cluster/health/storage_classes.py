@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping
 
 from cfs.core.api.cluster import ClusterMap, NodeState
 from cfs.core.api.root import ClassStatus, FreeSpace
 from cfs.core.place import classes
-from cfs.fs.root.cluster.health import kinds, survival
+from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.problems import Problem
 
 
 def describe(
-    cluster_map: ClusterMap, space: FreeSpace, absent: Iterable[int]
+    cluster_map: ClusterMap, space: FreeSpace, spares: Mapping[int, int]
 ) -> tuple[ClassStatus, ...]:
-    """Return the state of every storage class."""
-    spares = survival.spares_by_group(cluster_map, absent)
+    """Return the state of every storage class, given the failures that each group survives."""
     pools = classes.pools(cluster_map, len(cluster_map.placement))
     sizes = [(space.capacity, space.free), *((c.capacity, c.free) for c in space.classes)]
     return tuple(

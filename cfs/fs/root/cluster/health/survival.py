@@ -1,11 +1,11 @@
 """Computes how many more node failures the stored data and metadata can survive.
 
-The result depends only on the map and the heartbeats, so it is known as soon as a node is missing,
-long before any rebuild. It is the worst case: a placement group counts a member as lost if the
-member is down, lacks a disk, has lost fragments or is unreachable, regardless of how much of the
-group's data it held. So `cfs explain`, which lists the actual fragments, finds no file with less
-redundancy. The exception is data still encoded with an earlier profile, which has that profile's
-redundancy.
+The result is a lower bound that needs no listing, so it is known as soon as a node is missing. A
+member of a placement group counts only if it is known to hold all its fragments: not while it is
+down, unreachable, lacks a disk or is unverified, however little it held. It counts again when a
+repair has compared its fragments with those of the others. Faults of single segments, and data with
+an earlier profile, lower the result further (`shortfalls`). So `cfs explain`, which lists the
+actual fragments, finds no file with less redundancy.
 """
 
 from __future__ import annotations
@@ -16,16 +16,22 @@ import msgspec
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
 from cfs.core.api.root import NodeStatus
+from cfs.core.api.store import StoreStat
 from cfs.core.place import classes
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.conditions import disks_lacking, join_names
 from cfs.fs.root.cluster.health.detector import lacks_fragments
+from cfs.fs.root.cluster.health.shortfalls import NONE, Shortfalls
 from cfs.fs.root.runtime.problems import Problem
 
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
+_SERVING = (NodeState.IN, NodeState.DRAINING)
 _VOTING = ("leader", "follower", "candidate")
+
+Stores = Mapping[int, StoreStat | None]
+"""The storage statistics of each node that has sent a heartbeat to this root leader."""
 
 
 class Absence(msgspec.Struct, frozen=True, kw_only=True):
@@ -38,11 +44,24 @@ class Absence(msgspec.Struct, frozen=True, kw_only=True):
     """True if all of a storage node's data is unavailable; False if only some may be missing."""
 
 
+def stores_of(nodes: Iterable[NodeStatus]) -> Stores:
+    """Return the storage statistics in the nodes' last heartbeats."""
+    return {n.node_id: n.heartbeat.store for n in nodes if n.heartbeat is not None}
+
+
+def unheard(cluster_map: ClusterMap, stores: Stores) -> set[int]:
+    """Return the storage nodes in service whose state a new root leader does not know yet."""
+    return {
+        n.node_id
+        for n in cluster_map.nodes
+        if n.role == Role.STORAGE and n.state in _SERVING and n.node_id not in stores
+    }
+
+
 def absences(
-    records: Iterable[NodeRecord], nodes: Iterable[NodeStatus], unreached: Iterable[int]
+    records: Iterable[NodeRecord], stores: Stores, unreached: Iterable[int]
 ) -> dict[int, Absence]:
     """Return the storage nodes that may lack fragments or cannot serve them."""
-    stores = {n.node_id: n.heartbeat.store for n in nodes if n.heartbeat is not None}
     unreachable = frozenset(unreached)
     absent: dict[int, Absence] = {}
     for record in records:
@@ -68,31 +87,51 @@ def absences(
     return absent
 
 
-def spares(cluster_map: ClusterMap, absent: Iterable[int]) -> list[int]:
+def spares_by_group(
+    cluster_map: ClusterMap, absent: Iterable[int], known: Shortfalls = NONE
+) -> dict[int, int]:
     """Return how many more members each placement group can lose; negative if it lost too many.
 
     Erasure-coded and replicated segments both survive as many failures as the profile has parity.
+    Segments that are lost already do not count.
     """
-    return list(spares_by_group(cluster_map, absent).values())
+    lost, placement = frozenset(absent), cluster_map.placement
+    spares: dict[int, int] = {}
+    for each, groups in classes.pools(cluster_map, len(placement)):
+        parity = min(each.profile.parity, known.parities.get(each.number, each.profile.parity))
+        for group in groups:
+            if members := placement[group]:
+                spares[group] = min(parity, len(members) - 1) - len(lost.intersection(members))
+    for move in cluster_map.moves:  # the target is complete only when the move has ended
+        if move.switched and move.source in lost and move.target not in lost:
+            spares[move.group] -= 1
+    without_damage = dict(spares)
+    for segment, nodes in known.damaged.items():
+        if (group := classes.group_of_segment(cluster_map, segment)) in spares:
+            damaged = len((nodes - lost).intersection(placement[group]))
+            spares[group] = min(spares[group], without_damage[group] - damaged)
+    return spares
 
 
-def spares_by_group(cluster_map: ClusterMap, absent: Iterable[int]) -> dict[int, int]:
-    """Return the same as `spares`, by the number of the group."""
-    lost = frozenset(absent)
-    profiles = classes.profiles(cluster_map, len(cluster_map.placement))
-    return {
-        group: min(profiles[group].parity, len(members) - 1) - len(lost.intersection(members))
-        for group, members in enumerate(cluster_map.placement)
-        if members
-    }
-
-
-def data_survives(cluster_map: ClusterMap, absent: Iterable[int]) -> int | None:
+def data_survives(
+    cluster_map: ClusterMap, absent: Iterable[int], known: Shortfalls = NONE
+) -> int | None:
     """Return how many more storage nodes can fail, in the worst case, with all data readable.
 
     Returns None if there are no placement groups.
     """
-    return min(spares(cluster_map, absent), default=None)
+    return min(spares_by_group(cluster_map, absent, known).values(), default=None)
+
+
+def with_losses(
+    cluster_map: ClusterMap, spares: Mapping[int, int], known: Shortfalls
+) -> dict[int, int]:
+    """Return the result of `spares_by_group`, but negative for the groups with lost data."""
+    lost = {classes.group_of_segment(cluster_map, segment) for segment in known.lost}
+    return {
+        group: min(spare, -1) if group in lost or known.has_unlisted else spare
+        for group, spare in spares.items()
+    }
 
 
 def tolerates(cluster_map: ClusterMap, failed: Collection[int]) -> bool:
@@ -107,18 +146,29 @@ def tolerates(cluster_map: ClusterMap, failed: Collection[int]) -> bool:
         len(classes.domains_for(left, each, *states)) > each.profile.parity
         for each in classes.all_classes(cluster_map)
     )
-    readable = min(spares(cluster_map, failed), default=0) >= 0
+    readable = (data_survives(cluster_map, failed) or 0) >= 0
     return has_quorum and readable and writable
 
 
-def endangered(cluster_map: ClusterMap, absent: Mapping[int, Absence]) -> tuple[Problem, ...]:
+def endangered(
+    cluster_map: ClusterMap,
+    absent: Mapping[int, Absence],
+    known: Shortfalls,
+    spares: Mapping[int, int],
+) -> tuple[Problem, ...]:
     """Report how many placement groups have reduced redundancy, and the remedy."""
-    held = {node_id for members in cluster_map.placement for node_id in members}
-    missing = [absence for node_id, absence in sorted(absent.items()) if node_id in held]
-    if not missing:
+    if not (absent or known.damaged or known.parities):
         return ()
-    margins = spares(cluster_map, absent)
-    advice = _join_advice(missing)
+    if spares == spares_by_group(cluster_map, ()):
+        return ()
+    held = {node_id for members in cluster_map.placement for node_id in members}
+    held |= {move.source for move in cluster_map.moves}
+    remedies = _remedies(absence for node, absence in sorted(absent.items()) if node in held)
+    if known.damaged:
+        remedies.append("repair the damaged fragments with cfs admin scrub --deep")
+    if known.parities:
+        remedies.append("data with an earlier profile is being re-encoded: see cfs admin jobs")
+    margins, advice = list(spares.values()), "; ".join(remedies)
     problems = []
     if lost := sum(spare < 0 for spare in margins):
         message = (
@@ -179,11 +229,11 @@ def quorum_at_risk(cluster_map: ClusterMap, nodes: Sequence[NodeStatus]) -> tupl
     return (Problem(kinds.METADATA_BARE, message),)
 
 
-def _join_advice(missing: Iterable[Absence]) -> str:
+def _remedies(missing: Iterable[Absence]) -> list[str]:
     names: dict[str, list[str]] = {}
     for absence in missing:
         names.setdefault(absence.advice, []).append(absence.name)
-    return "; ".join(advice.replace("{}", join_names(nodes)) for advice, nodes in names.items())
+    return [advice.replace("{}", join_names(nodes)) for advice, nodes in names.items()]
 
 
 def _groups(count: int, margins: Sequence[int]) -> str:

@@ -16,6 +16,7 @@ from cfs.core.api.root import NodeStatus
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.root.cluster.health import survival
 from cfs.fs.root.cluster.health.conditions import group_name, join_names
+from cfs.fs.root.cluster.health.shortfalls import NONE, Shortfalls
 
 _ROLE_SUFFIX = re.compile(r"-(?:disk|gateway)$")
 _VOTING = ("leader", "follower", "candidate")
@@ -57,11 +58,17 @@ def check_dispensable(
     *,
     leaving: Collection[int],
     absent: Collection[int],
+    known: Shortfalls = NONE,
 ) -> None:
     """Raise Refused unless all files stay readable and writable without the `leaving` nodes.
 
     `absent` are the nodes that are in maintenance already, or that lack some of their data.
     """
+    if known.has_losses and any(not set(leaving).isdisjoint(m) for m in cluster_map.placement):
+        raise Refused(
+            f"data is lost, and {name} may hold what is left of it: first repair the files or "
+            "accept the loss (see cfs status)"
+        )
     others = {*absent, *(n.node_id for n in statuses if n.state not in _SERVING)} - {*leaving}
     failed = others | {*leaving}
     voting = {
@@ -78,7 +85,7 @@ def check_dispensable(
     ]
     if stalled:
         outcome = f"{group_name(stalled[0])} would have no quorum"
-    elif (survival.data_survives(cluster_map, failed) or 0) < 0:
+    elif (survival.data_survives(cluster_map, failed, known) or 0) < 0:
         outcome = "some data would be unreadable"
     elif not survival.tolerates(cluster_map, failed):
         outcome = "too few storage nodes would be left for writes"

@@ -9,6 +9,7 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
 from cfs.core.root import event_texts
 from cfs.fs.root.cluster.health import conditions, kinds, survival
+from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
 from cfs.fs.root.cluster.health.status import GatewayStates, StatusBuilder
 from cfs.fs.root.cluster.maintenance.machines import (
     Machine,
@@ -134,10 +135,15 @@ class Maintenance:
         theirs = {node_id for window in others for node_id in window.nodes}
         unreached = conditions.unreachable_ids(conditions.probe_errors(statuses))
         absent = {n.node_id for n in cluster_map.nodes if n.main_id in theirs}
-        absent.update(survival.absences(self._replica.nodes(), statuses, unreached))
+        absent.update(
+            survival.absences(self._replica.nodes(), survival.stores_of(statuses), unreached)
+        )
         leaving = {n.node_id for n in cluster_map.nodes if n.main_id in mine}
         if leaving:
-            check_dispensable(machine.name, cluster_map, statuses, leaving=leaving, absent=absent)
+            known = read_shortfalls(self._replica.state)
+            check_dispensable(
+                machine.name, cluster_map, statuses, leaving=leaving, absent=absent, known=known
+            )
 
     def _describe(self, window: Window) -> admin.MaintenanceWindow:
         nodes = [node for node in self._status.map.nodes if node.main_id in window.nodes]

@@ -27,7 +27,7 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.methods import STORE_VERIFY
 from cfs.core.api.scrub import Finding, VerifyFragments
 from cfs.core.errors import DeadlineExceeded, Malformed, Retryable
-from cfs.core.root import commands, findings
+from cfs.core.root import commands
 from cfs.core.root.rates import growth, scale
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health.conditions import disks_lacking
@@ -35,6 +35,7 @@ from cfs.fs.root.cluster.health.detector import Detector, lacks_fragments
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.pace import NodePace
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.storage.checks import losses
 from cfs.fs.root.storage.checks.replicas import Replicas
 from cfs.fs.root.storage.checks.stripes import Stripes
 from cfs.fs.root.storage.placement.gaps import WRITTEN_S, Gaps
@@ -273,11 +274,7 @@ class ScrubJob:
     ) -> None:
         """Count the problems that a scrub found, and store them in the root Raft group."""
         _count(new_findings, progress, context)
-        for at in range(0, len(new_findings), findings.BATCH_MAX):
-            batch = tuple(new_findings[at : at + findings.BATCH_MAX])
-            await self._replica.propose(
-                commands.NoteFindings(findings=batch, now_ms=self._now_ms())
-            )
+        await losses.store(self._replica, new_findings, self._now_ms())
 
     # --- bookkeeping
 
@@ -316,11 +313,15 @@ class ScrubJob:
     ) -> None:
         """Clear the data-loss mark of storage nodes that a scrub has fully repaired.
 
-        Nodes that lost more data during the scrub keep it.
+        Nodes that lost more data during the scrub keep it. So does a node that is not the only
+        absent one, because a segment may then be in no listing; the repair job handles that.
         """
         if not spec.repair or progress.repaired != context.findings:
             return
-        now = self._lacking(list(progress.disks))
+        storage = [n for n in self._view.map.nodes if n.role == Role.STORAGE]
+        now = self._lacking([n.node_id for n in storage])
+        if len(now) > 1 or any(n.state not in _SERVING for n in storage):
+            return
         for node_id, (lost_ms, disks) in progress.disks.items():
             if now.get(node_id) == (lost_ms, disks):
                 await self._replica.propose(

@@ -41,9 +41,11 @@ from cfs.core.api.scrub import Chunk, Finding, Stripe
 from cfs.core.errors import suppress_errno
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.core.meta import queries
+from cfs.core.place.classes import group_of_segment
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.jobs.pace import NodePace
 from cfs.fs.root.runtime.sweep import Shards, Sweep
+from cfs.fs.root.storage.checks.losses import loss_of
 from cfs.net.ports import Calls
 from cfs.net.retry import pages
 from cfs.net.tasks import open_tasks, run_all
@@ -126,6 +128,10 @@ class Stripes:
         step = Step(after=max(chosen, default=after), end=bound is None)
         await self._check(chosen, step, pace, repair=repair)
         return step
+
+    async def repair(self, stripe: Stripe) -> scrub.VerifyStripesReply:
+        """Verify a segment on its first holder, which rebuilds the faulty fragments."""
+        return await self._prove(stripe.holders[0][0], (stripe,), repair=True)
 
     def repairer(self, segment: bytes) -> int:
         """Return the storage node that is currently repairing a data segment, or 0."""
@@ -284,8 +290,8 @@ class Stripes:
         work: dict[int, list[Stripe]] = {}
         suspects: dict[bytes, list[Finding]] = {}
         for segment, state in chosen.items():
-            if state.extents and not state.holders:
-                suspects[segment] = [_lost(segment)]
+            if state.extents and (loss := self._loss(segment, state)):
+                suspects[segment] = [loss]
             elif state.entries and not state.holders:
                 await self._drop_entries(segment, step, repair=repair)
             elif state.extents:
@@ -304,6 +310,19 @@ class Stripes:
                 if segment not in gone:
                     step.findings += [f for f in findings if complete or f.kind != "stripe"]
 
+    def _loss(self, segment: bytes, state: _Segment) -> Finding | None:
+        """Report a segment without fragments, or one that needs fragments which no read finds."""
+        if not state.holders:
+            return _lost(segment)
+        expected = self._view.map.holders(group_of_segment(self._view.map, segment))
+        found = {index for node, index in state.holders if node in expected}
+        if not len(found) < state.data <= len({index for _, index in state.holders}):
+            return None
+        strangers = sorted({node for node, _ in state.holders}.difference(expected))
+        names = ", ".join(self._view.name_of(node) or str(node) for node in strangers)
+        detail = f"its fragments are outside its placement group, on {names}: drain those nodes"
+        return loss_of(segment, detail)
+
     async def _verify(
         self,
         node: int,
@@ -314,20 +333,24 @@ class Stripes:
         repair: bool,  # noqa: FBT001 - a nursery's arguments
     ) -> None:
         for at in range(0, len(stripes), BATCH):
-            batch = tuple(stripes[at : at + BATCH])
-            announced = {s.segment: node for s in batch} if repair else {}
-            self._repairers |= announced
-            try:
-                request = scrub.VerifyStripes(stripes=batch, repair=repair)
-                reply = await self._call(node, STORE_PROVE, request, VERIFY_TIMEOUT_S)
-            finally:
-                for segment in announced:
-                    self._repairers.pop(segment, None)
+            reply = await self._prove(node, tuple(stripes[at : at + BATCH]), repair=repair)
             step.bytes_read += reply.bytes_read
             for finding in reply.findings:
                 suspects.setdefault(finding.segment, []).append(finding)
             if pace is not None:
                 await pace(node, reply.bytes_read)
+
+    async def _prove(
+        self, node: int, batch: tuple[Stripe, ...], *, repair: bool
+    ) -> scrub.VerifyStripesReply:
+        announced = {s.segment: node for s in batch} if repair else {}
+        self._repairers |= announced
+        try:
+            request = scrub.VerifyStripes(stripes=batch, repair=repair)
+            return await self._call(node, STORE_PROVE, request, VERIFY_TIMEOUT_S)
+        finally:
+            for segment in announced:
+                self._repairers.pop(segment, None)
 
     async def _drop_entries(self, segment: bytes, step: Step, *, repair: bool) -> None:
         """Confirm that no storage node holds a data segment that the dedupe index refers to.
@@ -406,9 +429,7 @@ def _lost(segment: bytes) -> Finding:
     detail = (
         "files refer to this segment, but no storage node has a fragment of it: its data is lost"
     )
-    return Finding(
-        kind="stripe", key=f"stripe {segment.hex()}", where="", detail=detail, segment=segment
-    )
+    return loss_of(segment, detail)
 
 
 def _count(segment: bytes, shard: int, counted: int, actual: int) -> Finding:

@@ -6,9 +6,7 @@ bounded size (`listing`), and all receiving nodes work in parallel (`throttle`).
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-
-import structlog
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 
 from cfs.core.api.cluster import NodeState, Profile, Role
 from cfs.core.api.methods import STORE_DROP, STORE_FETCH, STORE_HELD, STORE_LIST, STORE_SEAL
@@ -24,7 +22,7 @@ from cfs.core.api.moving import (
     ListHeldReply,
     Proof,
 )
-from cfs.core.api.store import ListFragments
+from cfs.core.api.store import FragmentInfo, ListFragments
 from cfs.core.code.erasure import fragment_length
 from cfs.core.errors import CfsError, Unavailable
 from cfs.core.place import classes, repair
@@ -36,8 +34,6 @@ from cfs.fs.root.storage.placement.listing import Listing, Window, list_window
 from cfs.fs.root.storage.placement.throttle import READERS_MAX, Throttle
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
-
-_LOG = structlog.get_logger()
 
 LIST_S = 30.0
 FETCH_S = 120.0
@@ -122,14 +118,13 @@ class Fragments:
 
     async def fetch(
         self, context: JobContext, wanted: Mapping[int, Sequence[Wanted]]
-    ) -> dict[int, str]:
-        """Make storage nodes fetch missing fragments; return the errors by placement group.
+    ) -> tuple[dict[int, str], dict[int, list[bytes]]]:
+        """Make storage nodes fetch missing fragments.
 
-        A segment with too few fragments left to rebuild does not fail its group. It becomes a
-        finding of the job, unless it is unreferenced.
+        Returns, by placement group, the errors and the segments with too few intact fragments.
         """
         failed: dict[int, str] = {}
-        lost: list[bytes] = []
+        lost: dict[int, list[bytes]] = {}
         per_second = min(self.throttle.rate() or FAST_CALL_BYTES, FAST_CALL_BYTES)
         if context.rate:
             per_second = min(per_second, context.rate // CALLS_PER_S)
@@ -142,15 +137,14 @@ class Fragments:
                 for (group, fetch), done in zip(left, answers, strict=True):
                     context.moved(done.copied)
                     if done.lost:
-                        lost.append(fetch.segment)
+                        lost.setdefault(group, []).append(fetch.segment)
                     elif done.error:
                         failed[group] = f"{self.name_of(node)}: {done.error}"
 
         async with open_tasks() as nursery:
             for node, rows in wanted.items():
                 nursery.start_soon(serve, node, rows)
-        await self.note_lost(context, lost)
-        return failed
+        return failed, lost
 
     async def _fetch_page(
         self, context: JobContext, node: int, page: Sequence[Wanted]
@@ -171,38 +165,36 @@ class Fragments:
         done: Sequence[Fetched] = reply.fragments
         return done
 
-    async def note_lost(self, context: JobContext, segments: Sequence[bytes]) -> None:
-        """Report data loss for the segments that are in use and have too few fragments left.
-
-        A segment that was being written during the listing is complete by the time it is
-        referenced.
-        """
-        for start in range(0, len(segments), SEGMENTS_PER_QUERY):
-            batch = list(dict.fromkeys(segments[start : start + SEGMENTS_PER_QUERY]))
-            garbage = set(await self._unreferred(batch))
-            for segment in batch:
-                if segment not in garbage and await self._is_lost(segment):
-                    context.findings += 1
-                    context.last_error = f"segment {segment.hex()} has too few fragments left"
-                    _LOG.error("segment_lost", segment=segment.hex())
-
-    async def _is_lost(self, segment: bytes) -> bool:
-        """Return whether too few fragments of a data segment remain on all running nodes."""
+    async def locate(self, segment: bytes) -> list[tuple[int, FragmentInfo]]:
+        """Return a segment's fragments on the running nodes where a read looks for them."""
         before = (int.from_bytes(segment, "big") - 1).to_bytes(len(segment), "big")
         request = ListFragments(after=before, after_index=65535, limit=16)
-        held: set[int] = set()
-        data = 1
-        for node in self._view.map.nodes:
-            if self.is_up(node.node_id):
-                reply, _ = await self._calls.call(
-                    node.node_id, STORE_LIST, request, timeout_s=LIST_S
-                )
-                infos = [info for info in reply.fragments if info.segment == segment]
-                if any(info.tiered for info in infos):
-                    return False
-                held.update(info.index for info in infos)
-                data = max([data, *(info.data for info in infos)])
-        return len(held) < data
+        cluster_map = self._view.map
+        held: list[tuple[int, FragmentInfo]] = []
+        for node in cluster_map.holders(classes.group_of_segment(cluster_map, segment)):
+            if self.is_up(node):
+                reply, _ = await self._calls.call(node, STORE_LIST, request, timeout_s=LIST_S)
+                held += [(node, info) for info in reply.fragments if info.segment == segment]
+        return held
+
+    async def used_on(self, node: int, ignored: Collection[bytes]) -> bytes | None:
+        """Return a segment that is in use and has a fragment on a node's working disks, if any."""
+        everything = {node: range(len(self._view.map.placement))}
+        count, numbers = len(self._view.map.placement), classes.numbers(self._view.map)
+        after: bytes | None = b""
+        while after is not None:
+            listing, after = await list_window(
+                self._list_node, everything, count, after, None, numbers
+            )
+            held = {
+                segment
+                for segments in listing.values()
+                for segment, copies in segments.items()
+                if segment not in ignored and any(row.sound for _, row in copies.held)
+            }
+            if used := held - await self.garbage(sorted(held)):
+                return min(used)
+        return None
 
     async def garbage(self, segments: list[bytes]) -> set[bytes]:
         """Return the unreferenced segments among the given ones."""

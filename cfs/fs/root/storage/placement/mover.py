@@ -27,12 +27,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import structlog
 import trio
 
+from cfs.core import levels
 from cfs.core.api.cluster import NodeState
+from cfs.core.api.moving import Fetch
 from cfs.core.errors import Unavailable
 from cfs.core.place import classes, repair
 from cfs.core.root import commands, records
@@ -41,7 +43,6 @@ from cfs.core.root.records import MoveRecord, PlacementRecord
 from cfs.fs.root.runtime.jobs.jobs import JobContext
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.fragments import Fragments, Wanted
-from cfs.fs.root.storage.placement.listing import Listing
 from cfs.net.tasks import run_all
 
 _LOG = structlog.get_logger()
@@ -62,12 +63,37 @@ class _Slot(NamedTuple):
     """The node that had the position before, or 0."""
 
 
+class Judge(Protocol):
+    """Decides what is lost; see `cfs.fs.root.storage.checks.inventory`.
+
+    Both methods return the placement groups that must wait for a node, each with the reason.
+    """
+
+    async def judge(
+        self,
+        context: JobContext,
+        segments: Mapping[int, Sequence[bytes]],
+        listed: Collection[int],
+        *,
+        were_read: bool = False,
+    ) -> dict[int, str]:
+        """Record the loss of segments that the `listed` nodes cannot supply."""
+        ...
+
+    async def find_unlisted(
+        self, context: JobContext, groups: Collection[int], listed: Collection[int]
+    ) -> dict[int, str]:
+        """Record the loss of the groups' segments that appear in no listing."""
+        ...
+
+
 class Mover:
     """Executes the moves of placement group members."""
 
-    def __init__(self, *, replica: RootReplica, fragments: Fragments) -> None:
+    def __init__(self, *, replica: RootReplica, fragments: Fragments, judge: Judge) -> None:
         self._replica = replica
         self._fragments = fragments
+        self._judge = judge
         self._lock = trio.Lock()
         self._risks: list[int] = []
         """The risk of each batch that holds the lock or waits for it."""
@@ -211,6 +237,7 @@ class Mover:
         """Abandon or reverse the placement group moves whose target node is unavailable."""
         abandoned: list[int] = []
         reverted: list[int] = []
+        incomplete: set[int] = set()
         for group, move in self.open_moves().items():
             if not move.target or self._fragments.is_up(move.target):
                 continue
@@ -220,8 +247,11 @@ class Mover:
                 reverted.append(group)
             elif self._is_out(move.target):
                 abandoned.append(group)  # both nodes are unavailable: the repair starts over
+                incomplete.add(move.target)  # it stays a member, and may return
         if abandoned:
             _LOG.info("moves_given_up", groups=len(abandoned))
+            if incomplete and self._replica.require().level >= levels.INVENTORIES:
+                await self._replica.propose(commands.MarkUnverified(node_ids=tuple(incomplete)))
             groups = tuple(abandoned)
             await self._replica.propose(commands.EndMoves(groups=groups, unproven=groups))
         if reverted:
@@ -340,61 +370,37 @@ class Mover:
         Otherwise, clients that write faster than the job copies would keep it from ending.
         """
         failed: dict[int, str] = {}
+        listed = {node for slot in slots.values() for node in (*slot.members, slot.source)}
         after: bytes | None = b""
         while after is not None:
             parties = {g: (*s.members, s.source) for g, s in slots.items() if g not in failed}
-            listed = {n for nodes in parties.values() for n in nodes if self._fragments.is_up(n)}
+            answering = {n for nodes in parties.values() for n in nodes if self._fragments.is_up(n)}
+            listed &= answering
             skips_new = bool(after and until_ms)
             listing, after = await self._fragments.window(parties, after)
             wanted: dict[int, list[Wanted]] = {}
+            unrecoverable: dict[int, list[bytes]] = {}
             for group in filter(listing.__contains__, parties):
                 await trio.lowlevel.checkpoint()  # Raft shares this event loop
-                if skips_new:
-                    listing[group] = _written_by(listing[group], until_ms)
+                segments = _written_by(listing[group], until_ms) if skips_new else listing[group]
                 slot = slots[group]
-                missing = await self._lacking(context, listing, group, slot, listed)
-                if isinstance(missing, str):
-                    failed[group] = missing
-                else:
-                    wanted.setdefault(slot.members[slot.position], []).extend(missing)
+                fetches, lost = _lacking(segments, slot, source_answers=slot.source in answering)
+                target = slot.members[slot.position]
+                wanted.setdefault(target, []).extend((group, fetch) for fetch in fetches)
+                if lost:
+                    unrecoverable[group] = lost
             del listing  # the next window would double the memory
-            failed |= await self._fragments.fetch(context, wanted)
+            if unrecoverable:
+                failed |= await self._judge.judge(context, unrecoverable, answering)
+                wanted = {n: [w for w in rows if w[0] not in failed] for n, rows in wanted.items()}
+            errors, unreadable = await self._fragments.fetch(context, wanted)
+            failed |= errors
+            if unreadable:
+                failed |= await self._judge.judge(context, unreadable, answering, were_read=True)
             # Yielding only after some progress keeps a repair that is stuck from starving others.
             if after is not None and any(wanted.values()) and preempted and preempted():
                 raise Unavailable("suspended while more endangered data is repaired")
-        return failed
-
-    async def _lacking(
-        self,
-        context: JobContext,
-        listing: Listing,
-        group: int,
-        slot: _Slot,
-        listed: Collection[int],
-    ) -> list[Wanted] | str:
-        """Return the fragments that a placement group member must rebuild, or why it cannot.
-
-        `listed` has the nodes that contributed to the listing.
-        """
-        members, position, source = slot
-        wanted: list[Wanted] = []
-        unrecoverable: list[bytes] = []
-        answers = source in listed
-        for segment, copies in listing[group].items():
-            for index in repair.lacking(copies, members, position, source, source_answers=answers):
-                if repair.is_unrecoverable(copies, index):
-                    unrecoverable.append(segment)
-                else:
-                    wanted.append((group, repair.fetch_of(copies, index)))
-        if unrecoverable:
-            garbage = await self._fragments.garbage(unrecoverable)
-            lost = [s for s in unrecoverable if s not in garbage]
-            silent = [n for n in members if n not in listed]
-            if lost and silent:
-                names = ", ".join(self._fragments.name_of(n) for n in silent)
-                return f"{len(lost)} segments need {names}: start it"
-            await self._fragments.note_lost(context, lost)
-        return wanted
+        return failed | await self._judge.find_unlisted(context, slots.keys() - failed, listed)
 
     def _is_out(self, node_id: int) -> bool:
         node = next((r.node for r in self._replica.nodes() if r.node.node_id == node_id), None)
@@ -409,6 +415,21 @@ def require_complete(failed: Mapping[int, str]) -> None:
     if failed:
         group, reason = next(iter(failed.items()))
         raise Unavailable(f"{len(failed)} groups are incomplete, group {group}: {reason}")
+
+
+def _lacking(
+    segments: Mapping[bytes, repair.Copies], slot: _Slot, *, source_answers: bool
+) -> tuple[list[Fetch], list[bytes]]:
+    """Return the fragments that a slot's node must fetch, and the segments that lack too many."""
+    fetches: list[Fetch] = []
+    unrecoverable: list[bytes] = []
+    for segment, copies in segments.items():
+        for index in repair.lacking(copies, *slot, source_answers=source_answers):
+            if repair.is_unrecoverable(copies, index):
+                unrecoverable.append(segment)
+            else:
+                fetches.append(repair.fetch_of(copies, index))
+    return fetches, unrecoverable
 
 
 def _written_by(

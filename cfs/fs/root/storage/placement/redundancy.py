@@ -2,7 +2,8 @@
 
     repair      moves positions off nodes that are out, most endangered groups first; with `node`,
                 rebuilds that node's lost fragments in place
-    drain       empties a node: a storage node of its positions, a metadata node of its replicas
+    drain       empties a node: a storage node of its positions and of every fragment in use, a
+                metadata node of its replicas
     rebalance   moves as few positions as possible from overloaded to underloaded nodes
     tidy        drops a returned node's obsolete fragments after verifying them on their new nodes
 
@@ -31,6 +32,7 @@ from cfs.core.root.rates import Rate, default_rate
 from cfs.core.root.records import NodeRecord, PlacementRecord
 from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.batches import (
@@ -39,7 +41,7 @@ from cfs.fs.root.storage.placement.batches import (
     next_batch,
     targets_for,
 )
-from cfs.fs.root.storage.placement.fragments import Fragments
+from cfs.fs.root.storage.placement.fragments import Fragments, batched
 from cfs.fs.root.storage.placement.mover import Mover, require_complete
 from cfs.fs.root.storage.placement.plans import Plans
 from cfs.net.ports import Threads
@@ -145,6 +147,12 @@ class Redundancy:
                 f"{left} groups cannot leave {node.name}, as no other failure domain is "
                 "available: start the nodes that are down, or add storage nodes"
             )
+        await self._evict_misplaced(node, context)
+        if (segment := await self.needed_segment(node)) is not None:
+            raise Unavailable(
+                f"{node.name} still has a fragment of segment {segment.hex()} that is not verified "
+                "elsewhere: start the nodes that are down, or run cfs admin scrub --deep"
+            )
         return {"node": node.name, "groups": moved, "bytes": context.done}
 
     async def rebalance(self, _job: Job, context: JobContext) -> dict[str, Any]:
@@ -155,25 +163,36 @@ class Redundancy:
     async def tidy(self, job: Job, context: JobContext) -> dict[str, Any]:
         """Drop a node's fragments of the placement groups that it no longer belongs to."""
         node = self._find(job.spec)
-        lists = self._mover.lists()
-        parties = {n: (r.move.source, r.move.target) for n, r in enumerate(lists) if r.move}
-        foreign = [
-            n
-            for n, r in enumerate(lists)
-            if node.node_id not in r.members and node.node_id not in parties.get(n, ())
-        ]
-        remaining = 0
-        for start in range(0, len(foreign), BATCH_GROUPS):
-            groups = foreign[start : start + BATCH_GROUPS]
-            members = {g: lists[g].members for g in groups}
-            context.message = f"verifying fragments of {len(foreign)} groups on {node.name}"
-            remaining += await self._fragments.evict(context, node.node_id, members)
+        remaining = await self._evict_misplaced(node, context)
         if remaining:
             raise Unavailable(
                 f"{remaining} fragments on {node.name} are not verified elsewhere yet"
             )
         await self._replica.propose(commands.MarkNodeCleaned(node_id=node.node_id))
         return {"node": node.name, "bytes": context.done}
+
+    async def needed_segment(self, node: Node) -> bytes | None:
+        """Return a segment that files use and of which a running node has a fragment, if any."""
+        return await self._fragments.used_on(
+            node.node_id, read_shortfalls(self._replica.state).accepted
+        )
+
+    async def _evict_misplaced(self, node: Node, context: JobContext) -> int:
+        """Move a node's fragments of other groups to their members; return how many remain."""
+        lists = self._mover.lists()
+        parties = {n: (r.move.source, r.move.target) for n, r in enumerate(lists) if r.move}
+        others = [
+            n
+            for n, r in enumerate(lists)
+            if node.node_id not in r.members and node.node_id not in parties.get(n, ())
+        ]
+        foreign = sorted(await self._fragments.occupied(node.node_id, others))
+        remaining = 0
+        for groups in batched(foreign, BATCH_GROUPS):
+            members = {g: lists[g].members for g in groups}
+            context.message = f"verifying fragments of {len(foreign)} groups on {node.name}"
+            remaining += await self._fragments.evict(context, node.node_id, members)
+        return remaining
 
     # --- drain preconditions
 

@@ -110,7 +110,7 @@ class OrphanSearch:
         worker = self._worker
         worker.state, worker.last_error, self._scanned = "searching", "", 0
         self._skipped.clear()
-        windows = _Windows(self._shards, self._view.map.shard_count)
+        windows = ReferenceWindows(self._shards, self._view.map.shard_count)
         calls = _pace(CALLS_PER_S)
         try:
             while True:
@@ -124,7 +124,7 @@ class OrphanSearch:
         finally:
             worker.state = "idle"
 
-    async def _next_window(self, windows: _Windows) -> FindOrphans:
+    async def _next_window(self, windows: ReferenceWindows) -> FindOrphans:
         while True:
             try:
                 window = await windows.next()
@@ -170,7 +170,7 @@ class OrphanSearch:
         self._worker.progress = f"{self._scanned} fragments checked{skipped}"
 
 
-class _Windows:
+class ReferenceWindows:
     """Merges the shards' references into consecutive windows that cover all segment ids.
 
     The shard that is furthest behind is read next, so at most one page of each is read ahead.

@@ -60,6 +60,7 @@ from cfs.core.ids import (
 from cfs.core.kv import Writer
 from cfs.core.levels import Newer
 from cfs.core.meta import queries
+from cfs.core.meta.chunk_search import MISSING
 from cfs.core.place.classes import group_of_segment, numbers
 from cfs.core.root import jobs, records, rounds
 from cfs.core.root.records import JobRecord, JobState, Phase
@@ -75,6 +76,7 @@ from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import CONCURRENT_QUERIES, Shards
+from cfs.fs.root.storage.checks import losses
 from cfs.fs.root.storage.segments.relocator import DataPath, Relocator
 from cfs.net.ports import Calls
 from cfs.net.retry import retry
@@ -106,6 +108,7 @@ RETRY_TIMEOUT_S = 30.0
 """How long one call is repeated; it allows for several that time out."""
 REPORT_MS = 24 * 3_600_000
 """How long the status reports permanently lost data."""
+LOSS_DETAIL = "restored metadata refers to this segment, but its data is no longer stored"
 _LAST_INDEX = 65535
 
 
@@ -269,6 +272,8 @@ class Relinker:
                     )
                 for name in left:
                     _LOG.warning("segment_missing", segment=name.hex())
+                lost = [name for name in left if not name.startswith(MISSING)]
+                await losses.record(self._replica, lost, LOSS_DETAIL)
                 context.findings += len(left)
                 left = {}
             if not left:

@@ -4,12 +4,18 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
 
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.store import FragmentInfo, ListFragmentsReply
+from cfs.core.kv import MemoryStore
+from cfs.core.root import findings
+from cfs.fs.root.cluster.health.census import Census
+from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.storage.checks.inventory import Inventory
 from cfs.fs.root.storage.placement.fragments import Fragments
 
 SEGMENT = b"s" * 16
@@ -24,9 +30,9 @@ def test_a_segment_is_lost_when_too_few_fragments_are_there_once_it_is_referred_
     Fragments still being written during a listing are complete once metadata refers to them.
     """
     nodes = [SimpleNamespace(node_id=n, role=Role.STORAGE, state=NodeState.IN) for n in (1, 2, 3)]
-    view = SimpleNamespace(
-        map=SimpleNamespace(nodes=nodes), node=lambda n: nodes[n - 1] if n else None
-    )
+    cluster_map = SimpleNamespace(placement=[(1, 2, 3)], classes=(), moves=())
+    cluster_map.holders = cluster_map.placement.__getitem__
+    view: Any = SimpleNamespace(map=cluster_map, node=lambda n: nodes[n - 1])
 
     async def call(node: int, _method: str, _request: Any, *, timeout_s: float) -> Any:
         del timeout_s
@@ -40,9 +46,17 @@ def test_a_segment_is_lost_when_too_few_fragments_are_there_once_it_is_referred_
         await trio.lowlevel.checkpoint()
         return []
 
-    fragments = Fragments(
-        view=cast("Any", view), calls=cast("Any", SimpleNamespace(call=call)), unreferred=unreferred
+    calls: Any = SimpleNamespace(call=call)
+    replica: Any = AsyncMock(state=MemoryStore(), now_ms=lambda: 1)
+    replica.propose.side_effect = lambda command: findings.note(replica.state, command)
+    inventory = Inventory(
+        replica=replica,
+        view=view,
+        census=Census(replica, view, Detector()),
+        fragments=Fragments(view=view, calls=calls, unreferred=unreferred),
+        shards=AsyncMock(),
+        sweep=AsyncMock(),
     )
     context = cast("Any", SimpleNamespace(findings=0, last_error=""))
-    trio.run(fragments.note_lost, context, [SEGMENT])
-    assert context.findings == lost
+    assert trio.run(inventory.judge, context, {0: [SEGMENT]}, (1, 2, 3)) == {}
+    assert context.findings == len(findings.read_findings(replica.state)) == lost

@@ -1,0 +1,234 @@
+"""The worker that examines single segments: those that readers miss, and those known to be lost.
+
+A reader's report is only a hint. The segment is listed and verified like a stripe of a deep scrub,
+which rebuilds its missing fragments or finds it lost. A node that lacks one fragment without any
+known cause probably lacks more, so it is marked as unverified.
+
+A finding about a segment is closed when no file refers to the segment. A lost segment is also
+examined again whenever nodes or disks have changed, because its fragments may be back. The tier
+reports and checks its own objects.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import trio
+
+from cfs.core import levels
+from cfs.core.api import admin, meta
+from cfs.core.api.methods import ROOT_MISSING
+from cfs.core.api.scrub import Finding, ReportMissing, Stripe
+from cfs.core.api.store import FragmentInfo
+from cfs.core.errors import DeadlineExceeded, Malformed, Refused, Retryable
+from cfs.core.ids import DEFAULT_VOLUME, SEGMENT_ID_BYTES, volume_of_segment
+from cfs.core.meta.chunk_search import MISSING
+from cfs.core.place.classes import group_of_segment
+from cfs.core.place.repair import is_readable
+from cfs.core.root import commands, findings, records
+from cfs.core.root.findings import LOSS, FindingState
+from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.cluster.health.census import Census
+from cfs.fs.root.runtime.feature import Duty, Feature
+from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.runtime.sweep import Sweep
+from cfs.fs.root.storage.checks import losses
+from cfs.fs.root.storage.checks.stripes import Stripes
+from cfs.fs.root.storage.placement.fragments import Fragments
+from cfs.net.handlers import Context, handles
+from cfs.net.periodic import run_periodically
+from cfs.net.workers import Worker
+
+POLL_S = 1.0
+REVIEW_S = 5.0
+SEGMENTS_PER_POLL = 16
+REPORTS_MAX = 1000
+"""The reports that may wait. Readers repeat one that is dropped."""
+VOLUME_REPORTS_MAX = 100
+"""The same for one volume, so that no tenant can crowd out the others."""
+MARKED_S = 3600.0
+"""The least time between two repairs of one node that readers' reports cause."""
+DETAIL = "a read has failed, and too few of its fragments are left: its data is lost"
+
+_Held = Sequence[tuple[int, FragmentInfo]]
+
+
+class _Why(enum.IntEnum):
+    """The reason for examining a segment. A higher one replaces a lower one."""
+
+    INCOMPLETE = enum.auto()
+    UNREADABLE = enum.auto()
+    RECORDED = enum.auto()
+
+
+class Examiner:
+    """The feature that follows up on missing fragments and lost segments, on the root leader."""
+
+    def __init__(
+        self,
+        *,
+        replica: RootReplica,
+        view: ClusterView,
+        census: Census,
+        fragments: Fragments,
+        stripes: Stripes,
+        sweep: Sweep,
+    ) -> None:
+        self._replica = replica
+        self._view = view
+        self._census = census
+        self._fragments = fragments
+        self._stripes = stripes
+        self._sweep = sweep
+        self._worker = Worker("losses")
+        self._queue: dict[bytes, _Why] = {}
+        self._marked_until: dict[int, float] = {}
+        self._review_at = 0.0
+        self._reviewed_with: object = None
+        self.feature = Feature(
+            commands={admin.AcceptLosses: self._accept},
+            handlers=handles(ROOT_MISSING, self._report),
+            workers=[Duty(self._worker, self._run)],
+        )
+
+    async def _accept(self, _request: admin.AcceptLosses, _by: str) -> admin.AcceptedLosses:
+        return admin.AcceptedLosses(findings=await self._replica.propose(commands.AcceptLosses()))
+
+    def _report(self, context: Context, request: ReportMissing, _payload: Any) -> meta.Empty:
+        self._replica.require()
+        segment = request.segment
+        if len(segment) != SEGMENT_ID_BYTES:
+            raise Malformed(f"a segment id has {SEGMENT_ID_BYTES} bytes")
+        if not context.peer.scope.covers(volume := volume_of_segment(segment)):
+            raise Refused(f"segment {segment.hex()} is outside this member's volume")
+        reports = [volume_of_segment(s) for s, why in self._queue.items() if why != _Why.RECORDED]
+        has_room = len(reports) < REPORTS_MAX and reports.count(volume) < VOLUME_REPORTS_MAX
+        if has_room and not segment.startswith(MISSING):
+            self._enqueue(segment, _Why.UNREADABLE if request.unreadable else _Why.INCOMPLETE)
+        return meta.Empty()
+
+    def _enqueue(self, segment: bytes, why: _Why) -> None:
+        self._queue[segment] = max(why, self._queue.get(segment, why))
+
+    async def _run(self) -> None:
+        self._reviewed_with = None
+        await run_periodically(
+            self._poll, POLL_S, worker=self._worker, failure_event="root_worker_failed"
+        )
+
+    async def _poll(self) -> None:
+        if trio.current_time() >= self._review_at:
+            self._review_at = trio.current_time() + REVIEW_S
+            await self._review()
+        if not self._queue:
+            return
+        batch = list(self._queue)[:SEGMENTS_PER_POLL]
+        garbage = await self._fragments.garbage(batch)
+        known, absent = self._census.shortfalls(), self._census.absent()
+        for segment in batch:
+            why = self._queue.pop(segment)
+            is_recorded = segment in known.lost or segment in known.accepted
+            if segment in garbage or is_recorded != (why == _Why.RECORDED):
+                continue
+            try:
+                if not await self._examine(segment, why, absent):
+                    self._enqueue(segment, why)
+            except (Retryable, DeadlineExceeded):
+                self._enqueue(segment, why)
+                raise
+
+    async def _review(self) -> None:
+        """Close the findings about unused segments, and queue the lost ones after any change."""
+        state = self._replica.state
+        standing = [
+            finding
+            for finding in findings.read_findings(state)
+            if finding.state in (FindingState.OPEN, FindingState.ACCEPTED)
+            and finding.kind in findings.OF_DATA
+            and finding.segment
+        ]
+        if not standing:
+            return
+        garbage = await self._fragments.garbage(sorted({f.segment for f in standing}))
+        unused = [findings.resolved(f, "no file uses it any more") for f in standing]
+        await self._store([finding for finding in unused if finding.segment in garbage])
+        lost = {f.segment for f in standing if f.kind == LOSS} - garbage
+        basis = records.get_counters(state).placement_epoch, self._replica.nodes()
+        if basis != self._reviewed_with:
+            self._reviewed_with = basis
+            for segment in sorted(lost):
+                self._enqueue(segment, _Why.RECORDED)
+
+    async def _examine(self, segment: bytes, why: _Why, absent: Collection[int]) -> bool:
+        """Examine a referenced segment; return False if that must be tried again."""
+        cluster_map = self._view.map
+        group = group_of_segment(cluster_map, segment)
+        members = cluster_map.placement[group]
+        is_repairing = why == _Why.INCOMPLETE and any(node in absent for node in members)
+        is_moving = cluster_map.holders(group) != members
+        if is_repairing or is_moving or not all(map(self._fragments.is_up, members)):
+            return why != _Why.UNREADABLE  # the others are repaired, or queued after the change
+        held = await self._fragments.locate(segment)
+        if self._view.epoch != cluster_map.epoch:
+            return False
+        if any(info.tiered for _, info in held) and why != _Why.INCOMPLETE:
+            return True
+        lacking = _lacking(members, held)
+        if why != _Why.RECORDED:
+            await self._suspect(segment, [node for node in lacking if node not in absent])
+        if not is_readable(held):
+            if why != _Why.RECORDED:
+                await losses.record(self._replica, [segment], DETAIL)
+                await self._sweep.withhold([segment])
+            return True
+        if why == _Why.INCOMPLETE and not lacking:
+            return True
+        return await self._verify(_stripe(segment, held), is_recorded=why == _Why.RECORDED)
+
+    async def _verify(self, stripe: Stripe, *, is_recorded: bool) -> bool:
+        """Read and repair a stripe; return False if too few of its nodes have answered."""
+        reply = await self._stripes.repair(stripe)
+        if await self._fragments.garbage([stripe.segment]):
+            return True
+        found = list(reply.findings)
+        if all(finding.kind != LOSS for finding in found):
+            if reply.bytes_read < stripe.segment_length:
+                return False
+            if is_recorded:
+                found.append(losses.loss_of(stripe.segment, "its data is back", repaired=True))
+        await self._store(found)
+        return True
+
+    async def _suspect(self, segment: bytes, nodes: Sequence[int]) -> None:
+        """Mark nodes that lack a fragment, unless a tenant may have left it out on purpose."""
+        now = trio.current_time()
+        due = tuple(node for node in nodes if now >= self._marked_until.get(node, now))
+        is_trusted = volume_of_segment(segment) == DEFAULT_VOLUME
+        if due and is_trusted and self._view.map.level >= levels.INVENTORIES:
+            await self._replica.propose(commands.MarkUnverified(node_ids=due))
+            self._marked_until |= dict.fromkeys(due, now + MARKED_S)
+
+    async def _store(self, found: Sequence[Finding]) -> None:
+        await losses.store(self._replica, found, self._replica.now_ms())
+
+
+def _lacking(members: Sequence[int], held: _Held) -> list[int]:
+    """Return the members that lack their fragment. A copy belongs to no particular member."""
+    if not held or (first := held[0][1]).data == 1:
+        return []
+    places = {(node, info.index) for node, info in held}
+    assigned = enumerate(members[: first.data + first.parity])
+    return [node for index, node in assigned if (node, index) not in places]
+
+
+def _stripe(segment: bytes, held: _Held) -> Stripe:
+    first = held[0][1]
+    return Stripe(
+        segment=segment,
+        data=first.data,
+        parity=first.parity,
+        segment_length=first.segment_length,
+        holders=tuple((node, info.index) for node, info in held),
+    )
