@@ -10,6 +10,7 @@ homes         in-memory node directories
 machine       one machine: its ports and its process restarts
 cluster       creates and supervises a cluster
 workload      the clients' operations
+guards        counters that clients update under lock files and locks
 races         clients that use inodes while they are being unlinked
 faults        fault schedules and fault injection
 changes       membership changes, lost disks, snapshots, rebalancing

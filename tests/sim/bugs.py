@@ -45,6 +45,7 @@ from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.leases import lock_table
 from cfs.fs.client.leases.recall import Recalls as ClientRecalls
 from cfs.fs.client.loans import Loan
+from cfs.fs.client.programs import Programs
 from cfs.fs.client.shards.session import Session
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.sender import Sender
@@ -539,6 +540,33 @@ def no_blanket() -> None:
 
 
 # --- data on storage nodes
+
+
+OUTLASTED: dict[str, Any] = {"length_s": 9.0, "lock_grace_s": 0.0, "workers": 1, "racers": 0}
+
+
+@bug(
+    "a lock file is created again after its lease was lost, and its program goes on",
+    "client_stall",
+    guards=("create", "mkdir", "rename"),
+    **OUTLASTED,
+)
+def double_lock() -> None:
+    async def accept(*_: Any) -> None:
+        """Refuse nothing."""
+
+    mutation._refuse_outdated = accept
+    Programs.fence = lambda *_: None  # type: ignore[method-assign]
+
+
+@bug(
+    "a program that has lost its lock goes on changing other files",
+    "client_stall",
+    guards=("flock", "posix"),
+    **OUTLASTED,
+)
+def loser_not_fenced() -> None:
+    Programs.fence = lambda *_: None  # type: ignore[method-assign]
 
 
 @bug("a fragment is acknowledged before the disk has it", *POWER, file=9, large=0.8)

@@ -28,6 +28,7 @@ from tests.sim.faults import (
     draw_journal_faults,
     draw_stalls,
 )
+from tests.sim.guards import KINDS, Updater
 from tests.sim.history import History
 from tests.sim.machine import DISK_FAULT_EXITS, Machine
 from tests.sim.operator import GRACE_S
@@ -196,6 +197,9 @@ class Run:
             "cfs.fs.meta.shard.leader", LINGER_S=racing.choice((0.0, 0.0, 0.02, 3.0))
         )
         set_in_all_versions("cfs.fs.meta.shard.reaper", GATHER_S=0.0)
+        guarding = random.Random(f"{seed}/guards")
+        self.plan.guards = tuple(guarding.sample(KINDS, guarding.choice((0, 0, 0, 1, 2))))
+        self.plan.lock_grace_s = guarding.choice((None, 0.0, 5.0))
         for name, value in options.plan.items():
             setattr(self.plan, name, value)
         set_in_all_versions("cfs.fs.root.storage.segments.collector", GRACE_S=self.plan.grace_s)
@@ -218,6 +222,7 @@ class Run:
         report.schedule, report.shape = self.schedule, self.shape
         upgraded = any(fault.kind == "upgrade" for fault in self.schedule)
         if upgraded:
+            self.plan.guards = ()  # they need the newest level from the start
             self.work_s = max(self.work_s, UPGRADE_WORK_S)
             self.plan.rate = self.quota / self.work_s / self.plan.workers
         self.cluster = Cluster(seed=seed, shape=self.shape, clock=clock, trace=trace)
@@ -283,9 +288,11 @@ class Run:
             await files.close()
 
         with trio.fail_after(120):
-            if self.plan.logs or self.plan.turns or self.stalls:
+            if self.plan.logs or self.plan.turns or self.plan.guards or self.stalls:
                 await self.nemesis.upgrades.finish(random.Random(f"{self.seed}/level"))
                 await self.cluster.wait_healthy(HEAL_S)
+            if self.plan.guards and (grace_s := self.plan.lock_grace_s) is not None:
+                await self.cluster.operate(commands.Set(name="lock_grace_s", value=grace_s))
             await self.cluster.client(machine, work)
             self.nemesis.limits.tree = self.world.file_dir
             if any(fault.kind in NEED_SHORT_GRACE for fault in self.schedule or ()):
@@ -315,6 +322,9 @@ class Run:
                 async with trio.open_nursery() as nursery:
                     for racer in racers:
                         nursery.start_soon(racer.run, lambda: self.clock.now < self.world.stop_at)
+                    for kind in self.plan.guards:
+                        updater = Updater(self.world.guards, files, key, kind, self.seed)
+                        nursery.start_soon(updater.run, lambda: self.clock.now < self.world.stop_at)
                     for worker in workers:
                         nursery.start_soon(worker.run)
                     for n, worker in enumerate(watchers):
@@ -450,6 +460,7 @@ class Run:
         report.operations += other_ops
         report.violations += violations
         report.violations += checks.locks(self.world.held)
+        report.violations += self.world.guards.violations()
         report.violations += checks.notes(cluster, self.world.notes)
         report.violations += checks.replicas(cluster)
         report.violations += checks.tree(cluster)

@@ -25,6 +25,7 @@ from cfs.core.meta.spreading import SPREAD_XATTR
 from cfs.fs.client.files import Files
 from cfs.fs.meta.transactions.plan import home_of_directory
 from tests.sim.explanations import Explanations
+from tests.sim.guards import Guards
 from tests.sim.history import History, Op
 from tests.sim.races import Races
 
@@ -120,6 +121,10 @@ class Plan:
 
         If it is nonzero, the newest feature level is used.
         """
+        self.guards: tuple[str, ...] = ()
+        """The kinds of lock under which every client updates a counter; see `guards`."""
+        self.lock_grace_s: float | None = None
+        """The cluster setting, in runs with guards. A short one makes stalls cost locks."""
         self.racers = 0
         """Number of processes per simulated client that use files while others unlink them.
 
@@ -141,6 +146,7 @@ class World:
         self.history = history
         self.explanations = Explanations(history.trace)
         self.races = Races(self.explanations)
+        self.guards = Guards(self.explanations, history.trace)
         self.plan = plan
         self.bases: list[int] = []
         self.base_names = [name_in(n % shards, shards, b"base%d" % n) for n in range(plan.bases)]
@@ -218,6 +224,8 @@ class World:
             fh, _ = await files.create_file(self.swap_dir, b"s%d" % n, 0o644, os.O_WRONLY)
             await files.release(fh)
         await self.races.prepare(files, 2 if self.plan.racers else 0)
+        if self.plan.guards:
+            await self.guards.prepare(files, self.plan.guards)
         await files.sync()
 
 
