@@ -4,7 +4,7 @@ import fcntl
 import json
 import os
 import re
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from itertools import islice
 
@@ -76,7 +76,11 @@ def test_explain_shows_the_writer_whose_lease_it_recalls(cluster, pair):
     with (pair[0] / "written").open("wb", buffering=0) as file:
         os.fsync(file)
         file.write(b"dirty")
-        report = json.loads(admin(cluster, "explain", "/written", "--json"))
+        with ThreadPoolExecutor(1) as threads:
+            explained = threads.submit(admin, cluster, "explain", "/written", "--json")
+            while wait([explained], timeout=0.1).not_done:  # an idle lease would be returned
+                os.pwrite(file.fileno(), b"dirty", 0)
+        report = json.loads(explained.result())
     assert ["WRITE lease" in holder["holds"] for holder in report["holders"]] == [True]
     assert (report["size"], report["handovers"]) == (5, [])
 

@@ -62,9 +62,9 @@ def errno_of(call):
 
 
 @pytest.mark.acceptance
-def test_a_pause_costs_nothing_that_others_do_not_change(cluster, other):
+def test_a_pause_costs_nothing_and_delays_only_what_was_being_changed(cluster, other):
     here, there = cluster.mount / "pause", other / "pause"
-    here.mkdir()
+    (here / "busy").mkdir(parents=True)
     with (
         (here / "flock").open("wb", 0) as flocked,
         (here / "posix").open("wb", 0) as locked,
@@ -73,20 +73,23 @@ def test_a_pause_costs_nothing_that_others_do_not_change(cluster, other):
         (here / "unlinked").unlink()
         fcntl.flock(flocked, fcntl.LOCK_EX)
         fcntl.lockf(locked, fcntl.LOCK_EX)
-        for file in (flocked, locked, unlinked):
+        for file in (flocked, locked):
             file.write(b"dirty")
-        (here / "new").write_bytes(b"queued")
-        with paused(cluster.pid("client")):
+        time.sleep(5)  # the leases become idle
+        unlinked.write(b"dirty")
+        (here / "busy/new").write_bytes(b"queued")
+        with ThreadPoolExecutor(1) as threads, paused(cluster.pid("client")):
             began = time.monotonic()
             (there / "unrelated").touch()
             assert not is_free(there / "flock", fcntl.flock)
             assert not is_free(there / "posix", fcntl.lockf)
             assert time.monotonic() - began < 15
+            reading = threads.submit((there / "busy/new").read_bytes)
             time.sleep(began + 30 - time.monotonic())
         for file in (flocked, locked, unlinked):
             os.fsync(file.fileno())
         assert os.pread(unlinked.fileno(), 9, 0) == (there / "flock").read_bytes() == b"dirty"
-        assert (there / "new").read_bytes() == b"queued"
+        assert reading.result() == b"queued"
         assert not is_free(there / "flock", fcntl.flock)
         assert not is_free(there / "posix", fcntl.lockf)
 
@@ -132,6 +135,29 @@ def test_a_lost_lock_and_lost_data_are_reported_everywhere(cluster, other):
         seconds=10,
         what="the status shows the loss",
     )
+
+
+def test_a_job_that_has_lost_its_lock_changes_nothing_and_other_jobs_go_on(cluster, other):
+    set_grace(cluster, 0)
+    here, there = cluster.mount / "job", other / "job"
+    there.mkdir()
+    for name in ("lock", "counter"):
+        (there / name).write_text("100")
+    script = (
+        "echo; read go; echo 0 >> counter; echo 0 > counter; touch new; mv counter old; rm lock"
+    )
+    command = ["flock", "lock", "sh", "-c", script]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=here, start_new_session=True, **pipes) as job:
+        job.stdout.readline()
+        with paused(cluster.pid("client")), (there / "lock").open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            (there / "counter").write_text("101")
+        (here / "bystander").write_text("")
+        errors = job.communicate(b"\n", timeout=120)[1].splitlines()
+    assert len(errors) == 5, errors
+    found = {path.name: path.read_text() for path in there.iterdir()}
+    assert found == {"lock": "100", "counter": "101", "bystander": ""}
 
 
 @pytest.mark.acceptance
