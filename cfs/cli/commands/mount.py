@@ -43,7 +43,7 @@ from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
 from cfs.fs.gateway.fuse.seal import seal
 from cfs.fs.gateway.unstored import PROBE_S, UnstoredServer
 from cfs.fs.metrics import clients
-from cfs.fs.node import processes
+from cfs.fs.node import last_session, processes
 from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.client_node import ClientNode
 from cfs.fs.node.configuration import Configuration
@@ -321,6 +321,7 @@ def _serve(
             exclusive=view.exclusive,
             wait_s=keeper.OUTAGE_S if link.is_revival else startup.wait_s,
         )
+        files.client.session.predecessor = last_session.succeed(directory, files.client.session.id)
         if taken:
             root = taken[0].state.root
         else:

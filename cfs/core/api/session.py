@@ -101,6 +101,8 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether another process continues the session if this one is killed."""
     generation: int = 0
     """Rises when the client abandons a renewal. A leader ignores `drop` after a higher one."""
+    predecessor: int = 0
+    """An earlier session of this member whose process has ended, and needs no grace period."""
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -513,6 +513,9 @@ class MetaService:
                 generation=request.generation,
             ):
                 unknown.append(shard)
+            elif request.predecessor:
+                state, name = entry[0].group.state, context.peer.name
+                entry[0].revocations.succeeded(state, request.predecessor, name)
             if self._is_full(entry[0].group):
                 full.append(shard)
             has_trash = has_trash or is_enabled(entry[0].group.state)

@@ -38,6 +38,7 @@ Configuration
 
 Process control
     processes      pid files; starting and stopping processes
+    last_session   remembers a mount's session across a restart of its machine
     shard_supervisor  runs the shard processes of a metadata node
     crash          freezes and restarts a node for a drill
     control_groups finds the systemd unit of a process

@@ -67,6 +67,8 @@ class Session:
     ) -> None:
         self._pacer = pacer
         self.id = 0
+        self.predecessor = 0
+        """See `meta.Renew`."""
         self.turns = Turns()
         self.drops = drops
         self._queue = queue
@@ -480,6 +482,7 @@ class Session:
             shards=tuple(s.shard for s in states),
             drop=tuple(drops),
             restarts=self._queue.recovery_log.is_started,
+            predecessor=self.predecessor,
             losses=self._holder.loss_report(),
             generation=self.drops.generation,
         )

@@ -16,6 +16,7 @@ lost. `docs/design/leases.md` has the safety argument.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -57,6 +58,15 @@ class Revocations:
         self._running: dict[int, list[trio.Event]] = {}
         self._in_doubt: set[int] = set()
         """The sessions for which a failed proposal may still be applied."""
+        self._succeeded_at: dict[int, float] = {}
+        """When this leader was first told that the process of an open session had ended."""
+
+    def succeeded(self, state: Reader, session: int, name: str) -> None:
+        """Note that a member's new process reports the end of its earlier session."""
+        if session not in self._succeeded_at and 0 < session < 1 << 63:
+            record = read.session(state, session)
+            if record is not None and record.open and record.name == name:
+                self._succeeded_at[session] = trio.current_time()
 
     def grace_s(self) -> float:
         """Return how long a silent client keeps its locks and open files against other clients."""
@@ -85,6 +95,10 @@ class Revocations:
     def _is_gone(self, session: int, term_over_at: float, reconnect_s: float) -> bool:
         now, grace_s = trio.current_time(), self.grace_s()
         entry = self._table.sessions.get(session)
+        # A session that is renewed afterwards runs on a copy of the reporting machine.
+        renewed_at = -math.inf if entry is None else entry.renewed_at
+        if self._succeeded_at.get(session, -math.inf) > renewed_at:
+            grace_s = 0.0
         if entry is None:
             return now >= term_over_at + grace_s
         if now < entry.trusted_until():
@@ -137,6 +151,7 @@ class Revocations:
             if self._table.forget(session) or was_absent:
                 self._on_unpinned()
         self._in_doubt.discard(session)
+        self._succeeded_at.pop(session, None)
 
     async def end(self, session: int) -> None:
         """Expire a session that its client closed; on failure it times out later."""

@@ -6,6 +6,7 @@ import errno
 import os
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -105,6 +106,30 @@ def test_others_wait_only_while_the_changes_may_still_arrive(how: str, wait_s: f
             await b.write_file("/read", b"new", sync=True)
         await b.getattr(ino)
         assert trio.current_time() - began == pytest.approx(wait_s, abs=1)
+
+    run(scenario, seeds=1)
+
+
+@LEADERS
+@pytest.mark.parametrize("reporter", ["a", "another member"])
+def test_a_restarted_machine_ends_the_grace_of_its_earlier_mount(
+    leaders: tuple[int, ...], reporter: str
+) -> None:
+    async def scenario(world: World) -> None:
+        world.map = replace(world.map, level=levels.WRITE_GRACE)
+        outer = world.nursery
+        async with trio.open_nursery() as world.nursery:
+            a = await world.client("a")
+            ino = (await a.write_file("/changed", b"synced", sync=True)).ino
+            world.nursery.cancel_scope.cancel()
+        world.nursery = outer
+        a.on_recall = AsyncMock(side_effect=Unavailable("powered off"))
+        for leader in leaders:
+            world.lead(leader)
+        successor, began = await world.client(reporter), trio.current_time()
+        successor.client.session.predecessor = a.client.session.id
+        await successor.getattr(ino)
+        assert (trio.current_time() - began < 6) == (reporter == "a")
 
     run(scenario, seeds=1)
 
