@@ -542,7 +542,7 @@ def no_blanket() -> None:
 # --- data on storage nodes
 
 
-OUTLASTED: dict[str, Any] = {"length_s": 9.0, "lock_grace_s": 0.0, "workers": 1, "racers": 0}
+OUTLASTED: dict[str, Any] = {"length_s": 7.0, "lock_grace_s": 0.0, "workers": 1, "racers": 0}
 
 
 @bug(

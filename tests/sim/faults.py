@@ -20,6 +20,7 @@ from typing import Any
 import trio
 
 from tests.sim import accidents
+from tests.sim.guards import EXPOSED_S
 from tests.sim.history import History
 from tests.sim.limits import Limits
 from tests.sim.machine import RESTART_S
@@ -421,6 +422,10 @@ class Nemesis(accidents.Accidents):
     async def _client_stall(self, rng: random.Random, length: float) -> None:
         """Pause or isolate a client, while the others go on and leaders may change."""
         client = rng.choice(self.cluster.clients())
+        if self.world.plan.guards:
+            self.world.stop_at = max(self.world.stop_at, self.history.clock.now + EXPOSED_S)
+            exposed = await self.world.guards.exposed_client()
+            client = self.cluster.machines.get(exposed, client)
         links = [(client.name, m.name) for m in self.cluster.metas()]
         self.world.stop_at = max(self.world.stop_at, self.history.clock.now + length + 1)
         async with trio.open_nursery() as nursery:

@@ -26,6 +26,7 @@ from tests.sim.explanations import Explanations
 ROOT = 1
 KINDS = ("create", "mkdir", "rename", "flock", "posix")
 WIDTH = 8
+EXPOSED_S = 2.0
 PAUSE_S, REFUSED_S = 0.1, 0.6
 
 
@@ -40,6 +41,23 @@ class Guards:
         self.stored: list[tuple[str, int, str]] = []
         """The kind of lock, the value that was read, and the client."""
         self.programs = itertools.count(1)
+        self._exposed = trio.Event()
+        self._exposed_client = ""
+
+    def expose(self, client: str) -> None:
+        """Note that a stall of a client would now separate an update's read from its write."""
+        if not self._exposed.is_set():
+            self._exposed_client = client
+            self._exposed.set()
+
+    async def exposed_client(self) -> str | None:
+        """Wait briefly for `expose`, and return its client."""
+        if self._exposed.is_set():
+            self._exposed = trio.Event()
+        with trio.move_on_after(EXPOSED_S):
+            await self._exposed.wait()
+            return self._exposed_client
+        return None
 
     async def prepare(self, files: Any, kinds: tuple[str, ...]) -> None:
         """Create a counter and a directory for the lock of each kind."""
@@ -93,6 +111,9 @@ class Updater:
         fh = await files.open(self._guards.counters[self._kind], os.O_RDWR)
         try:
             value = int(await files.read(fh, 0, WIDTH) or 0)
+            is_queued = files.client.queue.concerns(self._guards.directories[self._kind])
+            if is_queued or self._kind in {"flock", "posix"}:
+                self._guards.expose(self._name.partition(".")[0])
             await trio.sleep(PAUSE_S * self._rng.random())
             await files.write(fh, 0, b"%*d" % (WIDTH, value + 1))
             is_synced = self._rng.random() < 0.3
