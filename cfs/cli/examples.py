@@ -517,6 +517,8 @@ cfs smb user remove ann
 cfs smb domain join ad.example.com --name files
 # Admit one group of the domain to a share, and let another read
 cfs smb share add hr /cfs/hr --allow 'EXAMPLE\\HR' --allow-read 'EXAMPLE\\Auditors'
+# Add a hidden share for robocopy /B and for repairs of permissions
+cfs smb share add 'homes$' /cfs/homes --allow 'EXAMPLE\\IT' --admin 'EXAMPLE\\IT'
 # Check that the gateways reach a domain controller
 cfs smb domain status
 # Leave the domain, and delete the computer's account

@@ -133,6 +133,10 @@ FRAMES = 4
 """The cluster feature level from which chunks are encrypted in frames."""
 JOURNAL_LINKS = 4
 """From this level, journal records may use a connection that does not answer recalls."""
+SMB_INHERITANCE = 8
+"""From this level, a directory records the default ACLs that SMB clients have replaced."""
+SHARE_ADMINS = 8
+"""The feature level for the administrators of SMB shares."""
 REMEDY = "install the release that the other nodes run (cfs status)"
 """The remedy shown to the operator when this software is too old for the cluster's formats."""
 

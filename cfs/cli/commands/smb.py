@@ -70,6 +70,15 @@ Allow = Annotated[
 AllowRead = Annotated[
     list[str] | None, typer.Option(metavar="NAMES", help="Like --allow, but for reading only.")
 ]
+Admins = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--admin",
+        metavar="NAMES",
+        help="Let these act as root in the share, whatever the permissions of its files. "
+        "Written as for --allow. Repeatable.",
+    ),
+]
 
 
 @shares.command("add")
@@ -94,6 +103,7 @@ def add_share(
     ] = "",
     allow: Allow = None,
     allow_read: AllowRead = None,
+    admin_names: Admins = None,
     volume: PathVolume = "",
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
@@ -101,7 +111,7 @@ def add_share(
     """Share a directory over SMB, or replace the share of that name.
 
     Without an allow list, every SMB user of the directory's volume can connect. File permissions
-    apply in any case.
+    apply to all but the share's administrators.
     """
     path = _text(cluster_path(Path(path), volume))
     resolved = call_admin(directory, admin.Resolve(path=path))
@@ -110,10 +120,12 @@ def add_share(
     writers, readers = _admitted(allow), _admitted(allow_read)
     if writers or readers:
         levels.require(levels.OFFICE, fetch(directory).map.level, "an allow list")
+    if admins := _admitted(admin_names):
+        levels.require(levels.SHARE_ADMINS, fetch(directory).map.level, "--admin")
     if time_machine:
         if read_only:
             raise ConfigurationError("Time Machine writes to its share; omit --read-only")
-        check_share(Share(name=name, path=path, allow=writers, allow_read=readers))
+        check_share(Share(name=name, path=path, allow=writers, allow_read=readers, admins=admins))
         _limit_backups(directory, path, resolved.ino, parse_size(time_machine))
         smb_only = True
     request = admin.SmbShareAdd(
@@ -124,12 +136,15 @@ def add_share(
         time_machine=bool(time_machine),
         allow=writers,
         allow_read=readers,
+        admins=admins,
     )
     before = call_admin(directory, admin.SmbShareList()).shares
     was_limited = any(
-        share_key(s.name) == share_key(name) and (s.allow or s.allow_read) for s in before
+        share_key(s.name) == share_key(name) and (s.allow or s.allow_read or s.admins)
+        for s in before
     )
-    audience = f" to {_users_of(writers, readers)}" if writers or readers or was_limited else ""
+    has_lists = writers or readers or admins or was_limited
+    audience = f" to {_users_of(writers, readers, admins)}" if has_lists else ""
     if changed := call_admin(directory, request).changed:
         _wait_for_gateways()
     report(
@@ -143,6 +158,7 @@ def add_share(
         time_machine=bool(time_machine),
         allow=writers,
         allow_read=readers,
+        admins=admins,
         changed=changed,
     )
     warn_about_gateways(directory, "smb", split_path(path)[0])
@@ -177,7 +193,7 @@ def list_shares(
             row.path,
             "read-only" if row.read_only else "Time Machine" if row.time_machine else "read-write",
             "SMB only" if row.smb_only else "all protocols",
-            _users_of(row.allow, row.allow_read),
+            _users_of(row.allow, row.allow_read, row.admins),
         )
         for row in rows
     ]
@@ -292,8 +308,9 @@ def _admitted(names: list[str] | None) -> tuple[str, ...]:
     return tuple(sorted(stored))
 
 
-def _users_of(allow: tuple[str, ...], allow_read: tuple[str, ...]) -> str:
-    return ", ".join((*allow, *(f"{name} (read)" for name in allow_read))) or "everyone"
+def _users_of(allow: tuple[str, ...], allow_read: tuple[str, ...], admins: tuple[str, ...]) -> str:
+    admitted = (*allow, *(f"{name} (read)" for name in allow_read)) or ("everyone",)
+    return ", ".join((*admitted, *(f"{name} (admin)" for name in admins)))
 
 
 def _wait_for_gateways() -> None:

@@ -13,7 +13,7 @@ import msgspec
 
 from cfs.core.api import smb_domain
 from cfs.core.errors import Malformed, Refused
-from cfs.core.levels import OFFICE, VOLUMES, Since
+from cfs.core.levels import OFFICE, SHARE_ADMINS, VOLUMES, Since
 
 LEVEL = 4
 """The feature level that introduced SMB."""
@@ -65,11 +65,18 @@ class Share(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The users who may connect, but may not write unless `allow` includes them."""
     volume: Annotated[int, Since(VOLUMES)] = 0
     """The number of the directory's volume. The share admits no local user of another volume."""
+    admins: Annotated[tuple[str, ...], Since(SHARE_ADMINS)] = ()
+    """The users to whom no file permissions apply, named as in `allow`. They may always connect."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The users and groups in all of the share's lists."""
+        return *self.allow, *self.allow_read, *self.admins
 
     @property
     def admits_domain(self) -> bool:
-        """Whether an allow list names a user or group of the domain."""
-        return any(map(smb_domain.is_account, (*self.allow, *self.allow_read)))
+        """Whether a list names a user or group of the domain."""
+        return any(map(smb_domain.is_account, self.names))
 
 
 class User(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -154,10 +161,9 @@ def check_share(share: Share) -> None:
             f"{path!r} is not a valid share path: give up to {PATH_MAX} bytes from the CFS root, "
             "such as /projects"
         )
-    admitted = (*share.allow, *share.allow_read)
-    if len(admitted) > smb_domain.NAMES_MAX:
+    if len(share.names) > smb_domain.NAMES_MAX:
         raise Malformed(f"share {name} admits more than {smb_domain.NAMES_MAX} names; use groups")
-    for one in admitted:
+    for one in share.names:
         if not (
             _USER_NAME.fullmatch(one) or _GROUP_ID.fullmatch(one) or smb_domain.is_account(one)
         ):

@@ -28,6 +28,7 @@ class SmbShareAdd(Request[SmbChange], frozen=True, kw_only=True):
     time_machine: bool = False
     allow: tuple[str, ...] = ()
     allow_read: tuple[str, ...] = ()
+    admins: tuple[str, ...] = ()
 
 
 class SmbShareRemove(Request[Done], frozen=True, kw_only=True):
@@ -49,6 +50,7 @@ class SmbShareRow(msgspec.Struct, frozen=True, kw_only=True):
     allow: tuple[str, ...] = ()
     allow_read: tuple[str, ...] = ()
     volume: str = DEFAULT_NAME
+    admins: tuple[str, ...] = ()
 
 
 class SmbShares(msgspec.Struct, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from cfs.fs.gateway.fuse.kernel.adapter import Table
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
-from cfs.fs.gateway.smb import forks, names
+from cfs.fs.gateway.smb import forks, names, set_ids
 from cfs.fs.gateway.smb.durability import durable
 from cfs.fs.gateway.smb.entrances import Entrances
 from cfs.fs.gateway.smb.fence import Fence
@@ -34,7 +34,7 @@ class SambaMount:
         self._files = files
 
     def wrap(self, table: Table) -> Table:
-        plain = durable(self.overlay.wrap(table), self._files)
+        plain = set_ids.clearing(durable(self.overlay.wrap(table), self._files), self._files)
         plain[Opcode.CREATE] = partial(_for_team, plain[Opcode.CREATE], 1, 0o776)
         plain[Opcode.MKDIR] = partial(_for_team, plain[Opcode.MKDIR], 0, 0o777)
         for_macs = names.translating(forks.converting(plain, self._files), self._files)

@@ -238,7 +238,7 @@ def with_share(table: smb.Table, share: smb.Share) -> smb.Table:
             "that share first"
         )
     for user in table.users:
-        if user.volume != share.volume and user.name in (*share.allow, *share.allow_read):
+        if user.volume != share.volume and user.name in share.names:
             raise Refused(
                 f"SMB user {user.name} belongs to another volume than share {share.name}; see "
                 "'cfs smb user list'"

@@ -53,7 +53,7 @@ def check_user(table: smb.Table, user: smb.User) -> None:
 def check_allow_lists(table: smb.Table, share: smb.Share) -> None:
     """Raise NotFound if a share admits a local user or a domain that the cluster does not have."""
     users, domain = {user.name for user in table.users}, table.domain
-    for name in (*share.allow, *share.allow_read):
+    for name in share.names:
         prefix, separator, _ = name.partition("\\")
         if separator and (domain is None or not domain.joined):
             raise NotFound(f"{name} needs a domain; run 'cfs smb domain join' first")

@@ -23,6 +23,7 @@ DOMAIN = Domain(
     secrets=b"hunter2",
 )
 MEMBER = Table(users=(ANN,), domain=DOMAIN)
+LISTS = "allow", "allow_read", "admins"
 
 
 def test_the_ids_of_accounts_change_only_on_request():
@@ -53,14 +54,16 @@ def test_names_cannot_change_sambas_configuration(text):
         with pytest.raises(Malformed):
             joined(Table(), replace(DOMAIN, **{field: text}), ids_chosen=True)
     for name in text, f"AD\\{text}", f"@{text}":
-        with pytest.raises(Malformed):
-            with_share(MEMBER, Share(name="s", path="/", allow_read=(name,)))
+        for field in LISTS:
+            with pytest.raises(Malformed):
+                with_share(MEMBER, Share(name="s", path="/", **{field: (name,)}))
 
 
 @pytest.mark.parametrize("name", ["bob", "OTHER\\ann"])
-def test_an_allow_list_names_only_what_the_cluster_has(name):
+@pytest.mark.parametrize("field", LISTS)
+def test_a_list_names_only_what_the_cluster_has(name, field):
     with pytest.raises(NotFound):
-        with_share(MEMBER, Share(name="s", path="/", allow=(name,)))
+        with_share(MEMBER, Share(name="s", path="/", **{field: (name,)}))
 
 
 def test_an_allow_list_stays_closed_when_its_users_are_gone():
@@ -73,6 +76,20 @@ def test_an_allow_list_stays_closed_when_its_users_are_gone():
     assert settings.access(replace(share, read_only=True), MEMBER).endswith("list = S-1-0-0\n")
     emptied = settings.access(replace(share, allow_read=()), replace(left(MEMBER), users=()))
     assert "valid users = S-1-0-0\n" in emptied
+
+
+def test_administrators_are_admitted_but_a_read_only_share_stays_so():
+    share = Share(name="s", path="/", allow_read=("@7",), admins=("AD\\IT", "ann"))
+    admins = 'S-1-0-0 S-1-22-1-4001 "AD\\IT" "+AD\\IT"'
+    assert settings.access(share, MEMBER).splitlines() == [
+        f"admin users = {admins}",
+        "read only = yes",
+        'valid users = S-1-0-0 S-1-22-1-4001 S-1-22-2-7 "AD\\IT" "+AD\\IT"',
+        f"write list = {admins}",
+    ]
+    assert settings.access(replace(share, read_only=True), MEMBER).endswith("list = S-1-0-0\n")
+    assert "valid users" not in settings.access(replace(share, allow_read=()), MEMBER)
+    assert levels.needed(share) == 8
 
 
 def test_the_machine_account_is_not_printed_and_needs_level_7():

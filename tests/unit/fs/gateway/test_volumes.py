@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 import trio
 from msgspec.structs import replace
@@ -21,7 +23,7 @@ from cfs.fs.gateway.s3.auth.namespace import NOWHERE
 from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.smb.domain import settings
 from cfs.fs.root.access.disclosure import disclosed
-from cfs.fs.root.access.smb import with_share, with_user
+from cfs.fs.root.access.smb import with_share, with_user, without_volumes
 from cfs.fs.root.sites.settings import Baseline, merge_access
 
 KEYS = tuple(
@@ -105,6 +107,17 @@ def test_a_share_admits_no_user_of_another_volume():
     ):
         with pytest.raises(Refused, match="another volume"):
             change(TABLE, entry)
+
+
+def test_a_share_has_no_administrator_of_another_volume():
+    text = settings.access(replace(RED, admins=("@7", "ann", "ben")), TABLE)
+    assert "\nadmin users = S-1-0-0 S-1-22-1-11\n" in text
+    with pytest.raises(Refused, match="another volume"):
+        with_share(TABLE, replace(RED, admins=("ben",)))
+    # With the machine account, a gateway of the default volume could pose as this administrator.
+    table = replace(TABLE, shares=(replace(RED, admins=("N\\IT",)),), domain=DOMAIN)
+    assert not without_volumes(table).domain.secrets
+    assert re.search(r'valid users = .* "N\\IT"', settings.access(table.shares[0], table))
 
 
 def test_a_gateway_that_lacks_shares_hands_the_lease_over_once_it_has_stopped():

@@ -10,6 +10,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from cfs.core import levels
 from cfs.core.api import backup, reports, tier
 from cfs.core.api import smb as smb_api
 from cfs.core.api.gateways import Export, Exports
@@ -69,6 +70,7 @@ VALUES = {
         shares=(smb_api.Share(name="s", path="/p", volume=1),),
         users=(smb_api.User(name="u", uid=1, gid=2, nt_hash=b"h", volume=1),),
     ),
+    "smb/admins": smb_api.Table(shares=(smb_api.Share(name="s", path="/p", admins=("u",)),)),
     "gateways/volumes": gateways.Registry(allowed=(5,)),
     "smb-server": smb_api.Server(gateway="g", host="h", port=445, epoch=2),
     "gateways": gateways.Registry(addresses=("192.0.2.10",), names=("g",)),
@@ -145,7 +147,7 @@ def run(function, *arguments):
 def test_the_stored_bytes_are_unchanged(case):
     table, replica, vault = (
         TABLES[case.partition("/")[0]],
-        SlowReplica(),
+        SlowReplica(levels.newest()),
         Vault(bytes(32), SeededEntropy()),
     )
     assert run(Stored(table, replica, vault).update, lambda _: VALUES[case])

@@ -65,7 +65,7 @@ def kerberos(realm: str) -> str:
 
 
 def access(share: Share, table: Table) -> str:
-    """Return the settings that decide who may connect to a share, and who may write.
+    """Return the settings that decide who may connect to a share, write, and act as root there.
 
     Names only ever grant, so one that Samba cannot look up gets less access, never more. The users
     of other volumes neither open the share nor see it in a listing.
@@ -74,14 +74,17 @@ def access(share: Share, table: Table) -> str:
     text = "access based share enum = yes\n" if share.volume or outsiders else ""
     if outsiders and not share.volume:
         text += f"invalid users = {' '.join(outsiders)}\n"
+    if share.admins:
+        text += f"admin users = {_list(share.admins, share, table)}\n"
     if not share.allow and not share.allow_read:
         if share.volume:
-            text += f"valid users = {_list([user.name for user in table.users], share, table)}\n"
+            everyone = (*(user.name for user in table.users), *share.admins)
+            text += f"valid users = {_list(everyone, share, table)}\n"
         return f"{text}read only = {'yes' if share.read_only else 'no'}\n"
-    writers = () if share.read_only else share.allow
+    writers = () if share.read_only else (*share.allow, *share.admins)
     return (
         f"{text}read only = yes\n"
-        f"valid users = {_list((*share.allow, *share.allow_read), share, table)}\n"
+        f"valid users = {_list(share.names, share, table)}\n"
         f"write list = {_list(writers, share, table)}\n"
     )
 

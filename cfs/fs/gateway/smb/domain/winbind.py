@@ -170,7 +170,7 @@ class Winbind:
         return _unreachable(domain)
 
     async def _unknown(self, table: Table) -> tuple[str, ...]:
-        names = {name for share in table.shares for name in (*share.allow, *share.allow_read)}
+        names = {name for share in table.shares for name in share.names}
         accounts = sorted(name for name in names if "\\" in name)
         unknown = [name for name in accounts if await self._ask("--name-to-sid", name) is None]
         if unknown and (await self._wbinfo(PING_S, "--ping-dc"))[0]:  # an outage looks alike

@@ -16,8 +16,8 @@ cfs_directories: []
 # {path, to, read_only, squash}, as for `cfs nfs export add`. path and to are required.
 # The path of an export or share in an existing volume starts with /.volumes/NAME.
 cfs_nfs_exports: []
-# {name, path, read_only, smb_only, time_machine, allow, allow_read}, as for `cfs smb share add`.
-# name and path are required; allow and allow_read are lists.
+# {name, path, read_only, smb_only, time_machine, allow, allow_read, admins}, as for `cfs smb share add`.
+# name and path are required; allow, allow_read and admins are lists.
 cfs_smb_shares: []
 # {name, password, uid, gid, volume}. volume is optional. Keep the passwords in Ansible Vault.
 cfs_smb_users: []

@@ -20,7 +20,7 @@
       - cfs_nfs_exports | map('list') | flatten is subset(['path', 'to', 'read_only', 'squash'])
       - >-
         cfs_smb_shares | map('list') | flatten
-        is subset(['name', 'path', 'read_only', 'smb_only', 'time_machine', 'allow', 'allow_read'])
+        is subset(['name', 'path', 'read_only', 'smb_only', 'time_machine', 'allow', 'allow_read', 'admins'])
       - cfs_smb_users | map('difference', ['volume']) | map('sort') | reject('eq', ['gid', 'name', 'password', 'uid']) | list == []
     fail_msg: A variable fails the assertion above. See roles/cfs/defaults/main.yml.
     quiet: true

@@ -29,6 +29,7 @@
          + (['--time-machine', item.time_machine] if item.time_machine is defined else [])
          + (['--allow', item.allow | join(',')] if item.allow | default([]) else [])
          + (['--allow-read', item.allow_read | join(',')] if item.allow_read | default([]) else [])
+         + (['--admin', item.admins | join(',')] if item.admins | default([]) else [])
          + (['--smb-only'] if item.smb_only | default(false) | bool else []) + ['--', item.name, item.path] }}
   loop: "{{ cfs_smb_shares }}"
   register: cfs_share
