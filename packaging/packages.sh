@@ -27,7 +27,7 @@ fi
 [ "${1:-}" = acceptance ] && packages="podman skopeo postgresql runc stress-ng libacl1-dev"
 [ "${1:-}" = test ] && packages="$packages chromium cpio"
 samba="samba samba-vfs-modules libnss-wrapper smbclient"
-[ "${1:-}" = test ] && packages="$packages $samba libnfs-utils"
+[ "${1:-}" = test ] && packages="$packages $samba python3-samba libnfs-utils"
 [ "${1:-}" = guests ] && packages="$packages $samba samba-testsuite user-mode-linux kmod rpcbind nfs-common cifs-utils nfs-ganesha nfs-ganesha-vfs acl rsync sqlite3"
 [ "${1:-}" = guests ] && packages="$packages qemu-system-x86 busybox-static xz-utils"
 [ "${1:-}" = guests ] && packages="$packages winbind libnss-winbind samba-ad-dc samba-ad-provision samba-dsdb-modules krb5-user keyutils"

@@ -8,6 +8,7 @@ import random
 import re
 import signal
 import socket
+import stat
 import subprocess
 import sys
 
@@ -190,14 +191,23 @@ def address(office):
         yield address
 
 
-def test_windows_permissions_are_kept_and_a_mount_grants_no_more(office, address):
-    def acls(user, *words):
+@pytest.fixture
+def acls(address):
+    def smbcacls(user, *words, share=SHARE):
         login = "--configfile=/dev/null", "--use-kerberos=off", f"--user={user}%{PASSWORD}"
-        return run("smbcacls", *login, f"//{address}/{SHARE}", *words, check=user == "ann").stdout
+        return run("smbcacls", *login, f"//{address}/{share}", *words, check=user == "ann").stdout
 
+    return smbcacls
+
+
+def may_on_mount(user, folder, script):
+    ids = f"--reuid={USERS[user]}", f"--regid={USERS[user]}", "--clear-groups"
+    return not run("setpriv", *ids, "sh", "-c", script, cwd=folder, check=False).returncode
+
+
+def test_windows_permissions_are_kept_and_a_mount_grants_no_more(office, acls):
     def bob_may(script):
-        user = f"--reuid={USERS['bob']}", f"--regid={USERS['bob']}", "--clear-groups"
-        return not run("setpriv", *user, "sh", "-c", script, cwd=folder, check=False).returncode
+        return may_on_mount("bob", folder, script)
 
     folder, full = office.top / "windows", "ACL:CFS\\ann:ALLOWED/OI|CI/FULL"
     office.client("mkdir windows")
@@ -227,6 +237,65 @@ def test_windows_permissions_are_kept_and_a_mount_grants_no_more(office, address
     acls("bob", "posix/open", "--chown", "CFS\\bob")
     office.client("del posix/open", user="bob")
     assert (folder / "open").stat().st_uid == 0
+
+
+def test_an_excluded_user_stays_out_when_a_reader_is_added(office, acls):
+    (folder := office.top / "excluded").mkdir(0o755)
+    for name in "below", "plain":
+        (folder / name).write_text("not for bob")
+    for path in folder, folder / "plain":
+        os.chown(path, USERS["ann"], USERS["ann"])
+        run("setfacl", "-m", f"u:{USERS['bob']}:---", path)
+    for name in "excluded", "excluded/plain":
+        acls("ann", name, "--numeric", "--add", "ACL:S-1-22-1-4009:0/0/0x001200a9")
+    assert "user:4009:r-x" in run("getfacl", folder).stdout
+    assert "not for bob" not in office.client("get excluded/below -", user="bob")
+    (folder / "plain").rename(office.top / "plain")
+    assert "ACCESS_DENIED" in office.client("get plain -", user="bob")
+    assert not may_on_mount("bob", office.top, "cat plain || cat excluded/below")
+
+
+def test_a_change_to_a_folder_reaches_the_files_of_a_mount_unless_they_are_private(office, acls):
+    def give_bob(rights):
+        words = "--propagate-inheritance", "--modify", f"ACL:CFS\\bob:ALLOWED/OI|CI/{rights}"
+        assert not acls("ann", "plans", *words)
+
+    folder = office.top / "plans"
+    office.client("mkdir plans")
+    own = re.match(r"O:(.*?)G:", acls("ann", "plans", "--sddl"))[1]
+    entries = f"(A;OICI;0x1f01ff;;;{own})(A;OICI;0x1301bf;;;{own.rpartition('-')[0]}-9004)"
+    acls("ann", "plans", "--sddl", "--set", f"D:PARAI{entries}")
+    script = "mkdir -p a/b && touch a/b/deep own && install -m 644 own copy && cp own secret"
+    assert may_on_mount("bob", folder, f"{script} && chmod 600 secret")
+    give_bob("CHANGE")
+    office.client(f"put {__file__} plans/a/between")
+    give_bob("READ")
+    for name in "own", "copy", "a/b/deep", "a/between":
+        assert "ACCESS_DENIED" in office.client(f"put {__file__} plans/{name}", user="bob")
+        assert may_on_mount("bob", folder, f"cat {name} && ! true >>{name}")
+    assert "ACCESS_DENIED" in office.client("get plans/secret -")
+
+
+def test_an_administrator_passes_all_permissions_of_one_share_only(office, acls):
+    (folder := office.top / "homes").mkdir(0o700)
+    for name in "letter", "program", "copied":
+        (folder / name).write_text(f"a private {name}")
+        (folder / name).chmod(0o4700)
+    words = "smb", "share", "add", "homes$", folder, *office.admin
+    assert "to everyone, ann (admin)" in cfs(*words, "--admin", "ann").stdout
+    office.wait_for("blocks available", share="homes$")
+    assert "a private letter" in office.client("get letter -", share="homes$")
+    assert "private" not in office.client("get letter -", share="homes$", user="bob")
+    assert "private" not in office.client("get homes/letter -")
+    acls("ann", "letter", "--chown", "CFS\\bob", share="homes$")
+    assert (folder / "letter").stat().st_uid == USERS["bob"]
+    office.client(f"put {__file__} program; reput {__file__} copied", share="homes$")
+    for name in "program", "copied":
+        assert "def test_" in (folder / name).read_text()
+        assert not (folder / name).stat().st_mode & stat.S_ISUID
+    assert cfs(*words).stdout.endswith(" to everyone\n")
+    office.wait_for("ACCESS_DENIED", share="homes$")
+    cfs("smb", "share", "remove", "homes$", *office.admin)
 
 
 def test_unix_names_and_links_can_be_listed_and_deleted(office):

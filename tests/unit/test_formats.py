@@ -84,6 +84,7 @@ ELSEWHERE = {
     "cfs.fs.root.reports.stored": "test_reports",
     "cfs.fs.gateway.nfs.handles": "test_nfs_formats",
     "cfs.fs.gateway.smb.permissions.overlay": "test_smb_permissions",
+    "cfs.fs.gateway.smb.permissions.former_defaults": "test_smb_inheritance",
 }
 """The stored formats whose version handling is tested elsewhere, and the test for each."""
 

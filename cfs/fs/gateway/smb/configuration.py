@@ -105,10 +105,14 @@ fruit:veto_appledouble = no
 fruit:convert_adouble = no
 # Otherwise a Mac sets its own modes, which would cut a team out.
 fruit:nfs_aces = no
+# Otherwise Samba 4.22 silently drops a change of owner, and permissions that admit nobody.
+fruit:ignore_zero_aces = no
 """
 _WINDOWS_ACLS = """\
 # The mount derives the POSIX permissions; see `cfs.fs.gateway.smb.permissions`.
 acl_xattr:ignore system acls = yes
+# Otherwise a folder whose permissions are written back stops marking what new files inherit.
+acl flag inherited canonicalization = no
 """
 _SHARED = """\
 oplocks = no

@@ -18,7 +18,8 @@ from cfs.core.meta import access, acl
 from cfs.fs.gateway.smb.permissions import descriptors as sd
 from cfs.fs.gateway.smb.permissions import overlay
 from cfs.fs.gateway.smb.permissions.descriptors import Entry
-from cfs.fs.gateway.smb.permissions.translation import Permissions, from_posix
+from cfs.fs.gateway.smb.permissions.posix_view import PosixView
+from cfs.fs.gateway.smb.permissions.translation import Permissions
 from cfs.fs.gateway.smb.permissions.trustees import Kind, Trustee, Trustees
 
 DOMAIN = Domain(
@@ -144,7 +145,7 @@ def test_a_usual_team_folder_loses_nothing():
 def test_posix_permissions_let_only_the_owner_change_them_and_survive_a_round_trip():
     before = acl.Acl(owner=7, group=5, other=1, mask=7, users=((2, 7),), groups=((12, 7),))
     attr = replace(with_acl(before), default_acl=acl.encode_default(before))
-    entries = from_posix(attr, TRUSTEES, with_default=True)
+    entries = sd.entries_of(PosixView(attr, TRUSTEES).descriptor(with_default=True))
     for caller in CALLERS:
         assert windows_grants(entries, caller, sd.WRITE_DAC) == (caller.uid == OWNER)
     after = read(entries)

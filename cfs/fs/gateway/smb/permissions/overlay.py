@@ -9,8 +9,9 @@ The descriptor is *in effect* while that digest matches, so a chmod, chown or se
 supersedes it. It is written last: after a crash halfway, the new floor applies to every protocol.
 
 For an inode without a descriptor in effect, Samba gets one that is derived from the POSIX
-permissions, and the kernel enforces those too. Samba's own derivation would let every user with
-`rwx` take the file over, and delete it from a directory that the user cannot write to.
+permissions (see `posix_view`), and the kernel enforces those too. Samba's own derivation would let
+every user with `rwx` take the file over, and delete it from a directory that the user cannot write
+to. Writing the derived descriptor back changes nothing.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import errno
 import hashlib
 import stat
 from collections import OrderedDict
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 
@@ -36,8 +38,10 @@ from cfs.fs.gateway.fuse.kernel.adapter import Table, result_of
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
-from cfs.fs.gateway.smb.permissions import descriptors, translation
+from cfs.fs.gateway.smb.permissions import descriptors, former_defaults, inheritance
 from cfs.fs.gateway.smb.permissions.descriptors import DELETE, INHERITED, Entry
+from cfs.fs.gateway.smb.permissions.former_defaults import FormerDefault
+from cfs.fs.gateway.smb.permissions.posix_view import PosixView
 from cfs.fs.gateway.smb.permissions.translation import MARK, Permissions
 from cfs.fs.gateway.smb.permissions.trustees import Trustees
 
@@ -46,6 +50,8 @@ SAMBAS = b"security.NTACL"
 PARENTS_MAX = 1 << 16
 """How many inodes' directories are remembered. Samba looks a file up just before it uses it."""
 CREATORS_MAX = 4096
+DEPTH_MAX = 64
+"""How many directories without a descriptor may lie between a file and its administrators."""
 CHILDREN_MAX = 10_000
 """A larger directory is not searched for protected children, but assumed to have some."""
 _FORMAT = Format(
@@ -75,7 +81,7 @@ class WindowsPermissions:
     def shown(self, attr: Attr, parent: int = 0) -> Attr:
         if parent:
             _remember(self._parents, attr.ino, parent, PARENTS_MAX)
-        if attr.acl and _is_marked(attr.acl):
+        if _is_marked(attr.acl):
             return replace(attr, mode=attr.mode & ~stat.S_ISVTX | stat.S_IRWXU)
         return attr
 
@@ -100,6 +106,11 @@ class WindowsPermissions:
     async def setxattr(self, ino: int, _name: bytes, value: bytes) -> None:
         files, descriptor = self._files, descriptors.from_samba(value)
         attr = await files.getattr(ino)
+        before = await self._in_effect(attr)
+        shown = before or await self._derive(attr, with_default=True)
+        unchanged = descriptors.is_equivalent(descriptor, shown)
+        if unchanged and before is None:
+            return  # no descriptor expresses a umask, a mask or the sticky bit
         permissions = await self._read(attr, descriptor)
         groups = await self._trustees.groups_of(attr.uid) if permissions.names_groups else None
         floor = permissions.floor(groups)
@@ -119,11 +130,12 @@ class WindowsPermissions:
         if sticky:
             await self._set_sticky(ino, sticky=True)
         if default is not None and after.default_acl != attr.default_acl:
+            await self._remember_default(attr)
             await files.setxattr(ino, acl.DEFAULT, acl.to_xattr(default))
         if (after.mode, after.acl) != (attr.mode, attr.acl):
             await files.setxattr(ino, acl.ACCESS, acl.to_xattr(floor))
         await files.setxattr(ino, STORED, header(after) + descriptor)
-        if default is not None and not sticky:
+        if default is not None and not sticky and not unchanged:
             await self._set_sticky(ino, sticky=False)
 
     def _create(self, create: Handler, request: Request) -> HandlerResult:
@@ -140,7 +152,7 @@ class WindowsPermissions:
         return reply
 
     async def _in_effect(self, attr: Attr) -> bytes | None:
-        if not attr.acl or not _is_marked(attr.acl):
+        if not _is_marked(attr.acl):
             return None
         value, expected = await self._files.find_xattr(attr.ino, STORED) or b"", header(attr)
         return value[len(expected) :] if value.startswith(expected) else None
@@ -149,22 +161,49 @@ class WindowsPermissions:
         entries = descriptors.entries_of(descriptor)
         return Permissions(attr, entries, await self._trustees.resolve({e.sid for e in entries}))
 
+    async def _remember_default(self, attr: Attr) -> None:
+        files = self._files
+        if files.client.router.level() >= levels.SMB_INHERITANCE:
+            former = FormerDefault(files.client.clock.time_ns(), inheritance.default_of(attr))
+            value = await files.find_xattr(attr.ino, former_defaults.NAME)
+            await files.setxattr(
+                attr.ino, former_defaults.NAME, former_defaults.added(value, former)
+            )
+
+    # --- an inode without a descriptor in effect
+
     async def _derive(self, attr: Attr, *, with_default: bool) -> bytes:
-        trustees = self._trustees
-        owner, group = trustees.user_sid(attr.uid), trustees.group_sid(attr.gid)
-        entries = translation.from_posix(attr, trustees, with_default=with_default)
+        view = PosixView(attr, self._trustees)
         with suppress(FsError):  # the directory is gone
-            if ino := self._parents.get(attr.ino):
-                parent = await self._files.getattr(ino)
+            if parent := await self._parent_of(attr):
+                value = None
+                if _is_marked(parent.acl):
+                    value = await self._files.find_xattr(parent.ino, former_defaults.NAME)
+                view.origin = inheritance.origin_of(attr, parent, former_defaults.decode(value))
                 if descriptor := await self._in_effect(parent):
-                    entries[:0] = translation.inherited_deletion(
-                        descriptors.entries_of(descriptor),
-                        owner,
-                        is_directory=stat.S_ISDIR(attr.mode),
-                    )
-                elif await self._owner_may_delete(attr, parent):
-                    entries[0] = Entry(owner, entries[0].rights | DELETE)
-        return descriptors.encode(owner, group, entries)
+                    view.inherit_deletion(descriptors.entries_of(descriptor))
+                else:
+                    view.owner_deletes = await self._owner_may_delete(attr, parent)
+                if view.origin.inherits:
+                    await view.inherit_administration(await self._entries_above(parent))
+        return view.descriptor(with_default=with_default)
+
+    async def _parent_of(self, attr: Attr) -> Attr | None:
+        ino = self._parents.get(attr.ino) or attr.parent
+        return await self._files.getattr(ino) if ino and ino != attr.ino else None
+
+    async def _entries_above(self, directory: Attr) -> Sequence[Entry]:
+        """Return a directory's Windows entries, or those it would have if SMB had created it."""
+        for depth in range(DEPTH_MAX):
+            if descriptor := await self._in_effect(directory):
+                entries = descriptors.entries_of(descriptor)
+                return descriptors.passed_on(entries, to_directory=True) if depth else entries
+            if _is_marked(directory.acl) or not directory.default_acl:
+                break
+            if (parent := await self._parent_of(directory)) is None:
+                break
+            directory = parent
+        return ()
 
     async def _owner_may_delete(self, attr: Attr, parent: Attr) -> bool:
         # Only a sticky directory needs an exact answer: any other grants the right itself.
@@ -229,7 +268,7 @@ def header(attr: Attr) -> bytes:
 @lru_cache(maxsize=1024)
 def _is_marked(stored: bytes) -> bool:
     try:
-        return MARK in acl.decode(stored).users
+        return bool(stored) and MARK in acl.decode(stored).users
     except CfsError:  # a newer format, which the request for the ACL reports
         return False
 

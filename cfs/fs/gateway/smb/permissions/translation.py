@@ -1,4 +1,4 @@
-"""Derives POSIX permissions from Windows permissions, and the reverse.
+"""Derives POSIX permissions from Windows permissions.
 
 Windows reads a list in order, and adds up the entries of all of a user's groups. POSIX picks one
 class of entries, and has no denials. No POSIX ACL is exact, so there are two:
@@ -12,7 +12,7 @@ class of entries, and has no denials. No POSIX ACL is exact, so there are two:
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from cfs.core.api.meta import Attr
@@ -27,20 +27,17 @@ from cfs.fs.gateway.smb.permissions.descriptors import (
     INHERIT_ONLY,
     ONE_LEVEL,
     READ_DATA,
-    TO_DIRECTORIES,
-    TO_FILES,
+    TO_BOTH,
     WRITE_DATA,
     Entry,
 )
-from cfs.fs.gateway.smb.permissions.trustees import Kind, Trustee, Trustees
+from cfs.fs.gateway.smb.permissions.trustees import GROUP_KINDS, USER_KINDS, Kind, Trustee
 
 MARK = (0, 0)
 """The entry `user:root:---`, which every floor has, so that an inode's attributes reveal it."""
 _READ, _WRITE, _ALL = 4, 2, 7
 _NEEDS = {_READ: READ_DATA, _WRITE: WRITE_DATA | APPEND_DATA, 1: EXECUTE}
-_GIVES = {_READ: descriptors.READ_ALL, _WRITE: descriptors.WRITE_ALL, 1: descriptors.EXECUTE_ALL}
-_TO_BOTH = TO_FILES | TO_DIRECTORIES
-_USERS, _GROUPS = {Kind.USER, Kind.ACCOUNT}, {Kind.GROUP, Kind.ACCOUNT}
+_CONTENTS = READ_DATA | WRITE_DATA | APPEND_DATA | EXECUTE | DELETE_CHILD
 _CREATORS_GROUP = -2
 """Stands for the group of a future file."""
 
@@ -74,7 +71,7 @@ class Permissions:
             if not flags & INHERIT_ONLY:
                 own = Trustee(Kind.USER, attr.uid) if trustee.kind == Kind.OWNER else trustee
                 self._own.append(_Rule(own, rights, allows))
-            if flags & (_TO_BOTH | ONE_LEVEL) == _TO_BOTH if allows else flags & _TO_BOTH:
+            if flags & (TO_BOTH | ONE_LEVEL) == TO_BOTH if allows else flags & TO_BOTH:
                 if trustee.kind == Kind.CREATOR_GROUP:
                     trustee = Trustee(Kind.GROUP, _CREATORS_GROUP)
                 self._passed_on.append(_Rule(trustee, rights, allows))
@@ -82,7 +79,7 @@ class Permissions:
     @property
     def names_groups(self) -> bool:
         """Whether a user's access can depend on the user's groups."""
-        return bool(_named(self._own, _GROUPS))
+        return bool(_named(self._own, GROUP_KINDS))
 
     def floor(self, owners_groups: frozenset[int] | None) -> Acl:
         """Return the access ACL to store. `owners_groups` is None if they are unknown."""
@@ -96,13 +93,35 @@ class Permissions:
         return _floor(self._passed_on, _ALL, _CREATORS_GROUP, {0}, ())
 
     def ceiling(self) -> Acl:
-        """Return the access ACL that Samba's mount shows."""
-        grants = [rule for rule in self._own if rule.allows]
-        users, groups = (tuple((n, _ALL) for n in _named(grants, of)) for of in (_USERS, _GROUPS))
-        everyone = any(rule.trustee.kind == Kind.EVERYONE for rule in grants)
-        if everyone or len(users) + len(groups) + 4 > acl.ENTRIES_MAX:
+        """Return the access ACL that Samba's mount shows.
+
+        Samba does not check the directories of a path, so only this ACL keeps a user who has no
+        access to a directory's contents from reaching the files below it.
+        """
+        wanted = _CONTENTS if stat.S_ISDIR(self._attr.mode) else descriptors.FULL_CONTROL
+        rules = [r for r in self._own if r.rights & wanted and r.trustee.kind != Kind.UNKNOWN]
+        gids, users = _named(rules, GROUP_KINDS), []
+
+        def admits(among: Sequence[_Rule], uid: int | None, *groups: int) -> int:
+            subject = _Subject(uid, frozenset(groups), in_other_groups=False)
+            return _ALL if _granted(among, subject) & wanted else 0
+
+        for uid in _named(rules, USER_KINDS):
+            own = [r for r in rules if r.trustee.kind in USER_KINDS and r.trustee.id == uid]
+            if admits(own, uid):
+                users.append((uid, _ALL))
+            elif not admits([r for r in rules if r.allows or r in own], uid, *gids):
+                users.append((uid, 0))
+        if len(users) + len(gids) + 4 > acl.ENTRIES_MAX:
             return Acl(owner=_ALL, group=_ALL, other=_ALL, mask=_ALL)
-        return Acl(owner=_ALL, group=0, other=0, mask=_ALL, users=users, groups=groups)
+        return Acl(
+            owner=_ALL,
+            group=admits(rules, None, self._attr.gid),
+            other=admits(rules, None),
+            mask=_ALL,
+            users=tuple(users),
+            groups=tuple((gid, admits(rules, None, gid)) for gid in gids),
+        )
 
     @property
     def limits_deletion(self) -> bool:
@@ -122,62 +141,12 @@ class Permissions:
         return any(not _granted(rules, writer) & DELETE for writer in self._writers())
 
     def _writers(self) -> Iterator[_Subject]:
-        subjects = [_Subject(uid) for uid in _named(self._own, _USERS) if uid != self._attr.uid]
-        subjects += [_Subject(gids=frozenset({gid})) for gid in _named(self._own, _GROUPS)]
+        subjects = [_Subject(uid) for uid in _named(self._own, USER_KINDS) if uid != self._attr.uid]
+        subjects += [_Subject(gids=frozenset({gid})) for gid in _named(self._own, GROUP_KINDS)]
         for subject in (*subjects, _Subject(in_other_groups=False)):
             rights = _granted(self._own, subject)
             if _bits(rights) & _WRITE and not rights & DELETE_CHILD:
                 yield subject
-
-
-def from_posix(attr: Attr, trustees: Trustees, *, with_default: bool) -> list[Entry]:
-    """Return the Windows permissions that show an inode's mode and ACLs.
-
-    Only the owner may change them, and the right to delete is left to the parent directory.
-    """
-    access = acl.of_mode(attr.mode, attr.acl)
-    is_directory = stat.S_ISDIR(attr.mode)
-    owner, group = trustees.user_sid(attr.uid), trustees.group_sid(attr.gid)
-    deletes = DELETE_CHILD if is_directory and not attr.mode & stat.S_ISVTX else 0
-    entries = _entries(access, owner, group, trustees, deletes)
-    administers = descriptors.WRITE_DAC | descriptors.WRITE_OWNER
-    if access.owner & _WRITE:
-        administers |= DELETE_CHILD
-    entries[0] = entries[0]._replace(rights=entries[0].rights | administers)
-    if is_directory and with_default:
-        bits = Acl(owner=_ALL, group=attr.mode >> 3 & 5, other=attr.mode & 5)
-        default = acl.decode(attr.default_acl) if attr.default_acl else bits
-        group = group if attr.mode & stat.S_ISGID else descriptors.CREATOR_GROUP
-        passed_on = _entries(default, descriptors.CREATOR_OWNER, group, trustees, DELETE_CHILD)
-        if default.owner == _ALL:
-            passed_on[0] = passed_on[0]._replace(rights=descriptors.FULL_CONTROL)
-        entries += [entry._replace(flags=_TO_BOTH | INHERIT_ONLY) for entry in passed_on]
-    return entries
-
-
-def inherited_deletion(parent: Iterable[Entry], owner: str, *, is_directory: bool) -> list[Entry]:
-    """Return what a directory's entries say about deleting a child without a descriptor."""
-    flag = TO_DIRECTORIES if is_directory else TO_FILES
-    return [
-        Entry(owner if sid == descriptors.CREATOR_OWNER else sid, DELETE, 0, allows)
-        for sid, rights, flags, allows in parent
-        if sid and flags & flag and rights & DELETE
-    ]
-
-
-def _entries(source: Acl, owner: str, group: str, trustees: Trustees, deletes: int) -> list[Entry]:
-    mask = _ALL if source.mask is None else source.mask
-    rows = [(trustees.user_sid(uid), bits & mask) for uid, bits in source.users]
-    rows += [(group, source.group & mask)]
-    rows += [(trustees.group_sid(gid), bits & mask) for gid, bits in source.groups]
-    rows += [(descriptors.EVERYONE, source.other)]
-    entries = []
-    for sid, bits in [(owner, source.owner), *(row for row in rows if row[1])]:
-        rights = deletes if bits & _WRITE else 0
-        for bit, given in _GIVES.items():
-            rights |= given if bits & bit else 0
-        entries.append(Entry(sid, rights))
-    return entries
 
 
 def _floor(
@@ -190,9 +159,11 @@ def _floor(
     def of_group(number: int) -> int:
         return _bits(_granted(rules, _Subject(gids=frozenset({number}))))
 
-    uids = (uid for uid in _named(rules, _USERS) if uid not in unnamed)
+    # An entry for a user who may only delete or administer would hide that of the user's group.
+    naming = [rule for rule in rules if rule.rights & _CONTENTS or not rule.allows]
+    uids = (uid for uid in _named(naming, USER_KINDS) if uid not in unnamed)
     users = (*first, *((uid, _bits(_granted(rules, _Subject(uid)))) for uid in uids))
-    groups = tuple((one, of_group(one)) for one in _named(rules, _GROUPS) if one != gid)
+    groups = tuple((one, of_group(one)) for one in _named(naming, GROUP_KINDS) if one != gid)
     mask = of_group(gid)
     for _, bits in users + groups:
         mask |= bits
@@ -206,7 +177,7 @@ def _floor(
     )
 
 
-def _named(rules: Sequence[_Rule], kinds: set[Kind]) -> list[int]:
+def _named(rules: Sequence[_Rule], kinds: frozenset[Kind]) -> list[int]:
     return sorted({rule.trustee.id for rule in rules if rule.trustee.kind in kinds})
 
 
@@ -216,12 +187,12 @@ def _granted(rules: Sequence[_Rule], subject: _Subject) -> int:
     for (kind, number), rights, allows in rules:
         applies = (
             kind == Kind.EVERYONE
-            or (kind in _USERS and number == subject.uid)
-            or (kind in _GROUPS and number in subject.gids)
+            or (kind in USER_KINDS and number == subject.uid)
+            or (kind in GROUP_KINDS and number in subject.gids)
         )
         if allows:
             granted |= rights & ~denied if applies else 0
-        elif applies or kind == Kind.UNKNOWN or (kind in _GROUPS and subject.in_other_groups):
+        elif applies or kind == Kind.UNKNOWN or (kind in GROUP_KINDS and subject.in_other_groups):
             denied |= rights
     return granted
 

@@ -41,6 +41,10 @@ class Kind(enum.Enum):
     """An identity that any user might have."""
 
 
+USER_KINDS = frozenset({Kind.USER, Kind.ACCOUNT})
+GROUP_KINDS = frozenset({Kind.GROUP, Kind.ACCOUNT})
+
+
 class Trustee(NamedTuple):
     """The subject of an access control entry, with its uid or gid if it has one."""
 
