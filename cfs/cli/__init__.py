@@ -51,6 +51,7 @@ Parts of `cfs up`
 
 Help and generated files
     sections        the grouping of commands in --help
+    spellings       the former spellings of commands, and suggestions for a wrong guess
     examples        commented examples for --help and man pages
     completion      shell completion and fast command listings
     manual          man pages; run by `make man`

@@ -20,16 +20,33 @@ from typer._completion_classes import completion_init
 from typer.core import TyperArgument, TyperCommand, TyperGroup, TyperOption
 
 from cfs.cli.sections import SectionedGroup
+from cfs.cli.spellings import FORMER, suggestions
 
 VARIABLE = "_CFS_COMPLETE"
 """The environment variable through which a shell requests completions."""
 HELP = ("-h", "--help")
+_HARMLESS = (*HELP, "-v", "--verbose")
+"""The options of groups that need no code of their own."""
 SETTINGS = {
     "color": True,  # otherwise typer strips colour sequences from names
     "help_option_names": list(HELP),
 }
 """The context settings shared by all commands."""
 FILE = Path(__file__).with_name("completion.json")
+
+
+class _Group(SectionedGroup):
+    """A group of the lightweight tree, which looks for an unknown command in all other groups."""
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Find the command that the first argument names, or fail with suggestions."""
+        if args[0] in self.commands or args[0].startswith("-") or ctx.resilient_parsing:
+            return super().resolve_command(ctx, args)
+        group, outer = list[str](), ctx
+        while outer.parent is not None:
+            group, outer = [outer.info_name, *group], outer.parent
+        names = " or ".join(map(repr, suggestions(group, args, _load_index())))
+        return ctx.fail(f"No such command {args[0]!r}." + f" Did you mean {names}?" * bool(names))
 
 
 def text_of(command: Any) -> str:
@@ -64,11 +81,16 @@ def complete() -> None:
 
 
 def listing(words: list[str]) -> TyperGroup | None:
-    """Return a lightweight command tree if only a command group's help is requested, else None."""
-    names = [word for word in words if word not in HELP]
-    index = _load_index()
-    entry = index.get(" ".join(["cfs", *names]))
-    if entry is None or not entry["commands"]:
+    """Return a lightweight command tree for a group's help or an unknown command, else None."""
+    index, name = _load_index(), "cfs"
+    for word in words:
+        if word in index[name]["commands"]:
+            name = f"{name} {word}"
+        elif not word.startswith("-"):
+            break
+        elif word not in _HARMLESS:
+            return None
+    if not index[name]["commands"]:
         return None
     root = _command("cfs", index)
     assert isinstance(root, TyperGroup)
@@ -96,12 +118,13 @@ def _command(name: str, index: dict[str, Any]) -> TyperCommand | TyperGroup:
     ]
     own = name.rpartition(" ")[2]
     if not words["commands"]:
-        return TyperCommand(own, params=params, help=words["help"])
+        return TyperCommand(own, params=params, help=words["help"], hidden=name in FORMER)
     children: dict[str, Any] = {
         word: _command(f"{name} {word}", index) for word in words["commands"]
     }
-    return SectionedGroup(
+    return _Group(
         name=own,
+        hidden=name in FORMER,
         params=params,
         help=words["help"],
         commands=children,

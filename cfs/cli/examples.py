@@ -10,6 +10,8 @@ import re
 
 import typer
 
+from cfs.cli.spellings import FORMER
+
 _TEXT = """
 # Back up to a directory on another disk
 cfs admin backup /mnt/elsewhere/cfs
@@ -165,18 +167,6 @@ cfs admin job resume 12
 cfs admin jobs --watch
 # Include finished jobs
 cfs admin jobs --all
-# Print the commands to run on a new storage machine
-cfs admin node add d-disk
-# Move all data off b-disk
-cfs admin node drain b-disk
-# Show how much data each node stores
-cfs admin node list
-# Rebuild the data of the failed node b-disk now
-cfs admin node out b-disk
-# Remove b-disk after draining it
-cfs admin node remove b-disk
-# Preview the effect of a new failure domain
-cfs admin node set b-disk --domain zone1/rack2/b --dry-run
 # Survive two failures; needs six failure domains
 cfs admin profile set 4+2
 # Print the profile as DATA+PARITY
@@ -386,7 +376,7 @@ cfs class create archive --disks hdd --profile 8+3
 # Keep data on SSDs until it has been unused for 30 days
 cfs class create fast --disks ssd --profile 2+1 --descend-to archive --after 30d
 # See which class each disk has
-cfs class disks
+cfs node disks
 # Correct the class of a disk behind a RAID controller
 cfs class label storage1 ssd --disk /srv/disk3
 # Show the classes, their free space and their directories
@@ -591,8 +581,6 @@ cfs trash keep none
 cfs trash list
 # List the files deleted below one directory
 cfs trash list /cfs/home/ann
-# Restore a deleted file or tree
-cfs trash restore /cfs/home/ann/thesis
 # Unmount safely
 cfs umount /cfs
 # Unmount although the cluster is down, discarding unstored data
@@ -621,14 +609,20 @@ def examples_of(command: str) -> list[str]:
 
 
 def add_examples(app: typer.Typer, name: str = "cfs") -> None:
-    """Append usage examples to each CLI command's help, and let the text wrap to any width."""
+    """Append usage examples to each CLI command's help, and let the text wrap to any width.
+
+    A former spelling is hidden, and shows the examples of the command that it stands for.
+    """
     for group in app.registered_groups:
         assert group.typer_instance is not None
+        group.hidden = f"{name} {group.name}" in FORMER
         add_examples(group.typer_instance, f"{name} {group.name}")
     for command in app.registered_commands:
         assert command.callback is not None
         word = command.name or command.callback.__name__.replace("_", "-")
-        command.epilog = "\n  ".join(["Examples:", *examples_of(f"{name} {word}")])
+        spelling = f"{name} {word}"
+        command.hidden = spelling in FORMER
+        command.epilog = "\n  ".join(["Examples:", *examples_of(FORMER.get(spelling, spelling))])
         # Typer would keep the docstring's line breaks and wrap each line again.
         description = command.help or inspect.getdoc(command.callback) or ""
         command.help = re.sub(r"(?<=\S)\n(?=\S)", " ", description)

@@ -80,6 +80,8 @@ def pages() -> dict[str, str]:
 def _walk(command: Any, name: str) -> Any:
     for word, child in sorted(getattr(command, "commands", {}).items()):
         full = f"{name} {word}"
+        if child.hidden:
+            continue
         if hasattr(child, "commands"):
             yield from _walk(child, full)
         else:

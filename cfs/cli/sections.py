@@ -27,6 +27,7 @@ SECTIONS = {
         "Membership": (
             "list",
             "usage",
+            "disks",
             "token",
             "join",
             "add",

@@ -387,7 +387,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "A storage node holds no data"
-          description: "fill it with cfs admin rebalance, or remove it with cfs admin node remove; cfs status shows the details"
+          description: "fill it with cfs admin rebalance, or remove it with cfs node remove; cfs status shows the details"
       - alert: CfsClassWaiting
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="class_waiting"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="class_waiting"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1h

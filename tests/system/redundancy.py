@@ -25,7 +25,7 @@ def jobs(cluster, kind=""):
 
 
 def nodes(cluster):
-    """Return the rows of `cfs admin node list`, by node name."""
+    """Return the rows of `cfs node usage`, by node name."""
     return {n["name"]: n for n in json.loads(admin(cluster, "node", "list", "--json").stdout)}
 
 

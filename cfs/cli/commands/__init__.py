@@ -2,7 +2,7 @@
 
 admin             admin rebalance, settings, set, profile
 admin_backup      admin backup
-admin_node        node add, drain, remove, set, usage, and their `admin node` aliases
+admin_node        node add, drain, remove, set, usage, disks
 api_token         admin token
 audit             admin audit
 backup            backup create, list, verify, prune, restore, schedule, status, forget

@@ -1,4 +1,4 @@
-"""`cfs node add`, `drain`, `out`, `remove`, `set`, `processes` and `usage`."""
+"""`cfs node add`, `drain`, `out`, `remove`, `set`, `processes`, `usage` and `disks`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import shlex
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
@@ -24,6 +25,7 @@ from cfs.cli.commands.node import app, enrol_here, make_token
 from cfs.cli.commands.status import fetch
 from cfs.cli.output.placement import WIDTH, Domain, describe_tolerance, show_plan
 from cfs.cli.output.report import Events, Json, report
+from cfs.cli.output.rows import print_table
 from cfs.cli.output.screen import Console
 from cfs.cli.output.totals import size
 from cfs.cli.sections import SectionedGroup
@@ -32,13 +34,14 @@ from cfs.core.api.root import Status
 from cfs.core.errors import Refused
 from cfs.core.place import classes
 from cfs.core.place.domains import exposure
+from cfs.fs.display.classes import disk_rows
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import optional_rate
 
 aliases = typer.Typer(
     help="Aliases of `cfs node` commands.", no_args_is_help=True, cls=SectionedGroup
 )
-"""The `cfs admin node` command group, which keeps the node commands' original names working."""
+"""The hidden group below `cfs admin` that keeps these commands' former spellings working."""
 
 LOOPBACK = "127.0.0.1"
 Name = Annotated[str, typer.Argument(help="Node name, as shown by `cfs node list`.")]
@@ -254,8 +257,7 @@ def list_nodes(
 ) -> None:
     """List nodes with their state, weight and stored data.
 
-    `cfs node usage` and `cfs admin node list` are the same command. For clients and certificates,
-    see `cfs node list`.
+    For clients and certificates, see `cfs node list`.
     """
     status = fetch(directory)
     rows = node_rows(status)
@@ -277,6 +279,17 @@ def list_nodes(
         levels = exposure(status.map.placement[pool.part], paths)
         for line in describe_tolerance(levels, each.profile.parity):
             console.print(prefix + line)
+
+
+@app.command()
+def disks(*, directory: Directory = ADMIN, as_json: Json = False) -> None:
+    """List the disks of all storage nodes with their classes."""
+    rows = disk_rows(fetch(directory))
+    if as_json:
+        typer.echo(json.dumps({"disks": msgspec.to_builtins(rows)}, indent=2))
+        return
+    cells = [(r.node, r.disk_class, r.detected, size(r.stored), size(r.free), r.disk) for r in rows]
+    print_table(("node", "class", "detected", "stored", "free", "disk"), [cells], right=(3, 4))
 
 
 def node_rows(status: Status) -> list[dict[str, Any]]:

@@ -10,7 +10,7 @@ import msgspec
 import typer
 
 from cfs.cli.calls import call_admin
-from cfs.cli.commands import jobs
+from cfs.cli.commands import admin_node, jobs
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate
 from cfs.cli.commands.scrub import path_inside
 from cfs.cli.commands.status import fetch
@@ -29,6 +29,7 @@ from cfs.fs.node.quantity import (
 )
 
 app = typer.Typer(help="Keep directories on SSDs or on hard disks.", no_args_is_help=True)
+app.command("disks")(admin_node.disks)  # a former spelling
 
 ASSIGN_S = 90.0
 """The timeout of a command that recalls the leases of a directory."""
@@ -155,24 +156,13 @@ def list_classes(*, directory: Directory = ADMIN, as_json: Json = False) -> None
 
 
 @app.command()
-def disks(*, directory: Directory = ADMIN, as_json: Json = False) -> None:
-    """List the disks of all storage nodes with their classes."""
-    rows = disk_rows(fetch(directory))
-    if as_json:
-        typer.echo(json.dumps({"disks": msgspec.to_builtins(rows)}, indent=2))
-        return
-    cells = [(r.node, r.disk_class, r.detected, size(r.stored), size(r.free), r.disk) for r in rows]
-    print_table(("node", "class", "detected", "stored", "free", "disk"), [cells], right=(3, 4))
-
-
-@app.command()
 def label(
     node: Annotated[str, typer.Argument(help="The name of a storage node.")],
     disk_class: Annotated[str, typer.Argument(help="Any name, or auto for the detected class.")],
     *,
     disk: Annotated[
         list[str] | None,
-        typer.Option(help="A disk, as cfs class disks shows it; repeatable. Default: all."),
+        typer.Option(help="A disk, as cfs node disks shows it; repeatable. Default: all."),
     ] = None,
     directory: Directory = ADMIN,
     as_json: Json = False,

@@ -109,16 +109,7 @@ def keep(
     report("set", message, as_json=as_json, keep_s=seconds)
 
 
-@app.command()
-def restore(
-    path: Annotated[Path, typer.Argument(help="The original path, on a mount.", parser=Path)],
-    as_json: Json = False,  # noqa: FBT002
-    _cluster: ImpliedByPath = None,
-) -> None:
-    """Restore a deleted file or directory (same as `cfs undelete`)."""
-    undelete(path, as_json=as_json)
-
-
+@app.command("restore")  # a former spelling
 def undelete(
     path: Annotated[Path, typer.Argument(help="The original path, on a mount.", parser=Path)],
     as_json: Json = False,  # noqa: FBT002

@@ -120,7 +120,7 @@ def _check_profile(kv: Reader, storage_class: StorageClass) -> None:
         raise Refused(
             f"the profile {profile.data}+{profile.parity} needs {profile.total} failure "
             f"domains{disks}, and {count} are in service: add disks, correct their classes (cfs "
-            "class disks), or choose a narrower profile"
+            "node disks), or choose a narrower profile"
         )
 
 

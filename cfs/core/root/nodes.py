@@ -204,7 +204,7 @@ def remove_node(kv: Writer, command: commands.RemoveNode) -> int:
     """Remove a node with its shard processes, and revoke its certificates."""
     node = _node(kv, command.node_id).node
     if node.state == NodeState.IN:
-        raise Refused(f"{node.name} is in service: drain it first (cfs admin node drain)")
+        raise Refused(f"{node.name} is in service: drain it first (cfs node drain)")
     lists = records.get_all(kv, PlacementRecord, records.PLACEMENT_PREFIX)
     held = sum(
         node.node_id in r.members or (r.move is not None and node.node_id in _parties(r.move))

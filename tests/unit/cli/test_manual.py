@@ -13,6 +13,8 @@ from cfs.cli.examples import LINES, examples_of
 from cfs.cli.main import GROUPS, tree
 from cfs.cli.manual import _walk, pages
 from cfs.cli.sections import SECTIONS
+from cfs.cli.spellings import FORMER
+from tests.system.cluster import run
 
 TOP = Path(__file__).parents[3]
 
@@ -101,11 +103,11 @@ def test_the_manual_uses_only_commands_and_options_that_exist():
 
 def test_every_command_has_a_valid_example():
     existing = {"cfs " + " ".join(words) for words in commands(top_command())}
-    assert {accept(line) for line in LINES} == existing
+    assert {accept(line) for line in LINES} == existing - FORMER.keys()
 
 
 @pytest.mark.parametrize(
-    "line", ["--help", "admin -h", "node -h", "admin node -h", "admin job --help"]
+    "line", ["--help", "admin -h", "node -h", "class -h", "trash -h", "admin job --help"]
 )
 def test_the_fast_help_listing_matches_the_full_command_tree(line, capsys):
     words, shown = line.split(), []
@@ -126,13 +128,55 @@ def test_help_lists_every_command_in_its_section(group):
     assert listed == ["Options", *expected]
 
 
-def test_every_admin_node_command_is_an_alias_of_a_node_command():
-    groups = top_command().commands
-    node, aliases = groups["node"].commands, groups["admin"].commands["node"].commands
-    assert set(aliases) == {"add", "drain", "list", "out", "remove", "set"}
-    for name, alias in aliases.items():
-        command = node["usage" if name == "list" else name]
-        assert alias.callback.__wrapped__ is command.callback.__wrapped__
+def test_each_command_is_shown_under_one_name():
+    spellings = {}
+    for words in commands(top_command()):
+        command = functools.reduce(lambda group, word: group.commands[word], words, top_command())
+        spellings.setdefault(command.callback.__wrapped__, {})[" ".join(("cfs", *words))] = command
+    hidden = {"cfs admin node": "cfs node"}
+    for same in spellings.values():
+        (name,) = (spelling for spelling, command in same.items() if not command.hidden)
+        hidden |= dict.fromkeys(same.keys() - {name}, name)
+    assert hidden == FORMER
+
+
+def test_no_message_or_page_uses_a_former_spelling():
+    gap = r"""(?:[\s"'`*]|(?<=\s)f(?="))+"""  # a message may continue in the next string
+    former = re.compile("|".join(rf"\b{gap.join(name.split())}\b" for name in FORMER))
+    names = run("git", "ls-files", "*.md", "cfs", "deploy", "examples", "packaging", cwd=TOP).stdout
+    exempt = {"cfs/cli/spellings.py", "cfs/cli/completion.json", "docs/changelog.md"}
+    paths = [TOP / name for name in names.splitlines() if name not in exempt]
+    texts = {path: path.read_text(errors="replace") for path in paths if path.is_file()}
+    found = {name: former.findall(text) for name, text in (texts | pages()).items()}
+    assert {name: matches for name, matches in found.items() if matches} == {}
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("scrub --deep", "'cfs admin scrub'"),
+        ("-v scurb", "'cfs admin scrub'"),
+        ("cluster upgrade status", "'cfs admin upgrade status'"),
+        ("drain c", "'cfs node drain'"),
+        ("list nodes", "'cfs node list' or 'cfs node usage'"),
+        ("disk list", "'cfs node disks'"),
+        ("admin disks", "'cfs node disks'"),
+        ("node replace", "'cfs node replace-disk'"),
+        ("smb share lst", "'cfs smb share list'"),
+        ("snapshots", "'cfs snapshot'"),
+        ("trash undelete /x", "'cfs undelete'"),
+    ],
+)
+def test_a_wrong_guess_names_the_command_wherever_it_is(typed, meant):
+    with pytest.raises(typer.TyperException) as caught:
+        completion.listing(typed.split())(typed.split(), prog_name="cfs", standalone_mode=False)
+    assert caught.value.exit_code == 2
+    assert caught.value.format_message().partition(" Did you mean ")[2] == f"{meant}?"
+
+
+@pytest.mark.parametrize("line", ["status", "-v node list x", "node drain -h", "--version"])
+def test_a_command_that_exists_is_left_to_the_full_tree(line):
+    assert completion.listing(line.split()) is None
 
 
 def test_man_pages_list_every_spelling_of_every_option():

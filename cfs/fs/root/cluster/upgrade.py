@@ -98,7 +98,7 @@ def obstacles(status: UpgradeProgress, *, shut_out: bool) -> tuple[str, ...]:
     if status.away:
         reasons.append(
             f"{', '.join(status.away)}: no recent heartbeat, so its version is unknown: "
-            "start it, or remove it once it is out: cfs admin node remove"
+            "start it, or remove it once it is out: cfs node remove"
         )
     if status.mounts and not shut_out:
         reasons.append(

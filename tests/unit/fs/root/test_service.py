@@ -438,7 +438,7 @@ def test_a_name_belongs_to_one_member(tmp_path: Path) -> None:
         await refused(Refused, renew(c, second))
         await renew(c, third)
         await c.add_storage("s1")
-        with pytest.raises(Refused, match="cfs admin node remove s1"):
+        with pytest.raises(Refused, match="cfs node remove s1"):
             await c.add_storage("s1")
         await c.admin("node_state", node="s1", state="out")
         assert await c.add_storage("s1") == 3

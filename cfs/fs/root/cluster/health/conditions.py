@@ -141,7 +141,7 @@ def _offline_nodes(
             grouped.setdefault((node.role, node.state, needed), []).append(node)
     for (role, state, needed), affected in grouped.items():
         kind = kinds.NODE_DOWN if state == NodeState.DOWN else kinds.NODE_OUT
-        remedy = "replace {}" if needed else "remove {} (cfs admin node remove)"
+        remedy = "replace {}" if needed else "remove {} (cfs node remove)"
         if len(affected) > NAMES_MAX:
             named = join_names(n.name for n in affected)
             message = f"{len(affected)} {role} nodes are {state} ({named}): start them or "
@@ -443,8 +443,8 @@ def _empty_nodes(
     held = {node_id for members in cluster_map.placement for node_id in members}
     messages = {
         NodeState.IN: "holds no data yet: run cfs admin rebalance",
-        NodeState.DRAINING: "is drained: run cfs admin node remove",
-        NodeState.OUT: "is out and its data was rebuilt: start it, or run cfs admin node remove",
+        NodeState.DRAINING: "is drained: run cfs node remove",
+        NodeState.OUT: "is out and its data was rebuilt: start it, or run cfs node remove",
     }
     empty = [n for n in cluster_map.nodes if n.role == Role.STORAGE and n.node_id not in held]
     result = []

@@ -351,7 +351,7 @@ NODE_EMPTY = Kind(
     severity=INFO,
     after_s=DAY_S,
     fact="a storage node holds no data",
-    action="fill it with cfs admin rebalance, or remove it with cfs admin node remove",
+    action="fill it with cfs admin rebalance, or remove it with cfs node remove",
 )
 
 # --- storage classes

@@ -145,11 +145,9 @@ def claim_name(state: Reader, role: str, name: str, now_ms: int) -> tuple[int, .
     same = [n for n in nodes if (n.role, n.name) == (role, name)]
     alive = [n for n in same if n.state != NodeState.OUT]
     if alive:
-        advice = (
-            f"to free this one, run cfs admin node drain {name}, then cfs admin node remove {name}"
-        )
+        advice = f"to free this one, run cfs node drain {name}, then cfs node remove {name}"
         if alive[0].state == NodeState.DOWN:  # it cannot be drained
-            advice = f"once the new node has replaced it, run cfs admin node remove {name}"
+            advice = f"once the new node has replaced it, run cfs node remove {name}"
         raise Refused(
             f"{role} node {name} ({alive[0].host}:{alive[0].port}) is {alive[0].state}: choose "
             f"another name; {advice}",

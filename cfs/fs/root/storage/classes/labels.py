@@ -66,7 +66,7 @@ class Labeller:
             raise Unavailable(f"{node.name} has not reported its disks recently: start it")
         by_name = {disk.name: disk for disk in store.disks}
         if unknown := [name for name in request.disks if name not in by_name]:
-            raise NotFound(f"{node.name} has no disk {unknown[0]}; see cfs class disks")
+            raise NotFound(f"{node.name} has no disk {unknown[0]}; see cfs node disks")
         chosen = {
             by_name[name].disk_id: request.disk_class or by_name[name].detected
             for name in request.disks or by_name

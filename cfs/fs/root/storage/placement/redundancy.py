@@ -263,7 +263,7 @@ class Redundancy:
             requirement = "groups of an earlier profile need" if is_earlier else f"{subject} needs"
             raise Refused(
                 f"without {node.name}, {domains} failure domains are available, and "
-                f"{requirement} {needed}{advice}add storage nodes first (cfs admin node add)"
+                f"{requirement} {needed}{advice}add storage nodes first (cfs node add)"
             )
 
     def _down(self) -> list[Node]:
@@ -291,7 +291,7 @@ class Redundancy:
         for record in self._replica.nodes():
             if wanted in (record.node.node_id, record.node.name):
                 return record
-        raise NotFound(f"there is no node {wanted!r}; see cfs admin node list")
+        raise NotFound(f"there is no node {wanted!r}; see cfs node list")
 
     # --- execution
 

@@ -57,7 +57,7 @@ class StorageNodes:
             if node.role == Role.STORAGE and node.state in (NodeState.DOWN, NodeState.OUT):
                 raise Unavailable(
                     f"storage node {node.name} is {node.state}: start it, or remove it with cfs "
-                    "admin node remove"
+                    "node remove"
                 )
         return self.serving()
 
