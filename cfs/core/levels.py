@@ -65,6 +65,8 @@ STALLS = 6
 """From this level, a silent client loses only the leases that others need, and keeps its locks."""
 WRITE_GRACE = 8
 """From this level, a silent client keeps its WRITE leases for as long as its locks."""
+VOLUME_FREEZES = 8
+"""From this level, a snapshot waits only for the unstored changes of the volumes that it needs."""
 CLOSING_LOCKS = 8
 """From this level, a lock's holder is asked to finish its closes before a request is refused."""
 NUMBERED_GRANTS = 8

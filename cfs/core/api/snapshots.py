@@ -12,7 +12,7 @@ from typing import Annotated
 
 import msgspec
 
-from cfs.core.ids import DEFAULT_VOLUME
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME
 from cfs.core.levels import VOLUMES, Since
 
 FAILBACK_PREFIX = "failback-"
@@ -66,6 +66,30 @@ class Stage(enum.IntEnum):
     """
     SEEN = 6
     """The stage that unblocks a secondary site's reads after replicated changes are applied."""
+    FLUSH = 7
+    """From level 8, the stage in which clients commit what they have buffered. Nothing is blocked.
+
+    Raises Refused if a client of the required volume does not, as do `DRAIN` and `FREEZE`. The
+    snapshot has no epoch yet; `RunStage.epoch` only identifies the repetitions of one request.
+    """
+    DRAIN = 8
+    """From level 8, the stage that blocks new changes of the required volume, and flushes it."""
+    QUIESCE = 9
+    """From level 8, the stage that blocks all new changes, and ends the cross-shard ones."""
+
+
+class Coverage(msgspec.Struct, frozen=True, array_like=True):
+    """The volumes whose buffered changes a snapshot includes; of others, it has those stored."""
+
+    required: int | None = ALL_VOLUMES
+    """The volume without whose buffered changes the snapshot fails."""
+    others: bool = False
+    """Whether those of the other volumes are included too, if their clients store them promptly."""
+
+
+EVERYTHING = Coverage()
+PROMPT_CLIENTS = Coverage(None, others=True)
+"""The coverage of a snapshot that serves many volumes, and so must not fail for one client."""
 
 
 class RunStage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -74,6 +98,7 @@ class RunStage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     shard: int
     epoch: int
     stage: Stage
+    coverage: Coverage = EVERYTHING
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True, gc=False):

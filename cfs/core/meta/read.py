@@ -237,11 +237,6 @@ def leases_of(kv: Reader, session: int) -> tuple[int, ...]:
     return tuple(leases.held_by(kv, session))
 
 
-def write_leases(kv: Reader, limit: int) -> tuple[int, ...]:
-    """List the inodes on which any client session holds a WRITE lease."""
-    return tuple(_numbers(kv, b"w", -1, limit))
-
-
 def inline_candidates(
     kv: Reader, older_than_ns: int, limit: int, first_id: int = 0
 ) -> tuple[InlineCandidate, ...]:

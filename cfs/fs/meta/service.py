@@ -633,8 +633,14 @@ class MetaService:
 
     async def _snapshot(self, _context: Context, request: RunStage, _payload: Any) -> meta.Empty:
         leader = self.shard_leader(request.shard)
-        if request.stage == Stage.FREEZE:
-            await leader.freezer.freeze(leader, request.epoch)
+        if request.stage == Stage.FLUSH:
+            await leader.freezer.flush(leader, request.epoch, request.coverage)
+        elif request.stage == Stage.DRAIN:
+            await leader.freezer.drain(leader, request.epoch, request.coverage.required)
+        elif request.stage == Stage.QUIESCE:
+            await leader.freezer.quiesce(leader, request.epoch, request.coverage)
+        elif request.stage == Stage.FREEZE:
+            await leader.freezer.freeze(leader, request.epoch, request.coverage.required)
         elif request.stage == Stage.MARK:
             await leader.freezer.mark(request.epoch)
         elif request.stage == Stage.HOLD:

@@ -37,7 +37,8 @@ from cfs.fs.meta.replicas.ticks import TICK_S
 from cfs.net.tasks import open_tasks
 
 RECALL_S_MAX = 20.0
-TRY_RECALL_S_MAX = 15.0
+TRY_RECALL_S_MAX = 4.0
+"""The time after which a snapshot's recall is not repeated, so that it holds no file for long."""
 SPECULATIVE_S_MAX = 1.0
 """The timeout of a best-effort lease recall; it ends before the client's lease can expire."""
 CALL_TIMEOUT_S = 5.0

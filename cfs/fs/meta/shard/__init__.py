@@ -21,6 +21,7 @@ reaper         reclaims unlinked inodes
 session_sweep  finds session records to expire or delete
 sorted_names   serves and builds the name indexes of large directories
 trash          lists, indexes, purges and expires the trash
+buffered       makes clients commit a volume's buffered changes
 freezer        pauses mutations for a snapshot or recovery point
 read_barrier   blocks reads while a secondary site switches recovery points
 """

@@ -60,6 +60,7 @@ from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.leases.revocations import Revocations
 from cfs.fs.meta.leases.turns import Turns
 from cfs.fs.meta.replicas.host import Group
+from cfs.fs.meta.shard.buffered import BufferedChanges
 from cfs.fs.meta.shard.freezer import Freezer
 from cfs.fs.meta.shard.full_disk import ReserveShares
 from cfs.fs.meta.shard.quota_share import QuotaShares
@@ -159,7 +160,9 @@ class ShardLeader:
         self.locks = LockQueue(group=group, recalls=self.recalls, revocations=self.revocations)
         self.contention = Contention()
         self.recalls.on_recalled = self.contention.recalled
-        self.freezer = Freezer(group=group, recalls=self.recalls, propose=self.propose)
+        self.freezer = Freezer(
+            group, BufferedChanges(group, self.table, self.recalls), self.propose
+        )
         self.replayer = Replayer(group, self._propose)
         self.spreader = Spreader(group, clock)
         self.quota_shares = QuotaShares(shard=shard, group=group)

@@ -69,16 +69,11 @@ class Mutations:
         if confinement.visible_volume(leader, peer) is not None:
             request = await self._confined.admit(leader, peer.scope, request)
         await leader.quota_shares.ensure(self._transactions.call, request.ops)
-        freezer = leader.freezer
-        if freezer.epoch:
-            await freezer.admitted(session.session, request)
+        if leader.freezer.epoch:
+            await leader.freezer.admitted(session.session, peer.scope.volume, request)
         if mirror.is_secondary(leader.group.state):
             check_secondary(sent)
-        freezer.enter()
-        try:
-            return await self._run(leader, session, request)
-        finally:
-            freezer.leave()
+        return await self._run(leader, session, request)
 
     async def _run(
         self, leader: ShardLeader, session: Session, request: meta.Mutate
@@ -263,6 +258,10 @@ class Mutations:
                 await leader.recalls.clear(own, inos)
                 if protected:  # the sender's own buffered writes are committed first, too
                     await leader.recalls.recall(protected, but=NO_SESSION, keep=Lease.READ)
+                if leader.freezer.epoch:
+                    await leader.freezer.unfrozen()
+                if mirror.is_secondary(leader.group.state):  # perhaps since it was admitted
+                    check_secondary(ops)
                 if leader.group.applied != planned_at and not request.chained:
                     self._check_unchanged(leader, own, ops, [i for i in inos if ino_key(i) in keys])
                 if request.versions and keys and leader.level >= levels.WRITE_GRACE:
@@ -277,6 +276,7 @@ class Mutations:
                 )
                 if lock is not None:
                     return leader.group.applied, [OpResult(error=lock.to_wire())]
+                last_names = _last_names(leader, ops)
                 command = commands.ClientOps(
                     session=own,
                     first_seq=first_seq,
@@ -285,7 +285,7 @@ class Mutations:
                     chained=request.chained,
                     volume=session.peer.scope.volume if leader.level >= levels.VOLUMES else None,
                 )
-                with leader.reaping_now(_last_names(leader, ops)) as unnamed:
+                with leader.freezer.proposing(), leader.reaping_now(last_names) as unnamed:
                     # Under a quota, small files are reclaimed with their last link. The reaper does
                     # the rest.
                     index, (answers, *removed) = await leader.propose(command, *reclaims(unnamed))

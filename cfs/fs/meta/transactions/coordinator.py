@@ -37,7 +37,7 @@ from cfs.core.errors import (
 )
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.core.kv import Reader
-from cfs.core.meta import commands, read, receipts, results, seeding, trash
+from cfs.core.meta import commands, mirror, read, receipts, results, seeding, trash
 from cfs.core.meta.commands import Adjust, Attach
 from cfs.core.meta.conflict import has_remote_ancestors, touched
 from cfs.core.meta.operations import OPERATIONS
@@ -109,7 +109,10 @@ class Transactions:
                 return OpResult()
             if isinstance(op, meta.Unlink):
                 await _hide_annex(leader.group.state, space, op, txn_plan)
-            result = await self._begin(leader, session, seq, txn_plan, request_id)
+            async with leader.freezer.transaction():
+                if mirror.is_secondary(leader.group.state):  # since the request was admitted
+                    raise Unavailable("this site has become a secondary", taken=False)
+                result = await self._begin(leader, session, seq, txn_plan, request_id)
         except FsError as error:
             if _is_impossible(op, error) or await space.changed():
                 message = f"directory entries changed during the operation ({error}); try again"

@@ -17,6 +17,7 @@ import trio
 from cfs.core import levels
 from cfs.core.api import admin, meta
 from cfs.core.api import backup as api
+from cfs.core.api.snapshots import PROMPT_CLIENTS
 from cfs.core.errors import NotFound, Refused, Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.core.root import restore_hold, snapshots, volume_copies
@@ -156,7 +157,12 @@ class BackupService:
             await self._delete_snapshots(target, keep=request.base)
             layout = volume_copies.layout(self._replica.state)
             taken = await self._worker.take(
-                name, scope=ROOT_INO, path="/", schedule=_tag(target), local=True
+                name,
+                scope=ROOT_INO,
+                path="/",
+                schedule=_tag(target),
+                local=True,
+                coverage=PROMPT_CLIENTS,
             )
             if volume_copies.layout(self._replica.state) == layout:
                 break

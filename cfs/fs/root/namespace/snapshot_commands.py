@@ -7,7 +7,7 @@ from typing import Any
 
 from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_SNAPSHOTS
-from cfs.core.api.snapshots import GetSnapshots, GetSnapshotsReply, is_local
+from cfs.core.api.snapshots import Coverage, GetSnapshots, GetSnapshotsReply, is_local
 from cfs.core.api.volumes import DEFAULT_NAME, name_in, split_path
 from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO
@@ -66,7 +66,12 @@ class SnapshotCommands:
         if any(s.name == request.name for s in snapshots.visible(self._replica.state, volume)):
             raise Refused(f"there is a snapshot {request.name!r} already: choose another name")
         taken = await self._worker.take(
-            request.name, scope=request.scope, path=path, local=local, volume=volume
+            request.name,
+            scope=request.scope,
+            path=path,
+            local=local,
+            volume=volume,
+            coverage=Coverage(volume, others=request.scope == ROOT_INO),
         )
         return admin.SnapshotCreated(epoch=taken.epoch, created_ms=taken.created_ms, local=local)
 

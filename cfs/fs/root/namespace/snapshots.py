@@ -1,10 +1,11 @@
 """The root Raft leader's worker that takes, schedules and deletes snapshots and sets up the trash.
 
-To take a snapshot, the root group assigns an epoch and every shard is frozen
-(`cfs.fs.meta.shard.freezer`). Once all are frozen, nothing changes anywhere, and every shard marks
-the epoch. Then all thaw, and the root group records the snapshot as ready. After any failure the
-snapshot is abandoned: the shards drop the epoch, which also makes them reject a late mark. A new
-leader abandons any snapshot that its predecessor was taking.
+To take a snapshot, the clients first store their changes, which delays no other snapshot. The root
+group then assigns an epoch and every shard is frozen (`cfs.fs.meta.shard.freezer`). Once all are
+frozen, nothing changes anywhere, and every shard marks the epoch. Then all thaw, and the root group
+records the snapshot as ready. After any failure the snapshot is abandoned: the shards drop the
+epoch, which also makes them reject a late mark. A new leader abandons any snapshot that its
+predecessor was taking.
 
 Local snapshots are taken in the same way, in every role of the site. At a secondary they are taken
 between two switches of the recovery point, and the worker does nothing else.
@@ -21,13 +22,14 @@ import structlog
 import trio
 
 from cfs.core import levels
-from cfs.core.api.snapshots import Snapshot, Stage, is_local
+from cfs.core.api.snapshots import EVERYTHING, PROMPT_CLIENTS, Coverage, Snapshot, Stage, is_local
 from cfs.core.errors import CfsError, NotFound, Refused, Retryable, Unavailable
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_INO
 from cfs.core.kv import Reader
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import commands, restore_hold, sites, snapshots
 from cfs.core.root.records import ScheduleRecord, Share, SnapshotPhase
+from cfs.fs.meta.shard.freezer import FLUSH_S
 from cfs.fs.root.namespace.schedule_binding import ScheduleBinding
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
@@ -75,6 +77,8 @@ class Snapshots:
         self._wake = trio.Event()
         self._taking = trio.Lock()
         self._in_progress: set[int] = set()
+        self._flushed = 0
+        """The number of the last flush, which a later leader does not repeat."""
         self._read_by = read_by
 
     async def take(
@@ -87,13 +91,15 @@ class Snapshots:
         local: bool = False,
         volume: int = DEFAULT_VOLUME,
         shares: tuple[Share, ...] = (),
+        coverage: Coverage = EVERYTHING,
     ) -> Snapshot:
         """Take a snapshot, which is readable on return. Raises Refused, Retryable."""
         snapshots.check_name(name)
         if local:
             self.require_local()
-        async with self._at_recovery_point() if local else self._taking:
-            for attempt in range(ATTEMPTS):
+        for attempt in range(ATTEMPTS):
+            await self.flush(coverage)
+            async with self._at_recovery_point() if local else self._taking:
                 begin = (commands.BeginLocalSnapshot if local else commands.BeginSnapshot)(
                     name=name,
                     scope=scope,
@@ -107,7 +113,7 @@ class Snapshots:
                 self._in_progress.add(epoch)
                 started = trio.current_time()
                 try:
-                    await self._attempt(epoch)
+                    await self._attempt(epoch, coverage)
                     settled = commands.SettleSnapshot(epoch=epoch, ready=True)
                     await self._replica.propose(settled)
                 except CfsError as error:
@@ -122,8 +128,17 @@ class Snapshots:
                     return snapshots.require(self._replica.state, epoch).snapshot
                 finally:
                     self._in_progress.discard(epoch)
-                await trio.sleep(RETRY_S)
+            await trio.sleep(RETRY_S)
         raise AssertionError
+
+    async def flush(self, coverage: Coverage) -> None:
+        """Wait until clients have stored their changes so far. Raises Refused, Retryable."""
+        if self._freezes_volumes():
+            number = self._flushed = max(self._flushed + 1, self._replica.now_ms())
+            await self._all.stage(number, Stage.FLUSH, coverage, timeout_s=FLUSH_S + STAGE_S)
+
+    def _freezes_volumes(self) -> bool:
+        return self._replica.require().level >= levels.VOLUME_FREEZES
 
     def require_local(self) -> None:
         """Raise Refused if the cluster's feature level is too low for site-local snapshots."""
@@ -267,12 +282,20 @@ class Snapshots:
                 local=local,
                 volume=ALL_VOLUMES,
                 shares=tuple(Share(one.volume, one.scope, one.path) for one in plans),
+                coverage=PROMPT_CLIENTS,
             )
             return
         subdirectory = 0 if plan.scope == ROOT_INO else plan.scope
         name = snapshots.scheduled_name(period, subdirectory, stamp, local=local)
         self._worker.progress, tag = name, snapshots.tag(period, plan.scope)
-        await self.take(name, scope=plan.scope, path=plan.path, schedule=tag, local=local)
+        await self.take(
+            name,
+            scope=plan.scope,
+            path=plan.path,
+            schedule=tag,
+            local=local,
+            coverage=PROMPT_CLIENTS,
+        )
 
     async def _drop(self, epoch: int) -> None:
         if is_local(epoch):
@@ -283,9 +306,16 @@ class Snapshots:
             await self._all.command(shard_commands.DropSnapshot(epoch=epoch), timeout_s=DROP_S)
         await self._replica.propose(commands.ForgetSnapshot(epoch=epoch))
 
-    async def _attempt(self, epoch: int) -> None:
-        try:
+    async def _freeze(self, epoch: int, coverage: Coverage) -> None:
+        if not self._freezes_volumes():
             await self._all.stage(epoch, Stage.FREEZE, timeout_s=STAGE_S)
+            return
+        for stage in (Stage.DRAIN, Stage.QUIESCE, Stage.FREEZE):
+            await self._all.stage(epoch, stage, coverage, timeout_s=STAGE_S)
+
+    async def _attempt(self, epoch: int, coverage: Coverage) -> None:
+        try:
+            await self._freeze(epoch, coverage)
             await self._all.stage(epoch, Stage.MARK, timeout_s=STAGE_S)
         finally:
             await self._thaw(epoch)
@@ -328,9 +358,10 @@ class Snapshots:
 
         Raises the errors of `act`, and Refused or Retryable if the shards do not quiesce.
         """
+        await self.flush(EVERYTHING)
         async with self._taking:
             try:
-                await self._all.stage(epoch, Stage.FREEZE, timeout_s=STAGE_S)
+                await self._freeze(epoch, EVERYTHING)
                 await act()
             finally:
                 await self._thaw(epoch)

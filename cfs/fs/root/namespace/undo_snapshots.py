@@ -7,12 +7,14 @@ A job that copies a Kubernetes claim keeps its source in the same way.
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from itertools import count
 
 import trio
 
 from cfs.core import levels
-from cfs.core.api.snapshots import Snapshot
+from cfs.core.api.snapshots import Coverage, Snapshot
 from cfs.core.errors import Refused
 from cfs.core.root import commands, jobs, snapshots
 from cfs.fs.root.namespace.snapshots import UNDO_TAG, Snapshots, undo_snapshots
@@ -53,18 +55,31 @@ class UndoSnapshots:
         """Take a job's undo snapshot, if the feature level has them. Raises Refused, Retryable."""
         if self._replica.require().level < levels.UNDO_SNAPSHOTS:
             return
+        coverage = Coverage(volume)
+        try:
+            await self._taker.flush(coverage)  # before the turn, for which other volumes wait
+            async with self._taking_turn():
+                await self._taker.take(
+                    self._free_name(f"{stem}-{job}"),
+                    scope=scope,
+                    path=path,
+                    schedule=f"{UNDO_TAG}{job}",
+                    local=True,
+                    volume=volume,
+                    coverage=coverage,
+                )
+        except Refused as error:
+            raise Refused(
+                f"{path} is unchanged, because no snapshot of its files can be taken: {error}"
+            ) from error
+
+    @asynccontextmanager
+    async def _taking_turn(self) -> AsyncIterator[None]:
         async with self._turn:
             await trio.sleep_until(self._rested_at)
             began = trio.current_time()
-            name, tag = self._free_name(f"{stem}-{job}"), f"{UNDO_TAG}{job}"
             try:
-                await self._taker.take(
-                    name, scope=scope, path=path, schedule=tag, local=True, volume=volume
-                )
-            except Refused as error:
-                raise Refused(
-                    f"{path} is unchanged, because no snapshot of its files can be taken: {error}"
-                ) from error
+                yield
             finally:
                 now = trio.current_time()
                 self._rested_at = now + min(REST_S_MAX, REST * (now - began))

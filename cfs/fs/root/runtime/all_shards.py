@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from cfs.core.api.methods import META_SNAPSHOT
-from cfs.core.api.snapshots import RunStage, Stage
+from cfs.core.api.snapshots import EVERYTHING, Coverage, RunStage, Stage
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import results
@@ -77,13 +77,15 @@ class AllShards:
         await self.each(act)
         return changed
 
-    async def stage(self, epoch: int, stage: Stage, *, timeout_s: float) -> None:
+    async def stage(
+        self, epoch: int, stage: Stage, coverage: Coverage = EVERYTHING, *, timeout_s: float
+    ) -> None:
         """Run one stage of the snapshot protocol on every metadata shard."""
         await self.each(
             lambda shard: self._shards.call(
                 group_of(shard),
                 META_SNAPSHOT,
-                RunStage(shard=shard, epoch=epoch, stage=stage),
+                RunStage(shard=shard, epoch=epoch, stage=stage, coverage=coverage),
                 timeout_s=timeout_s,
             )
         )
