@@ -63,8 +63,8 @@ class Contents:
         self._locks = locks
         self._reader = reader
         self._retention = retention
-        self.pages_extend = True
-        """Whether the write-back of pages may extend a file; see `Files.expect_mapped_pages`."""
+        self.pages_extend, self.pages_are_resent = True, False
+        """How the write-back of pages behaves; see `Files.expect_mapped_pages`."""
 
     # --- opening, closing
 
@@ -474,7 +474,9 @@ class Contents:
             data = landing.keep(count) or data
         file.written_by(handle.program)
         client.volume_rates.wrote(file.volume, count)
-        client.writeback.wrote(file, file.write(offset, data, client.clock.time_ns()))
+        is_resent = placed and self.pages_are_resent and self._locks.holds_locks(file.ino)
+        change = file.write(offset, data, client.clock.time_ns())
+        client.writeback.wrote(file, change, at_risk=not is_resent)
         client.pacer.count_bytes(count)
         return count
 

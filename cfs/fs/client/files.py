@@ -140,9 +140,13 @@ class Files:
         """The table of open files, for a gateway that knows which processes they belong to."""
         return self._handles
 
-    def expect_mapped_pages(self) -> None:
-        """Declare that `placed` writes come only from mappings, and so never extend a file."""
-        self._contents.pages_extend = False
+    def expect_mapped_pages(self, *, are_resent: bool = False) -> None:
+        """Declare that `placed` writes come only from mappings, and so never extend a file.
+
+        With `are_resent`, a kill cannot lose those of a file with locks: the caller stores them
+        before it acknowledges them, and the kernel sends them again otherwise.
+        """
+        self._contents.pages_extend, self._contents.pages_are_resent = False, are_resent
 
     def lend_to(self, tables: Tables) -> Loans:
         """Return the means to lend the extents of open files to the native engine."""

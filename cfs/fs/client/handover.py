@@ -25,7 +25,7 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Directory, Handle, Handles
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.numbers import SNAPSHOT_BIT
-from cfs.fs.client.recovery_log import NO_HANDLE
+from cfs.fs.client.recovery_log import NO_HANDLE, SYNCED_THEN_LOST
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S
 from cfs.fs.client.snapshot_view import SnapshotFile
 
@@ -59,6 +59,8 @@ class LockState(msgspec.Struct, frozen=True, array_like=True):
     fhs: tuple[int, ...]
     unsure: bool
     synced: bool = False
+    lost: bool = False
+    """Whether changes were lost since the fsync, so that the next change of these locks fails."""
 
 
 class ClientState(msgspec.Struct, frozen=True, array_like=True):
@@ -146,6 +148,7 @@ class Handover:
                     tuple(locks.fhs),
                     locks.unsure or locks.busy > 0,
                     locks.synced is not None,
+                    locks.synced not in {None, client.queue.lost_count},
                 )
                 for ino in client.locks.locked()
                 for (flock, owner), locks in client.locks.of(ino).items()
@@ -200,7 +203,9 @@ class Handover:
             locks.ranges = locks.reported = locked.ranges
             locks.fhs = set(locked.fhs)
             locks.unsure = locked.unsure
-            locks.synced = client.queue.lost_count if locked.synced else None
+            if locked.synced:
+                is_lost = locked.lost or handed.unstored
+                locks.synced = SYNCED_THEN_LOST if is_lost else client.queue.lost_count
         for ino in handed.blankets:
             client.locks.inherit_blanket(ino)
 

@@ -178,7 +178,6 @@ def distrust(client: Client, unstored: Iterable[int]) -> None:
         error = FsError(errno.EIO, f"inode {ino}: its daemon died before it had stored all changes")
         LOG.error("data_lost", ino=ino, error=str(error))
         client.ownership.losses.note(ino, error, blocks=True)
-        client.queue.lost_count += 1
         if (file := client.inodes.file(ino)) is not None:
             file.fail(error)
             file.rolled_back = True

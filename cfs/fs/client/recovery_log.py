@@ -38,6 +38,8 @@ HALF_BYTES = 512 << 20
 EVENT_BYTES_MIN = 1 << 20
 """A new checkpoint is due when the events outgrow both this size and the last checkpoint."""
 NO_HANDLE = 0
+SYNCED_THEN_LOST = -1
+"""The value of `OwnerLocks.synced` if an earlier process has lost changes since the fsync."""
 _VERSION_AT, _HALF_AT, _START = 128, 129, 4096
 _BYTES = _START + 2 * HALF_BYTES
 _RECORD = Struct("=QQI3xB")
@@ -236,7 +238,8 @@ class RecoveryLog:
         """Record an owner's locks on a file, and whether the shard may know them differently."""
         if self._memory is not None:
             unsure = locks.unsure or locks.busy > 0
-            state = (ino, *key, locks.ranges, locks.fhs, unsure, locks.synced is not None)
+            synced, lost = locks.synced is not None, locks.synced == SYNCED_THEN_LOST
+            state = (ino, *key, locks.ranges, locks.fhs, unsure, synced, lost)
             self._put_body(Event.LOCKS, ino, msgspec.msgpack.encode(state))
 
     def _put_body(self, event: Event, subject: int, body: bytes) -> None:

@@ -111,10 +111,14 @@ class Writeback:
 
     # --- dirty bytes
 
-    def wrote(self, file: File, change: int) -> None:
-        """Register a written file for write-back, and add `change` bytes to the dirty total."""
+    def wrote(self, file: File, change: int, *, at_risk: bool = True) -> None:
+        """Register a written file for write-back, and add `change` bytes to the dirty total.
+
+        The data is `at_risk` unless its writer sends it again if this process is killed.
+        """
         self._buffer.add(change)
-        self._ownership.recovery_log.dirtied(file.ino)
+        if at_risk:
+            self._ownership.recovery_log.dirtied(file.ino)
         if file.volume:
             self._volume_space.accepted(file.volume, change)
         if self._session.turns.shared:

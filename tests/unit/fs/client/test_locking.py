@@ -225,6 +225,31 @@ def test_a_downgrade_is_reported_before_the_read_lock_that_it_allowed() -> None:
     run(scenario, seeds=1)
 
 
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_a_request_that_must_not_block_waits_for_a_close_but_not_for_a_silent_holder(is_silent):
+    async def scenario(world: World) -> None:
+        world.map = replace(world.map, level=levels.CLOSING_LOCKS)
+        a, b, ino, fa, _ = await two_clients(world)
+        await a.setlk(ino, 1, 0, 0, WRITE, 1, wait=False, flock=True, fh=fa)
+        await b.getattr(ino)
+        closed_at = trio.current_time() + 10
+
+        async def close_slowly(_ino: int) -> None:
+            await trio.sleep_until(closed_at)
+            await a.release(fa)
+
+        a.handles.finish_closes = close_slowly
+        taking = b.setlk(ino, 2, 0, 0, WRITE, 1, wait=False, flock=True)
+        if is_silent:
+            world.cut.add("a")
+            with trio.fail_after(5):
+                await refused(errno.EAGAIN, taking)
+        else:
+            await taking
+
+    run(scenario, seeds=1)
+
+
 def test_two_shared_flocks_may_both_become_exclusive_in_turn() -> None:
     async def scenario(world: World) -> None:
         a, b, ino, _, _ = await two_clients(world)

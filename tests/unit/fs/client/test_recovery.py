@@ -299,6 +299,9 @@ def test_later_processes_make_every_report_that_a_kill_has_made_due(memory, late
             await a.write(fh := await a.open(ino, os.O_RDWR), 0, b"new")
             await a.release(fh)
         await a.write(early := await a.open(table, os.O_RDWR), 0, b"new")
+        locked = await a.open(good, os.O_RDWR)
+        await a.setlk(good, 1, 0, 9, LockKind.WRITE, 7, wait=False, fh=locked)
+        await a.fsync(locked)
         await a.mknod(top, b"lock", 0o644)
         assert a.client.queue.concerns(top)
         a = await mount.replace("kill")
@@ -310,8 +313,9 @@ def test_later_processes_make_every_report_that_a_kill_has_made_due(memory, late
             a.mkdir(top, b"next", 0o755),
             a.read(early, 0, 3),
             *map(a.fsync, (*late, early)),
+            a.setlk(good, 1, 0, 9, LockKind.NONE, 7, wait=False, fh=locked),
         )
-        assert errors == [errno.EIO] * 7
+        assert errors == [errno.EIO] * 8
         assert (await a.lookup(1, b"g")).ino == good
         a = await mount.replace(*later)
         assert not any(

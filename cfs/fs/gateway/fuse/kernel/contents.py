@@ -208,12 +208,15 @@ class Contents(Handlers):
         must not return to an earlier state if the daemon is killed. So its pages are stored first.
         """
         reply = self._try_write(request)
-        if self.inodes.writes_back or not self.files.holds_locks(request.node):
+        is_locked = self.files.holds_locks(request.node)
+        if self.inodes.writes_back or (isinstance(reply, bytes) and not is_locked):
             return reply
         return self._store_pages(request.node, request.fields[0], reply)
 
     async def _store_pages(self, ino: int, fh: int, writing: bytes | PendingReply) -> bytes:
         reply = writing if isinstance(writing, bytes) else await writing
+        if reply is not writing and not self.files.holds_locks(ino):
+            return reply
         self.invalidator.write_begins(ino)
         try:
             await self.files.store_pages(fh)

@@ -78,7 +78,7 @@ class Operations:
         contents.drops_first = bool(flags & Init.DIRECT_IO_ALLOW_MMAP)  # both came with Linux 6.6
         replies.inodes.writes_back = bool(flags & Init.WRITEBACK_CACHE)
         if not replies.inodes.writes_back:
-            replies.files.expect_mapped_pages()
+            replies.files.expect_mapped_pages(are_resent=bool(flags & Init.HAS_RESEND))
         contents.open_flags = ~os.O_APPEND if replies.inodes.writes_back else -1
         # with cached entries, the kernel would let a squashed root traverse any directory
         replies.entries.enabled = bool(

@@ -26,6 +26,7 @@ import trio
 
 from cfs.core.errors import FsError, Refused
 from cfs.fs.client import recovery, recovery_log
+from cfs.fs.client.contents import SYNCED
 from cfs.fs.client.recovery_log import Event, Record, RecoveryLog
 from cfs.fs.gateway import supervisor
 from cfs.fs.gateway.fuse.attachment import device_of
@@ -38,7 +39,7 @@ from cfs.fs.gateway.fuse.kernel.message import HEAD_BYTES, HEADER, WORD_OUT, Req
 from cfs.fs.gateway.fuse.kernel.notify import Notifier
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.operations import Operations
-from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
+from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, done
 from cfs.net.log import LOG
 
 CHECK_S = 1.0
@@ -267,7 +268,8 @@ def _drop_attributes(drop: Callable[[int, bool], None], inos: Sequence[int]) -> 
 
 def at_most_once(table: dict[int, Handler], operations: Operations) -> dict[int, Handler]:
     """Wrap a dispatch table to fail the resent requests that cannot be repeated."""
-    losses = operations.replies.files.client.ownership.losses
+    files = operations.replies.files
+    losses = files.client.ownership.losses
 
     def once(handler: Handler) -> Handler:
         def handle(request: Request) -> HandlerResult:
@@ -276,7 +278,9 @@ def at_most_once(table: dict[int, Handler], operations: Operations) -> dict[int,
             if request.opcode in _SYNCS:
                 return _fail(handler(request)) if request.node in losses.inos else handler(request)
             if request.opcode == Opcode.WRITE:
-                return operations.finish_write(request, _fail())
+                # It counts as the fsync that reports the file's loss, after which reads succeed.
+                sync = done(files.fsync(request.fields[0])) if request.fields[5] & SYNCED else None
+                return operations.finish_write(request, _fail(sync))
             return _fail()
 
         return handle
@@ -299,5 +303,5 @@ def _is_repeatable(request: Request) -> bool:
         return not request.fields[0] & os.O_TRUNC
     if request.opcode == Opcode.WRITE:
         flags, opened = request.fields[3], request.fields[5]
-        return bool(flags & WRITE_CACHE) or not opened & (os.O_APPEND | os.O_SYNC | os.O_DSYNC)
+        return bool(flags & WRITE_CACHE) or not opened & (os.O_APPEND | SYNCED)
     return False

@@ -1,4 +1,4 @@
-"""Tests that the truncation with which Linux follows a failed direct write changes nothing."""
+"""Tests writes that fail or are resent, and the kernel's truncation after a direct one."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
+from cfs.core.api.locking import LockKind
 from cfs.core.errors import DeadlineExceeded, FsError
+from cfs.fs.client import recovery
 from cfs.fs.gateway.fuse.kernel import revival
-from cfs.fs.gateway.fuse.kernel.flags import WRITE_LOCKOWNER, Fattr, Init
+from cfs.fs.gateway.fuse.kernel.flags import WRITE_CACHE, WRITE_LOCKOWNER, Fattr, Init
 from cfs.fs.gateway.fuse.kernel.handover import State
 from cfs.fs.gateway.fuse.kernel.message import HEADER, decode
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
@@ -91,5 +93,28 @@ def test_a_repeated_fsync_fails_if_the_dead_daemon_may_have_taken_the_report():
         mount.files.client.ownership.losses.inos.add(mount.ino)
         with pytest.raises(FsError):
             await resend(mount, Opcode.FSYNC, body)
+
+    run(scenario)
+
+
+def test_a_failed_synchronous_write_tells_the_writer_that_its_file_was_rolled_back():
+    async def scenario(mount):
+        await mount.write(0, b"old", os.O_DSYNC)
+        recovery.distrust(mount.files.client, [mount.ino])
+        await resent(mount)
+        assert await mount.read() == b"old"
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_pages_that_the_kernel_would_send_again_do_not_count_as_lost(is_locked):
+    async def scenario(mount):
+        await mount.write(0, b"old", os.O_DSYNC)
+        if is_locked:
+            await mount.files.setlk(mount.ino, 1, 0, 0, LockKind.READ, 7, wait=False)
+        with patch.object(mount.files.client.recovery_log, "dirtied") as dirtied:
+            await mount.write(0, b"new", flags=WRITE_CACHE)
+        assert dirtied.called == mount.files.handle(mount.fh).file.unclean == (not is_locked)
 
     run(scenario)
