@@ -104,6 +104,12 @@ def test_flocks_and_ofd_locks_are_released_by_the_last_close(files):
             until(taken, seconds=5, what="the lock is kept after the last close")
 
 
+def test_a_flock_is_free_on_another_mount_when_close_returns(files):
+    for turn in range(full(300, 20)):
+        with files[turn % 2].open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
 def test_a_blocked_lock_is_granted_when_the_holder_dies_and_interrupted_by_a_signal(files):
     hold = "import fcntl,sys,time;f=open(sys.argv[1],'r+b');fcntl.{};print('held');time.sleep(60)"
     for lock in ("flock(f,2)", "lockf(f,2)"):

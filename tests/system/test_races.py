@@ -10,6 +10,8 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -110,6 +112,34 @@ def test_create_succeeds_under_a_quota_while_others_remove_the_name(cluster, oth
         for process in running:
             process.kill()
         cfs("quota", "remove", views[0], "--dir", cluster.state / "admin")
+
+
+@pytest.mark.parametrize("kind", ["file", *rare("link", "directory")])
+def test_a_name_that_is_replaced_under_a_quota_is_never_missing(cluster, other, kind):
+    here, there = (mount / f"replaced-{kind}" for mount in (cluster.mount, other))
+    make, calls = {
+        "file": (Path.touch, (os.stat, Path.read_bytes, os.listxattr, lambda p: p.chmod(0o600))),
+        "link": (lambda path: path.symlink_to("."), (os.lstat, os.readlink, os.stat)),
+        "directory": (Path.mkdir, (os.stat, os.listxattr, lambda path: path.chmod(0o700))),
+    }[kind]
+
+    def replace():
+        for _ in range(full(1000, 40)):
+            make(here / "new")
+            (here / "new").rename(here / "name")
+
+    here.mkdir()
+    cfs("quota", "set", here, "--bytes", "1G", "--dir", cluster.state / "admin")
+    try:
+        make(here / "name")
+        with ThreadPoolExecutor() as pool:
+            replacing = pool.submit(replace)
+            while not replacing.done():
+                for call in calls:
+                    call(there / "name")
+            replacing.result()
+    finally:
+        cfs("quota", "remove", here, "--dir", cluster.state / "admin")
 
 
 def test_a_removed_file_that_is_opened_by_its_descriptor_has_its_data(cluster):

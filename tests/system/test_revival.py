@@ -223,6 +223,35 @@ def test_lost_changes_are_reported_once(cluster, mount, opened, stopped, strand)
     until(lambda: name in cfs(*status, check=False).stdout, seconds=30, what="the status tells")
 
 
+@pytest.mark.parametrize("resends", [True, pytest.param(False, marks=pytest.mark.acceptance)])
+def test_a_direct_write_in_flight_does_not_truncate_what_another_mount_has_synced(
+    cluster, unmounted, opened, resends
+):
+    mount, block = unmounted, mmap.mmap(-1, mmap.PAGESIZE)
+    theirs = opened(mount.there / "file")
+    mount.foreground(*(() if resends else ("-c", WITHOUT_RESEND)))
+    ours = os.open(mount.point / "file", os.O_WRONLY | os.O_DIRECT | os.O_DSYNC)
+    os.pwrite(ours, block, 0)  # the kernel sends other requests before the first
+    os.pwrite(theirs, b"theirs", 1 << 20)
+    os.fsync(theirs)
+    metas = [cluster.pid(name) for name in cluster.nodes("meta")]
+    with ThreadPoolExecutor() as pool:
+        try:
+            for pid in metas:
+                os.kill(pid, signal.SIGSTOP)
+            write = pool.submit(error_of, os.pwrite, ours, block, len(block))
+            time.sleep(0.5)
+            assert not write.done()
+            killed = mount.kill()
+        finally:
+            for pid in metas:
+                os.kill(pid, signal.SIGCONT)
+        mount.await_successor(killed)
+        assert write.result(60)
+    error_of(os.close, ours)
+    assert os.pread(theirs, 9, 1 << 20) == b"theirs"
+
+
 @pytest.mark.acceptance
 def test_a_descriptor_whose_lock_was_taken_meanwhile_fails(mount, opened):
     locked, other = opened(mount.point / "locked", b"x"), opened(mount.point / "other", b"x")
