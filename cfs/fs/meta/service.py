@@ -455,11 +455,20 @@ class MetaService:
                 holder = msgspec.structs.replace(holder, name=name)
             return meta.GetLockReply(at=leader.group.applied, holder=holder)
 
-        async def after_closes() -> Any:
-            await leader.group.read_barrier()
-            await await_closes(request, leader.locks, leader.table)
-            reply = leader.serve_read(now)
-            return await reply if hasattr(reply, "__await__") else reply
+        async def find() -> meta.GetLockReply:
+            found = leader.serve_read(now)
+            reply: meta.GetLockReply = await found if hasattr(found, "__await__") else found
+            return reply
+
+        async def after_closes() -> meta.GetLockReply:
+            reply = await find()
+            if reply.holder is not None:
+                await await_closes(request, leader.locks, leader.table)
+                if leader.locks.first_conflict(request) != msgspec.structs.replace(
+                    reply.holder, name=""
+                ):
+                    return await find()
+            return reply
 
         return after_closes() if request.awaits_closes else leader.serve_read(now)
 
