@@ -11,6 +11,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -56,6 +57,22 @@ def cfs(*arguments, check=True, timeout=120):
     """Run the cfs command and return its completed process with text output."""
     done = _warm().run([str(word) for word in arguments], timeout=timeout)
     return checked(done) if check else done
+
+
+def cfs_as(uid, *arguments):
+    """Run the cfs command as another user, and return its completed process.
+
+    The user reaches the modules through descriptors, because a checkout in /root is closed to it.
+    """
+    program = f"""if True:
+        import os, sys, sysconfig
+        places = {str(Path(__file__).parents[2])!r}, sysconfig.get_path("purelib")
+        sys.path[:0] = [f"/proc/self/fd/{{os.open(place, os.O_PATH)}}" for place in places]
+        os.setgid({uid}); os.setuid({uid})
+        from cfs.cli.main import main
+        main()
+    """
+    return run(sys.executable, "-P", "-c", program, *arguments, check=False)
 
 
 def cfs_json(*arguments, **options):

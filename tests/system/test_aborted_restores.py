@@ -3,13 +3,11 @@
 import json
 import os
 import random
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.system.cluster import cfs, full, make_accessible, until
+from tests.system.cluster import cfs, cfs_as, checked, full, make_accessible, until
 from tests.system.random_trees import damage, describe, grow
 from tests.system.redundancy import jobs, start, state_of
 from tests.system.test_snapshots import admin, take
@@ -19,10 +17,6 @@ pytestmark = pytest.mark.acceptance
 GROUPS = 8
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 2)
 ANN = 51001
-AS_ANN = f"""
-import os, cfs.cli.main, cfs.cli.commands.snapshot, cfs.cli.commands.admin
-os.setgid({ANN}); os.setuid({ANN}); cfs.cli.main.main()
-"""
 
 
 def names_of_snapshots(cluster):
@@ -53,8 +47,7 @@ def test_an_abort_puts_a_random_tree_back(cluster, seed):
 
 def test_a_user_aborts_a_restore_of_her_own_files(cluster):
     def as_ann(*words):
-        command = [sys.executable, "-c", AS_ANN, *map(str, words)]
-        return subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=120).stdout
+        return checked(cfs_as(ANN, *words)).stdout
 
     def fill(names, text):
         for name in names:

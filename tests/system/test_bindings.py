@@ -19,7 +19,7 @@ import pytest
 from cfs.cli.commands.umount import probe_mount
 from cfs.fs.gateway.fuse.attachment import MountOptions, abort, device_of
 from cfs.fs.gateway.fuse.kernel.mountpoint import attach
-from tests.system.cluster import cfs, full, make_accessible, run, until
+from tests.system.cluster import cfs, cfs_as, full, make_accessible, run, until
 
 BINDINGS = ("kernel", "pyfuse3")
 ENTRIES = full(3000, 500)
@@ -400,25 +400,15 @@ def test_the_user_who_starts_a_clone_can_control_its_job(mount, workdir):
         (source / f"f{number}").write_bytes(b"x" * number)
     os.chown(home, 65534, 65534)
 
-    def as_user(uid, *args):
-        script = (
-            "import os,sys,importlib\n"
-            "for name in ('main','commands.clone','commands.admin'):"
-            " importlib.import_module(f'cfs.cli.{name}')\n"
-            f"os.setgid({uid});os.setuid({uid})\n"
-            "importlib.import_module('cfs.cli.main').main()"
-        )
-        return run(sys.executable, "-c", script, *args, check=False)
-
-    begun = as_user(65534, "clone", "--detach", "--json", "--max-rate", "10K", source, home / "c")
+    begun = cfs_as(65534, "clone", "--detach", "--json", "--max-rate", "10K", source, home / "c")
     assert begun.stdout, begun.stderr
     number = str(json.loads(begun.stdout)["id"])
     job = ("admin", "job")
-    assert "of yours" in as_user(65533, *job, "cancel", number, "--on", home).stderr
-    assert "is paused" in as_user(65534, *job, "pause", number, "--on", home).stdout
-    assert "resume it with" in as_user(65534, *job, "attach", number, "--on", home).stdout
-    assert "is cancelled" in as_user(65534, *job, "cancel", number, "--on", home).stdout
-    done = as_user(65534, "clone", "--resume", source, home / "c")
+    assert "of yours" in cfs_as(65533, *job, "cancel", number, "--on", home).stderr
+    assert "is paused" in cfs_as(65534, *job, "pause", number, "--on", home).stdout
+    assert "resume it with" in cfs_as(65534, *job, "attach", number, "--on", home).stdout
+    assert "is cancelled" in cfs_as(65534, *job, "cancel", number, "--on", home).stdout
+    done = cfs_as(65534, "clone", "--resume", source, home / "c")
     assert "files" in done.stdout, done.stderr
     assert len(os.listdir(home / "c")) == 100
     assert os.stat(home / "c" / "f9").st_uid == 65534

@@ -15,7 +15,7 @@ import pytest
 
 from cfs.cli.commands.up import free_port
 from cfs.net import native
-from tests.system.cluster import cfs, cfs_json, make_accessible, run, until
+from tests.system.cluster import cfs, cfs_as, cfs_json, make_accessible, run, until
 
 GROUPS = 16
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1)
@@ -145,13 +145,9 @@ def test_warmup_obeys_permissions_and_reads_snapshots(cluster, tmp_path):
     (cluster.mount / "home/private").chmod(0o600)
     cfs("sync", cluster.mount)
     cfs("snapshot", "create", "before", cluster.mount / "home")
-    as_nobody = (
-        "import os, cfs.cli.main, cfs.cli.commands.warmup, cfs.fs.gateway.fuse.kernel.controls\n"
-        "os.setgid(65534); os.setuid(65534); cfs.cli.main.main()"
-    )
     with cluster.mounted(tmp_path / "users", "--cache-dir", tmp_path / "cache") as mount:
         make_accessible(mount)
-        done = run(sys.executable, "-c", as_nobody, "warmup", mount / "home", check=False)
+        done = cfs_as(65534, "warmup", mount / "home")
         assert done.returncode == 1
         assert "private: Permission denied" in done.stderr
         assert "warmed up 2 files" in done.stdout

@@ -143,7 +143,7 @@ impl Verifier {
         certificate
             .verify_for_usage(algorithms, roots, &[], time, usage, None, None)
             .map_err(refused)?;
-        let serial = certificate.serial().iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
+        let serial = certificate.serial().iter().fold(0, |sum, byte| (sum << 8) | u64::from(*byte));
         if self.revoked.contains(&serial) {
             return Err(refused("revoked"));
         }
