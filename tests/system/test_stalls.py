@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import fcntl
+import gzip
 import mmap
 import os
 import random
@@ -15,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.system.cluster import cfs, paused, until
+from tests.unit.seeds import rare
 
 GROUPS = 16
 OPTIONS = ("--meta", 1, "--storage", 1)
@@ -158,6 +160,20 @@ def test_a_job_that_has_lost_its_lock_changes_nothing_and_other_jobs_go_on(clust
     assert len(errors) == 5, errors
     found = {path.name: path.read_text() for path in there.iterdir()}
     assert found == {"lock": "100", "counter": "101", "bystander": ""}
+
+
+@pytest.mark.parametrize("size", [*rare(1000), 300_000])
+def test_the_copy_is_stored_once_gzip_has_removed_the_original(cluster, other, size):
+    set_grace(cluster, 0)
+    here, there = cluster.mount / f"gzip{size}", other / f"gzip{size}"
+    here.mkdir()
+    (here / "file").write_bytes(DATA[:size])
+    subprocess.run(["gzip", here / "file"], check=True, timeout=120)
+    directory = os.open(here, os.O_RDONLY)
+    os.fsync(directory)
+    os.close(directory)
+    with paused(cluster.pid("client")):
+        assert gzip.decompress((there / "file.gz").read_bytes()) == DATA[:size]
 
 
 @pytest.mark.acceptance
