@@ -151,7 +151,9 @@ class Client:
             router=self.router,
             limits=self.limits,
         )
-        self.ordering = Ordering(self.ownership, self.writeback, self.queue, self.limits)
+        self.ordering = Ordering(
+            self.ownership, self.writeback, self.queue, self.turns, self.limits
+        )
         self.unlinked = Unlinked(self.cache, self.ownership, self.writeback)
         self.xattr_names = XattrNames(self.session, self.replies, self.cache)
         self.delegations = Delegations(

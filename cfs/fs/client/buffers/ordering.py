@@ -25,20 +25,24 @@ from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.writeback import RETRY_S, Writeback
 from cfs.fs.client.leases.queue import Queue
+from cfs.fs.client.leases.turns import Turns
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import Program
 from cfs.net.tasks import run_all
 
 STUCK_S = 10.0
 """How long after its close a file holds up other programs; longer than a leader election."""
+CONTENDED_S = 1.0
+"""How long after another client has wanted a locked file it is expected to do so again."""
 
 
 class Ordering:
     """Orders one client's removals, renames and unlocks after its dirty data."""
 
     def __init__(
-        self, ownership: Ownership, writeback: Writeback, queue: Queue, limits: Limits
+        self, ownership: Ownership, writeback: Writeback, queue: Queue, turns: Turns, limits: Limits
     ) -> None:
+        self._turns = turns
         self._ownership = ownership
         self._closed = ownership.closed
         self._writeback = writeback
@@ -110,7 +114,10 @@ class Ordering:
             is_own = file.ino == ino or any(writer in holders for writer in file.writers)
             await self._store(file, deadline, is_own=is_own, for_recall=for_recall)
 
-        if files := self._under_lock(ino, holders):
+        files = self._under_lock(ino, holders)
+        if self._is_contended(ino):
+            files = [file for file in files if file.ino != ino or file.suspect]
+        if files:
             await run_all(store, files)
         if self._queue.length:
             await self._queue.drained(deadline)
@@ -122,15 +129,23 @@ class Ordering:
         at risk. Frequent jobs are served once per flush interval.
         """
         now = trio.current_time()
-        if now >= self._hastened_at + self._limits.flush_every_s and (
-            files := self._under_lock(ino, (holder,))
-        ):
+        if now < self._hastened_at + self._limits.flush_every_s or self._is_contended(ino):
+            return
+        if files := self._under_lock(ino, (holder,)):
             self._hastened_at = now
             self._writeback.flush_soon(files)
 
     def still_writing(self, programs: set[Program]) -> set[Program]:
         """Return those of the programs that have dirty data."""
         return programs & {w for file in self._ownership.unclean for w in file.writers}
+
+    def _is_contended(self, ino: int) -> bool:
+        """Return whether a locked file's lease is about to be recalled, which flushes it.
+
+        The shard grants no other client a lock on the file before that.
+        """
+        shared = self._turns.shared.get(ino)
+        return shared is not None and trio.current_time() < shared.wanted_at + CONTENDED_S
 
     def _under_lock(self, ino: int, holders: Collection[Program]) -> list[File]:
         return [

@@ -146,11 +146,12 @@ def test_a_lock_passes_on_after_the_changes_made_under_it(
 
 
 @pytest.mark.parametrize("local", [False, True])
-def test_the_result_of_a_finished_job_is_stored_at_once(*, local: bool) -> None:
+@pytest.mark.parametrize("path", ["/work/counter", "/lock"])
+def test_the_result_of_a_finished_job_is_stored_at_once(path: str, *, local: bool) -> None:
     async def scenario(world: World) -> None:
         a, _, _ = await clients(world, **NO_TIMER)
         _, fh = await lock(a, flock=True, local=local)
-        counter = (await a.write_file("/work/counter", b"1000")).ino
+        counter = (await a.write_file(path, b"1000")).ino
         await a.release(fh)
         await trio.sleep(0.05)
         assert stored_size(world, counter) == 4
