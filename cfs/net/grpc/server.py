@@ -1,15 +1,12 @@
 """Listens for gRPC connections on a Unix socket that only its owner can use.
 
-A new server replaces the socket of an earlier one atomically, and the earlier one leaves its
-successor's socket alone when it ends. Two versions of a driver can therefore overlap.
+Two versions of a driver can overlap, because servers share the socket's path (`shared_path`).
 """
 
 from __future__ import annotations
 
-import os
 import socket
-import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -18,20 +15,31 @@ import trio
 from cfs.core.errors import Refused
 from cfs.net.grpc.connection import Connection
 from cfs.net.grpc.methods import Handlers
+from cfs.net.grpc.shared_path import SharedPath
 from cfs.net.log import LOG
+from cfs.net.tasks import open_tasks
 
 CONNECTIONS_MAX = 256
 """The kubelet connects once for each call. Further connections wait in the kernel's backlog."""
-BACKLOG = 1024
 ACCEPT_RETRY_S = 0.1
-PATH_BYTES_MAX = 107
+WATCH_S = 0.5
+"""How often a server checks that its path leads to a live one."""
+INSIST_S = 10.0
+"""How long a server that needs a call leaves the path to another, which may need one too."""
 
 
 async def serve(
-    path: Path, handlers: Handlers, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    path: Path,
+    handlers: Handlers,
+    needs_call: Callable[[], bool] = lambda: False,
+    *,
+    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve calls until cancelled. Raises Refused if the socket cannot be created."""
-    free = trio.Semaphore(CONNECTIONS_MAX)
+    """Serve calls until cancelled. Raises Refused if the socket cannot be created.
+
+    While `needs_call`, the server takes the path back from a later one.
+    """
+    free, shared = trio.Semaphore(CONNECTIONS_MAX), SharedPath(path)
 
     async def connected(accepted: trio.socket.SocketType) -> None:
         try:
@@ -41,9 +49,10 @@ async def serve(
         finally:
             free.release()
 
-    with _listening(path) as listener:
+    with _listening(path, shared) as listener:
         task_status.started()
-        async with trio.open_nursery() as nursery:
+        async with open_tasks() as nursery:
+            nursery.start_soon(_keep_served, path, shared, needs_call)
             while True:
                 await free.acquire()
                 nursery.start_soon(connected, await _accept(listener))
@@ -58,32 +67,37 @@ async def _accept(listener: trio.socket.SocketType) -> trio.socket.SocketType:
             await trio.sleep(ACCEPT_RETRY_S)
 
 
+async def _keep_served(path: Path, shared: SharedPath, needs_call: Callable[[], bool]) -> None:
+    held_at = trio.current_time()
+    while True:
+        await trio.sleep(WATCH_S)
+        try:
+            if shared.is_own():
+                held_at = trio.current_time()
+            elif not shared.is_served() or (
+                needs_call() and trio.current_time() > held_at + INSIST_S
+            ):
+                shared.take()
+                held_at = trio.current_time()
+                LOG.info("grpc_socket_taken_back", path=str(path))
+        except OSError as error:
+            raise _cannot_listen(path, error) from None
+
+
 @contextmanager
-def _listening(path: Path) -> Iterator[trio.socket.SocketType]:
+def _listening(path: Path, shared: SharedPath) -> Iterator[trio.socket.SocketType]:
     with socket.socket(socket.AF_UNIX) as listener:
         try:
-            identity = _bind(listener, path)
+            shared.listen(listener)
         except OSError as error:
-            raise Refused(f"cannot listen on {path}: {error.strerror or error}") from None
-        try:
-            with trio.socket.from_stdlib_socket(listener) as wrapped:
+            raise _cannot_listen(path, error) from None
+        with trio.socket.from_stdlib_socket(listener) as wrapped:
+            try:
                 yield wrapped
-        finally:
-            with suppress(OSError):
-                if os.path.samestat(path.lstat(), identity):
-                    path.unlink()
+            finally:
+                with suppress(OSError):
+                    shared.leave()
 
 
-def _bind(listener: socket.socket, path: Path) -> os.stat_result:
-    if len(bytes(path)) > PATH_BYTES_MAX:
-        raise Refused(f"{path} is too long for a socket: use at most {PATH_BYTES_MAX} bytes")
-    if os.path.lexists(path) and not stat.S_ISSOCK(path.lstat().st_mode):
-        raise Refused(f"{path} exists and is not a socket: choose another path")
-    path.parent.mkdir(parents=True, exist_ok=True)
-    hidden = path.with_name(f".{os.urandom(3).hex()}")  # the kubelet ignores hidden sockets
-    listener.bind(bytes(hidden))
-    hidden.chmod(0o600)
-    listener.listen(BACKLOG)
-    identity = hidden.lstat()
-    hidden.replace(path)
-    return identity
+def _cannot_listen(path: Path, error: OSError) -> Refused:
+    return Refused(f"cannot listen on {path}: {error.strerror or error}")

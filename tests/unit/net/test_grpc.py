@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import socket
 import stat
 import tempfile
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from cfs.core.errors import FsError, Malformed, NotFound, Refused, Unavailable
 from cfs.net.grpc import codec, connection, server
@@ -20,6 +22,7 @@ from cfs.net.grpc.codec import Message, Tag
 from cfs.net.grpc.methods import Method, serves
 from cfs.net.grpc.status import Code, RpcError
 from tests.grpc_client import Client, framed
+from tests.system.cluster import until
 
 
 class Inner(Message, frozen=True):
@@ -199,6 +202,68 @@ def test_a_successor_takes_the_socket_and_keeps_it(path):
         with Client(path) as client:
             assert client.status(REPEAT) == Code.OK
     assert list(path.parent.iterdir()) == []
+
+
+def answers(path):
+    with suppress(OSError), Client(path) as client:
+        return client.status(REPEAT) == Code.OK
+    return False
+
+
+def take_without_a_hidden_name(path):
+    """Listen at the path as a server of release 1.0 does."""
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(str(path.with_name(".other")))
+    listener.listen()
+    path.with_name(".other").replace(path)
+    return listener
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+def test_the_path_is_served_in_whatever_order_the_servers_end(path, order, monkeypatch):
+    monkeypatch.setattr(server, "WATCH_S", 3600)
+    servers = [serving(path) for _ in order]
+    for each in servers:
+        each.__enter__()
+    for number in order:
+        assert answers(path)
+        servers[number].__exit__(None, None, None)
+    assert list(path.parent.iterdir()) == []
+
+
+@pytest.mark.parametrize("removes_its_socket", [False, True])
+def test_a_server_takes_the_path_back_from_a_successor_that_is_gone(path, removes_its_socket):
+    with serving(path):
+        take_without_a_hidden_name(path).close()
+        if removes_its_socket:
+            path.unlink()
+        until(lambda: answers(path), seconds=30, what="the first server answers again")
+    assert list(path.parent.iterdir()) == []
+
+
+def test_a_predecessor_that_cannot_take_the_path_back_is_given_it(path):
+    with take_without_a_hidden_name(path):
+        before = path.stat().st_ino
+        with serving(path):
+            assert answers(path)
+        assert path.stat().st_ino == before
+
+
+def test_only_a_server_that_needs_a_call_takes_the_path_from_a_live_one(path):
+    async def story():
+        needs_call = False
+        async with trio.open_nursery() as nursery:
+            await nursery.start(server.serve, path, {}, lambda: needs_call)
+            own = path.stat().st_ino
+            with take_without_a_hidden_name(path):
+                await trio.sleep(2 * server.INSIST_S)
+                assert path.stat().st_ino != own
+                needs_call = True
+                await trio.sleep(2 * server.WATCH_S)
+                assert path.stat().st_ino == own
+            nursery.cancel_scope.cancel()
+
+    trio.run(story, clock=MockClock(autojump_threshold=0))
 
 
 def test_a_file_is_not_replaced_by_the_socket(path):

@@ -40,6 +40,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 async def register(settings: Settings) -> None:
     """Answer the kubelet, which finds the socket, until cancelled. Raises Refused if it objects."""
     sender, verdicts = trio.open_memory_channel[m.RegistrationStatus](0)
+    registered = trio.Event()
 
     async def notified(status: m.RegistrationStatus) -> m.Empty:
         await sender.send(status)
@@ -51,10 +52,12 @@ async def register(settings: Settings) -> None:
         **serves(methods.NOTIFY_REGISTRATION_STATUS, notified),
     }
     async with open_tasks() as tasks:
-        await tasks.start(server.serve, Path(settings.registration), handlers)
+        path = Path(settings.registration)
+        await tasks.start(server.serve, path, handlers, lambda: not registered.is_set())
         async for status in verdicts:
             if not status.plugin_registered:
                 raise Refused(f"the kubelet has refused the driver: {status.error}")
+            registered.set()
             LOG.info("driver_registered", driver=settings.driver)
             if settings.ready_file:
                 await trio.Path(settings.ready_file).touch()
