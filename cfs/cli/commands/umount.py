@@ -22,7 +22,7 @@ from cfs.core.errors import CfsError, DeadlineExceeded, Refused
 from cfs.fs.gateway.fuse import user_table
 from cfs.fs.gateway.fuse.attachment import abort, detach
 from cfs.fs.gateway.fuse.mount_table import KIND, Mount, mount_at, mounts, resolved
-from cfs.fs.gateway.unstored import GIVE_UP, Unstored, query_unstored
+from cfs.fs.gateway.unstored_query import GIVE_UP, Unstored, query_unstored
 from cfs.fs.node import processes
 from cfs.fs.node.daemons import Daemon, daemons, is_connected, keeper_of, was_revived
 

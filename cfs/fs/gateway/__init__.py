@@ -17,4 +17,5 @@ squashing    maps root, or all users, to `nobody`
 subtree      confines a mount or export to a directory
 supervisor   notifications to systemd: readiness, and the successor of a mount daemon
 unstored     reports a client's uncommitted changes to `cfs` commands
+unstored_query  asks for that report
 """

@@ -2,10 +2,7 @@
 
 `cfs umount` can query the daemon while it flushes or waits for an unreachable cluster, and can make
 it discard the changes. The socket is in the client directory and bypasses the mount, which may be
-detached or hung.
-
-    command   one byte: `?` report; `!` report, then exit without storing
-    daemon    `Unstored` in msgpack, then the end of the stream
+detached or hung. `unstored_query` has the protocol.
 """
 
 from __future__ import annotations
@@ -15,7 +12,7 @@ import os
 import socket
 import stat
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,45 +21,19 @@ import structlog
 import trio
 
 from cfs.core.errors import CfsError
-from cfs.core.formats import UNREADABLE
+from cfs.fs.gateway.unstored_query import GIVE_UP, REPLY_TIMEOUT_S, SOCKET, Unstored, reachable
 
 if TYPE_CHECKING:
     from cfs.fs.client.client import Client
 
 _LOG = structlog.get_logger()
 
-SOCKET = "unstored.sock"
-REPORT, GIVE_UP = b"?", b"!"
 FILES_MAX = 1000
 """Maximum number of dirty files listed by path in a report."""
 NAMES_MAX = 200_000
 """Maximum number of cached directory entries searched for the paths of dirty files."""
 PROBE_S = 3.0
 """Timeout for checking whether the cluster is reachable."""
-REPLY_TIMEOUT_S = 15.0
-"""How long a command waits for a reply from the mount daemon, which may be busy."""
-
-
-class Unstored(msgspec.Struct, frozen=True, kw_only=True):
-    """The uncommitted changes that would be lost if the client exited now."""
-
-    size: int = 0
-    """Bytes of dirty file data."""
-    files: tuple[bytes, ...] = ()
-    """The paths of dirty files relative to the mount's root, where known."""
-    count: int = 0
-    """Number of files with dirty data."""
-    changes: int = 0
-    """Number of other inodes with metadata changes that the cluster has not confirmed."""
-    cause: str = ""
-    """Why the cluster is unreachable; empty if it responds."""
-    refused: bool = False
-    """The cluster no longer admits this client."""
-    io_errors: int = 0
-    """The requests that this daemon has failed with EIO or ETIMEDOUT."""
-
-    def __bool__(self) -> bool:
-        return bool(self.count or self.changes)
 
 
 def unstored(client: Client, root: int, failure: CfsError | None = None) -> Unstored:
@@ -160,20 +131,6 @@ class UnstoredServer:
         return None
 
 
-def query_unstored(directory: Path, command: bytes = REPORT) -> Unstored | None:
-    """Query a mount daemon for its uncommitted changes; None if it does not respond."""
-    try:
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(REPLY_TIMEOUT_S)
-            with reachable(directory, SOCKET) as short:
-                connection.connect(short)
-            connection.sendall(command)
-            reply = b"".join(iter(lambda: connection.recv(1 << 16), b""))
-        return msgspec.msgpack.decode(reply, type=Unstored)
-    except (OSError, *UNREADABLE):
-        return None
-
-
 @contextlib.asynccontextmanager
 async def listen(directory: Path, name: str, backlog: int) -> AsyncIterator[trio.socket.SocketType]:
     """Listen on a new Unix socket in a directory, accessible only to its owner."""
@@ -186,13 +143,3 @@ async def listen(directory: Path, name: str, backlog: int) -> AsyncIterator[trio
         path.chmod(0o600)
         listening.listen(backlog)
         yield listening
-
-
-@contextlib.contextmanager
-def reachable(directory: Path, name: str) -> Iterator[str]:
-    """Yield a short path to a Unix socket, whose address is limited to 107 bytes."""
-    descriptor = os.open(directory, os.O_PATH | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{descriptor}/{name}"
-    finally:
-        os.close(descriptor)

@@ -26,7 +26,7 @@ import msgspec
 
 from cfs.fs.gateway.fuse.attachment import KERNEL_FLAGS, abort
 from cfs.fs.gateway.fuse.mount_table import KIND, Mount, mount_at, stack
-from cfs.fs.gateway.unstored import query_unstored
+from cfs.fs.gateway.unstored_query import query_unstored
 from cfs.fs.node import control_groups, processes
 from cfs.fs.node.daemons import Daemon, all_daemons, daemons, is_local, is_own, keeper_of
 from cfs.fs.node.processes import ProcessError

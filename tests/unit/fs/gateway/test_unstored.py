@@ -10,7 +10,8 @@ import trio.testing
 
 from cfs.cli.commands.umount import describe_unstored
 from cfs.core.errors import DeadlineExceeded
-from cfs.fs.gateway.unstored import GIVE_UP, REPORT, Unstored, UnstoredServer, query_unstored
+from cfs.fs.gateway.unstored import UnstoredServer
+from cfs.fs.gateway.unstored_query import GIVE_UP, REPORT, Unstored, query_unstored
 from tests.unit.fs.client.world import World, run
 
 

@@ -30,7 +30,8 @@ from cfs.core.errors import CfsError, Refused
 from cfs.core.formats import UNREADABLE, Format
 from cfs.fs.client.handover import ClientState
 from cfs.fs.gateway.supervisor import name_successor
-from cfs.fs.gateway.unstored import listen, reachable
+from cfs.fs.gateway.unstored import listen
+from cfs.fs.gateway.unstored_query import reachable
 
 _LOG = structlog.get_logger()
 

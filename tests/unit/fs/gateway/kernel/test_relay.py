@@ -34,7 +34,8 @@ from cfs.fs.gateway.fuse.kernel.handover import take as take_mount
 from cfs.fs.gateway.fuse.kernel.mount import MountTransfer, build
 from cfs.fs.gateway.fuse.kernel.notify import RESEND
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
-from cfs.fs.gateway.unstored import listen, reachable
+from cfs.fs.gateway.unstored import listen
+from cfs.fs.gateway.unstored_query import reachable
 from tests.unit.fs.client.test_handover import take
 from tests.unit.fs.client.world import World, open_world
 from tests.unit.fs.gateway.kernel.test_session import ENTRY, OPEN, Kernel, init

@@ -1,0 +1,68 @@
+"""Asks a mount daemon for its uncommitted changes. It imports little; `unstored` is the server.
+
+command   one byte: `?` report; `!` report, then exit without storing
+daemon    `Unstored` in msgpack, then the end of the stream
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from cfs.core.formats import UNREADABLE
+
+SOCKET = "unstored.sock"
+REPORT, GIVE_UP = b"?", b"!"
+REPLY_TIMEOUT_S = 15.0
+"""How long a command waits for a reply from the mount daemon, which may be busy."""
+
+
+class Unstored(msgspec.Struct, frozen=True, kw_only=True):
+    """The uncommitted changes that would be lost if the client exited now."""
+
+    size: int = 0
+    """Bytes of dirty file data."""
+    files: tuple[bytes, ...] = ()
+    """The paths of dirty files relative to the mount's root, where known."""
+    count: int = 0
+    """Number of files with dirty data."""
+    changes: int = 0
+    """Number of other inodes with metadata changes that the cluster has not confirmed."""
+    cause: str = ""
+    """Why the cluster is unreachable; empty if it responds."""
+    refused: bool = False
+    """The cluster no longer admits this client."""
+    io_errors: int = 0
+    """The requests that this daemon has failed with EIO or ETIMEDOUT."""
+
+    def __bool__(self) -> bool:
+        return bool(self.count or self.changes)
+
+
+def query_unstored(directory: Path, command: bytes = REPORT) -> Unstored | None:
+    """Query a mount daemon for its uncommitted changes; None if it does not respond."""
+    try:
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(REPLY_TIMEOUT_S)
+            with reachable(directory, SOCKET) as short:
+                connection.connect(short)
+            connection.sendall(command)
+            reply = b"".join(iter(lambda: connection.recv(1 << 16), b""))
+        return msgspec.msgpack.decode(reply, type=Unstored)
+    except (OSError, *UNREADABLE):
+        return None
+
+
+@contextlib.contextmanager
+def reachable(directory: Path, name: str) -> Iterator[str]:
+    """Yield a short path to a Unix socket, whose address is limited to 107 bytes."""
+    descriptor = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+    try:
+        yield f"/proc/self/fd/{descriptor}/{name}"
+    finally:
+        os.close(descriptor)
