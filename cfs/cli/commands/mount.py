@@ -34,7 +34,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
 from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.gateway.fuse.attachment import MountOptions, device_of, others_allowed
-from cfs.fs.gateway.fuse.kernel import keeper
+from cfs.fs.gateway.fuse.kernel import group_writes, keeper
 from cfs.fs.gateway.fuse.kernel import mount as kernel_mount
 from cfs.fs.gateway.fuse.kernel.handover import HandoverSocket, InheritedMount, take
 from cfs.fs.gateway.fuse.kernel.metering import Meter
@@ -374,6 +374,7 @@ def _options(view: View, startup: Startup, source: str, root: int, *, reader: bo
         exclusive=view.exclusive,
         renumber=view.renumber,
         control=not view.no_control,
+        group_writes=group_writes.VARIABLE in os.environ,
         kernel_flags=startup.kernel_flags(),
     )
 

@@ -54,6 +54,8 @@ class MountOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Report other numbers for old inodes, which are distinct in their low 32 bits."""
     control: bool = True
     """Accept the control requests of `cfs` commands."""
+    group_writes: bool = False
+    """Let the group of a shared directory write to its new entries; see `kernel.group_writes`."""
     kernel_flags: frozenset[str] = frozenset()
     """Mount options that the kernel enforces: keys of `KERNEL_FLAGS`."""
     signals: bool = True

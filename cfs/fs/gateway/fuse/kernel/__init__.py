@@ -17,6 +17,7 @@ file_flags    the ioctls of lsattr and chattr
 operations    the dispatch table
 metering      wraps the dispatch table to collect metrics
 restrictions  wraps the dispatch table for subdirectory and read-only mounts
+group_writes  wraps it to let a directory's group write to new entries
 adapter       lets a gateway wrap the dispatch table of its private mount
 overlay       lets it replace modes and extended attributes there
 prefetch      fills the page cache around random reads

@@ -23,7 +23,7 @@ from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.gateway.fuse.attachment import MountOptions, abort, device_of, raise_readahead
 from cfs.fs.gateway.fuse.callers import ROOT_NODE, Callers, is_elsewhere, with_root_node
 from cfs.fs.gateway.fuse.invalidate import Invalidator
-from cfs.fs.gateway.fuse.kernel import restrictions
+from cfs.fs.gateway.fuse.kernel import group_writes, restrictions
 from cfs.fs.gateway.fuse.kernel.adapter import Adapter
 from cfs.fs.gateway.fuse.kernel.entries import Entries
 from cfs.fs.gateway.fuse.kernel.flags import Init
@@ -164,6 +164,7 @@ def build(
     if options.exclusive:
         wanted = wanted | Init.WRITEBACK_CACHE
     table = operations.table(names_programs=adapter is None)  # a gateway serves many users
+    table = group_writes.wrap(table, files) if options.group_writes else table
     if revived:
         table = at_most_once(table, operations)
     if options.read_only:
