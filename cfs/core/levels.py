@@ -59,6 +59,8 @@ VOLUMES = 7
 """The feature level for volumes, and for certificates that name their scope."""
 PROVISIONERS = 7
 """The feature level for the role `provisioner` and its methods."""
+ATTACHMENTS = 8
+"""The feature level for `root.attach`, and for the access modes in the record of a claim."""
 CLASSES = 7
 """The feature level for disk classes and storage classes."""
 STALLS = 6

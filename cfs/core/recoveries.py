@@ -207,9 +207,10 @@ STATES = (
     State(
         "the tier, backup destinations, reports and maintenance",
         "kkk kkk r kk",
+        "The attachments of Kubernetes claims go with them, until the nodes send them again.",
         secrets=(
             *("tier", "backups", "backup-checks", "restore", "kept-segments", "maintenance"),
-            *("reports", "capacity", "class-capacity", "alerts", "smb-server"),
+            *("reports", "capacity", "class-capacity", "alerts", "smb-server", "attachments"),
         ),
     ),
     State(

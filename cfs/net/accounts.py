@@ -72,6 +72,9 @@ RATES = {
     "root.renew": Rate(
         burst=16, per_hour=60, what="certificate renewals", advice="try again later"
     ),
+    "root.attach": Rate(
+        burst=512, per_hour=7200, what="changes of attached claims", advice="try again later"
+    ),
     "root.session": Rate(
         burst=1024,
         per_hour=60_000,

@@ -18,13 +18,17 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from cfs.core.api.methods import ROOT_ATTACH
+from cfs.core.api.provisioning import Attach
 from cfs.core.api.quota import TREE
+from cfs.core.api.volumes import Scope
 from cfs.core.errors import CfsError, FsError, Refused
-from cfs.core.root import jobs, quotas, snapshots
+from cfs.core.root import commands, jobs, quotas, snapshots
 from cfs.fs.client.files import Files
 from cfs.fs.csi import ids, methods
 from cfs.fs.csi import messages as m
 from cfs.fs.csi.controller import Controller
+from cfs.fs.root.cluster.keys import admission
 from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.provisioning import copies, grants
 from cfs.fs.root.runtime.replica import RootReplica
@@ -371,6 +375,82 @@ async def many(scene: Kubernetes, count: int = 20) -> None:
     await scene.delete_all()
 
 
+class Node:
+    """A Kubernetes node: a client with a recorded certificate, which runs until it is killed."""
+
+    def __init__(self, scene: Kubernetes, name: str) -> None:
+        self._cluster, self.name = scene.cluster, f"k8s/{name}/default"
+        self.machine = scene.cluster.new_client(self.name)
+        self.machine.scope = Scope(0, tenant=True)
+
+    async def start(self) -> Node:
+        ready, machine = trio.Event(), self.machine
+        issue = commands.IssueCertificate(
+            serial=machine.serial,
+            role="client",
+            name=self.name,
+            node_id=0,
+            expires_ms=1 << 50,
+            now_ms=1,
+            scope=machine.scope,
+        )
+        await self._cluster.operate(issue, lambda: self._certificate() and 0)
+
+        async def live(files: Any, life: Any) -> None:
+            self._leader = life.node.process.leader
+            await files.getattr(1)
+            ready.set()
+            await trio.sleep_forever()
+
+        self._cluster.nursery.start_soon(self._cluster.client, machine, live)
+        await ready.wait()
+        return self
+
+    async def attach(self, *paths: str) -> dict[str, str]:
+        return (await self._leader.call(ROOT_ATTACH, Attach(paths=paths), timeout_s=60)).elsewhere
+
+    def is_revoked(self) -> bool:
+        return self._certificate().revoked
+
+    def _certificate(self) -> Any:
+        certificates = admission.certificates(self._cluster.root().state)
+        return next((c for c in certificates if c.serial == self.machine.serial), None)
+
+
+async def attachments(scene: Kubernetes) -> None:
+    """A directory has one node, which keeps it while idle, and is revoked before it loses it."""
+    nodes = [await Node(scene, name).start() for name in "abc"]
+    winners: list[Node] = []
+
+    async def race(node: Node) -> None:
+        if not await node.attach("/x", f"/{node.name}"):
+            winners.append(node)
+
+    await run_all(race, nodes)
+    (holder,) = winners
+    second, third = (node for node in nodes if node is not holder)
+    await trio.sleep(150)
+    assert await second.attach("/x") == {"/x": holder.name}
+    assert await holder.attach("/y") == {}
+    assert await second.attach("/x", "/y") == {"/y": holder.name}
+
+    scene.cluster.lose(holder.machine)
+    await trio.sleep(30)
+    assert await third.attach("/y") == {"/y": holder.name}
+    assert not holder.is_revoked()
+    await trio.sleep(45)
+    assert await third.attach("/x", "/y") == {"/x": second.name}
+    assert [node for node in nodes if node.is_revoked()] == [holder]
+
+    async def intrude(files: Any) -> None:
+        with pytest.raises(Refused, match="not a Kubernetes node"):
+            await files.client.router.call(
+                0, ROOT_ATTACH, Attach(paths=("/z",)), deadline=files.client.deadline()
+            )
+
+    await scene.client(intrude)
+
+
 SCENARIOS = {
     scenario.__name__: scenario
     for scenario in (
@@ -383,6 +463,7 @@ SCENARIOS = {
         protected_files,
         misplaced,
         many,
+        attachments,
     )
 }
 

@@ -17,6 +17,10 @@ def test_copies_are_complete_or_absent() -> None:
     simulate("slow_copies", "source_deleted", "misplaced")
 
 
+def test_a_claim_is_attached_to_one_node() -> None:
+    simulate("attachments")
+
+
 @pytest.mark.acceptance
 @pytest.mark.parametrize(
     "name",

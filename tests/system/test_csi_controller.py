@@ -18,6 +18,7 @@ from cfs.core.errors import CfsError, Refused
 from cfs.fs.csi import ids, methods
 from cfs.fs.csi import messages as m
 from cfs.fs.csi.link import Link
+from cfs.fs.membership.directory import NodeDirectory
 from cfs.net.grpc.status import Code, RpcError
 from tests.grpc_client import Client
 from tests.system.cluster import cfs, until
@@ -227,13 +228,21 @@ def test_a_provisioner_may_call_only_its_own_methods(token):
         trio.run(Link(token).call, rpc.ROOT_KEYS, rpc.ROOT_KEYS.request())
 
 
-def test_a_node_mounts_one_volume_and_a_new_enrolment_revokes_the_last(cluster, token, csi):
+def test_a_node_mounts_one_volume_and_an_enrolment_revokes_only_what_it_replaces(
+    cluster, token, csi
+):
     volume, base = create(csi, "pvc-node", volume="apps"), cluster.state
 
-    def enrol(directory, volume="apps"):
-        return trio.run(lambda: Link(token).enrol(base / directory, node="n1", volume=volume))
+    def enrol(directory, volume="apps", replaces=""):
+        serial = NodeDirectory(base / replaces).identity().subject.serial if replaces else 0
+        link, path = Link(token), base / directory
+        return trio.run(lambda: link.enrol(path, node="n1", volume=volume, replaces=serial)).name
 
-    assert enrol("client-first").name == enrol("client-n1").name == "k8s/n1/apps"
+    assert enrol("client-first") == "k8s/n1/apps"
+    assert enrol("client-namesake") == "k8s/n1+2/apps"
+    assert enrol("client-n1", replaces="client-first") == "k8s/n1/apps"
+    assert enrol("client-late", replaces="client-first") == "k8s/n1+3/apps"
+    assert "revoked" not in cfs("status", "--dir", base / "client-namesake", check=False).stderr
     assert "revoked" in cfs("status", "--dir", base / "client-first", check=False).stderr
     with pytest.raises(CfsError, match="may not use the volume 'other'"):
         enrol("client-other", "other")

@@ -47,6 +47,7 @@ from cfs.fs.root.backups.checks import CHECKS
 from cfs.fs.root.backups.restores import ATTEMPT
 from cfs.fs.root.cluster.maintenance.windows import WINDOWS
 from cfs.fs.root.provisioning import records as claim_records
+from cfs.fs.root.provisioning.attachments import HOLDERS
 from cfs.fs.root.provisioning.grants import GRANTS
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.storage.segments.retained import KEPT
@@ -275,6 +276,7 @@ SPECIMENS = {
     "cfs.fs.root.backups.catalog": secret_table(CATALOG),
     "cfs.fs.root.backups.checks": secret_table(CHECKS),
     "cfs.fs.root.cluster.maintenance.windows": secret_table(WINDOWS),
+    "cfs.fs.root.provisioning.attachments": secret_table(HOLDERS),
     "cfs.fs.root.provisioning.grants": secret_table(GRANTS),
     "cfs.fs.root.provisioning.records": (lambda: json(format=2), claim_records.decode),
     "cfs.fs.root.backups.restores": secret_table(ATTEMPT),

@@ -17,6 +17,8 @@ import re
 TOP = "kubernetes"
 CLAIMS, SNAPSHOTS, DELETED = "claims", "snapshots", "deleted"
 DATA = "data"
+RECORD = b"user.cfs.claim"
+"""The extended attribute that holds the record."""
 PROVISIONER = re.compile(r"[a-z0-9][a-z0-9-]{0,31}")
 KEY = re.compile(r"[a-z0-9_][a-z0-9-]{0,44}")
 """The name of a claim or snapshot. The longest that Kubernetes makes is `snapshot-` and a UUID."""

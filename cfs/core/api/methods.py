@@ -410,6 +410,9 @@ ROOT_GRANT = _row(272, "root.grant", provisioning.GetGrant, provisioning.GrantRe
 ROOT_ENROL_NODE = _row(
     273, "root.enrol_node", provisioning.EnrolNode, root.EnrolReply, _provisioners
 )
+ROOT_ATTACH = _row(
+    274, "root.attach", provisioning.Attach, provisioning.Attached, frozenset({Role.CLIENT}), _OWN
+)
 
 # full backups
 META_RECORDS = _row(160, "meta.records", backup.ReadRecords, backup.RecordPage, _metas | _admins)

@@ -19,6 +19,8 @@ from cfs.core.api import claims
 from cfs.core.api.quota import UNLIMITED
 
 PAGE_MAX = 250
+ATTACHED_MAX = 1000
+"""The most directories that one node can have to itself in a volume."""
 
 
 class Kind(enum.StrEnum):
@@ -61,6 +63,8 @@ class Create(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="cr
     source: Name | None = None
     label: str = ""
     """The namespace and name of the object in Kubernetes, for operators."""
+    modes: tuple[int, ...] = ()
+    """The claim's access modes, as CSI numbers them; recorded from level 8."""
 
 
 class Expand(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="expand"):
@@ -131,8 +135,23 @@ class GrantReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class EnrolNode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Make a Kubernetes node a tenant of one volume, and revoke its earlier certificates for it."""
+    """Make a Kubernetes node a tenant of one volume."""
 
     node: str
     volume: str
     csr: bytes
+    replaces: int = 0
+    """The serial number of the node's present certificate, which is revoked with its renewals."""
+
+
+class Attach(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Reserve these directories of its volume for the calling node, and release its others."""
+
+    paths: tuple[str, ...]
+
+
+class Attached(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The reply to `Attach`: the caller has the directories that are not `elsewhere`."""
+
+    elsewhere: dict[str, str]
+    """The member that has each of the others."""

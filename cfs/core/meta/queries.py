@@ -96,6 +96,23 @@ class Names(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="nam
     after: bytes = b""
 
 
+class InSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="in-session"):
+    """Ask which of these members have an open session, among the records from the id `first` on.
+
+    It is sent from level 8.
+    """
+
+    names: tuple[str, ...]
+    first: int = 0
+
+
+class Members(msgspec.Struct, frozen=True, array_like=True):
+    """The reply to `InSession`, with the id at which the next batch starts if there is one."""
+
+    names: tuple[str, ...]
+    following: int | None
+
+
 class Reference(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A data segment's erasure coding parameters and the chunks that one shard's files use."""
 
@@ -155,6 +172,7 @@ Query = (
     | Referrers
     | Name
     | Names
+    | InSession
     | check.EntryPage
     | check.InodePage
     | check.EntriesOf
@@ -324,10 +342,17 @@ def _name(kv: Reader, request: Name) -> Named:
     return Named(b"", inode.parent)
 
 
+def _in_session(kv: Reader, request: InSession) -> Members:
+    page = read.sessions(kv, request.first, SEARCHED_MAX)
+    found = {session.name for session in page.values() if session.open} & set(request.names)
+    return Members(tuple(sorted(found)), max(page) + 1 if len(page) == SEARCHED_MAX else None)
+
+
 _HANDLERS: dict[type, Callable[[Reader, Any], Any]] = {
     Referred: lambda kv, request: References(_referred(kv, request)),
     Referrers: lambda kv, request: Inos(_referrers(kv, request)),
     Name: _name,
+    InSession: _in_session,
     seeding.GetTemplate: seeding.template,
     Names: _names,
     check.EntryPage: check.entry_rows,

@@ -77,15 +77,17 @@ class Link:
         """Return the CFS volumes that the provisioner may use."""
         return (await self.call(ROOT_GRANT, GetGrant())).volumes
 
-    async def enrol(self, directory: Path, *, node: str, volume: str) -> Membership:
+    async def enrol(
+        self, directory: Path, *, node: str, volume: str, replaces: int = 0
+    ) -> Membership:
         """Write the directory of a client that can mount one CFS volume; durable on return.
 
-        The node's earlier certificates for that volume are revoked, so only one caller may enrol
-        it at a time. Raises Refused if the directory holds a member already.
+        The member whose certificate has the serial number `replaces` is revoked, and passes on its
+        name. Raises Refused if the directory holds a member already.
         """
         home, key = NodeDirectory(directory), new_key()
         home.require_empty()
-        request = EnrolNode(node=node, volume=volume, csr=make_request(key))
+        request = EnrolNode(node=node, volume=volume, csr=make_request(key), replaces=replaces)
         reply = await self.call(ROOT_ENROL_NODE, request)
         identity = Identity(key, reply.certificate, reply.ca_bundle)
         name = identity.subject.name

@@ -24,6 +24,7 @@ from cfs.fs.root.namespace.features import Namespace
 from cfs.fs.root.namespace.shard_growth import Lock
 from cfs.fs.root.namespace.tree_jobs import Connect
 from cfs.fs.root.namespace.volume_removal import VolumeRemoval
+from cfs.fs.root.provisioning.attachments import Attachments
 from cfs.fs.root.provisioning.grants import Grants
 from cfs.fs.root.provisioning.service import Provisioning
 from cfs.fs.root.reports.service import Reports
@@ -149,11 +150,12 @@ class RootServer:
 
     def _provisioning(self, runtime: Runtime, cluster: Cluster) -> list[Feature]:
         grants, namespace = Grants(runtime), self.namespace
+        features = [grants.feature, Attachments(runtime, grants, cluster.audit).feature]
         if namespace.trees is None:
-            return [grants.feature]
+            return features
         client = namespace.trees.client
         claims = Provisioning(runtime, grants, namespace, client, self.status, cluster.audit)
-        return [grants.feature, claims.feature]
+        return [*features, claims.feature]
 
     def _sites(
         self, runtime: Runtime, links: Links | None, data: DataPath | None, access: Access

@@ -4,6 +4,7 @@ See docs/design/kubernetes.md.
 
 grants         the provisioners, their tokens and their volumes
 nodes          the certificates of Kubernetes nodes
+attachments    the node that has each ReadWriteOnce volume
 records        the record of a claim or snapshot, and the directories that hold them
 shared_client  the file system client that all requests use
 copies         the job that fills a snapshot, a clone or a restored claim

@@ -13,8 +13,10 @@ from __future__ import annotations
 import errno
 import zlib
 
+import msgspec
 import trio
 
+from cfs.core import levels
 from cfs.core.api import claims
 from cfs.core.api.provisioning import Create, Delete, Expand, Item, Kind, Name, Settings
 from cfs.core.api.quota import UNLIMITED
@@ -39,6 +41,7 @@ DEFAULT_BYTES = 1 << 30
 LOCKS = 16
 """Names share this many locks, which also limits the changes in progress."""
 LABEL_MAX = 320
+MODES_MAX = 8
 ID_MAX = (1 << 32) - 2
 
 
@@ -125,11 +128,13 @@ class Changes:
         wanted = (
             request.required_bytes or least or min(DEFAULT_BYTES, request.limit_bytes or LIMIT_MAX)
         )
+        has_modes = len(request.modes) > 1 and self._runtime.view.map.level >= levels.ATTACHMENTS
         return Record(
             size=_checked_size(max(wanted, least), request.limit_bytes),
             settings=settings,
             source=(source.kind, source.key) if source else None,
             label=request.label[:LABEL_MAX],
+            modes=request.modes[:MODES_MAX] if has_modes else msgspec.UNSET,
         )
 
     def _check_settings(self, settings: Settings) -> None:

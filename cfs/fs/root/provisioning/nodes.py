@@ -1,11 +1,13 @@
 """Issues the certificates with which Kubernetes nodes mount a provisioner's volumes.
 
 Each is that of an ordinary tenant, and renews itself. Its name, `PROVISIONER/NODE/VOLUME`, is the
-leader's choice, so all the members that a token has made can be found and revoked.
+leader's choice, so all the members that a token has made can be found and revoked. If another
+member has that name, such as a node of another Kubernetes cluster, `NODE` gets a suffix like `+2`.
 """
 
 from __future__ import annotations
 
+import itertools
 import re
 
 from cfs.core.api import root
@@ -13,7 +15,9 @@ from cfs.core.api.cluster import Role
 from cfs.core.api.provisioning import EnrolNode
 from cfs.core.api.volumes import Scope
 from cfs.core.errors import Malformed, Refused, Unavailable
+from cfs.core.kv import Reader
 from cfs.core.root import commands
+from cfs.core.root.records import CertificateRecord
 from cfs.fs.root.cluster.keys import admission
 from cfs.fs.root.provisioning.grants import Area, Grants
 from cfs.fs.root.runtime.runtime import Runtime
@@ -29,14 +33,13 @@ _NODE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,252}")
 async def enrol(
     runtime: Runtime, grants: Grants, area: Area, request: EnrolNode, *, by_serial: int
 ) -> root.EnrolReply:
-    """Issue a node's certificate for a volume, after revoking its earlier ones.
+    """Issue a node's certificate for a volume, after revoking those that it replaces.
 
     Raises Malformed, Refused.
     """
     if not _NODE.fullmatch(request.node):
         raise Malformed(f"{request.node!r} is not the name of a Kubernetes node")
-    replica, name = runtime.replica, f"{area.provisioner}/{request.node}/{area.volume}"
-    scope = Scope(area.number, tenant=True)
+    replica, scope = runtime.replica, Scope(area.number, tenant=True)
     async with replica.certificate_lock:
         await replica.settle()
         if admission.is_revoked(replica.state, by_serial):
@@ -47,7 +50,9 @@ async def enrol(
             if certificate.name.startswith(f"{area.provisioner}/") and certificate.scope.tenant
         ]
         recent = [certificate for certificate in ours if certificate.expires_ms > replica.now_ms()]
-        earlier = tuple(c.serial for c in ours if c.name == name and not c.revoked)
+        members = unrevoked(replica.state)
+        name = _name(area, request, members)
+        earlier = tuple(c.serial for c in members if c.name == name)
         if len(recent) >= CERTIFICATES_MAX or (
             earlier and sum(certificate.revoked for certificate in recent) >= REVOKED_MAX
         ):
@@ -69,3 +74,32 @@ async def enrol(
         map=runtime.view.map,
         secrets={},
     )
+
+
+def unrevoked(state: Reader) -> list[CertificateRecord]:
+    """Return the certificates of clients that may return, even if they have expired."""
+    return [c for c in admission.certificates(state) if c.role == Role.CLIENT and not c.revoked]
+
+
+def area_of(grants: Grants, name: str, scope: Scope) -> Area:
+    """Return the area for which a member was enrolled. Raises Refused if it is no node."""
+    provisioner, has_slash, _ = name.partition("/")
+    for area in grants.areas(provisioner) if provisioner and has_slash and scope.tenant else ():
+        if area.number == scope.volume:
+            return area
+    raise Refused(
+        f"{name} is not a Kubernetes node of a provisioner that may use its volume: add the volume "
+        "with cfs node token --role provisioner"
+    )
+
+
+def _name(area: Area, request: EnrolNode, members: list[CertificateRecord]) -> str:
+    """Return the name of the certificate that the node replaces, or else one that is free."""
+    start, end = f"{area.provisioner}/{request.node}", f"/{area.volume}"
+    form = re.compile(rf"{re.escape(start)}(\+[0-9]+)?{re.escape(end)}")
+    taken = {c.serial: c.name for c in members if form.fullmatch(c.name)}
+    if request.replaces in taken:
+        return taken[request.replaces]
+    names = set(taken.values())
+    suffixes = itertools.chain([""], (f"+{number}" for number in range(2, len(names) + 2)))
+    return next(name for suffix in suffixes if (name := start + suffix + end) not in names)

@@ -24,7 +24,7 @@ from cfs.fs.client.entry_copier import EntryCopier
 from cfs.fs.client.files import Files
 from cfs.fs.root.provisioning.grants import Area
 
-XATTR = b"user.cfs.claim"
+XATTR = claims.RECORD
 _FORMAT = Format("the record of a claim", "the request is refused", (levels.PROVISIONERS,))
 
 
@@ -38,6 +38,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     label: str = ""
     cut_ms: int = 0
     ready: bool = False
+    modes: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The access modes of a claim that has several, from level 8. The nodes read them."""
 
 
 class Entry(NamedTuple):

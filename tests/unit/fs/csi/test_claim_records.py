@@ -22,3 +22,5 @@ def test_the_stored_bytes_are_unchanged():
     )
     assert (msgspec.json.encode(record), records.decode(GOLDEN)) == (GOLDEN, record)
     assert records.XATTR == b"user.cfs.claim"
+    with_modes = msgspec.structs.replace(record, modes=(3, 5))
+    assert msgspec.json.encode(with_modes) == GOLDEN[:-1] + b',"modes":[3,5]}'

@@ -23,7 +23,7 @@ from cfs.fs.bucket.port import Account
 from cfs.fs.root.access import api_tokens, gateways, nfs, s3, smb
 from cfs.fs.root.backups import catalog, checks, restores
 from cfs.fs.root.cluster.maintenance import windows
-from cfs.fs.root.provisioning import grants
+from cfs.fs.root.provisioning import attachments, grants
 from cfs.fs.root.reports import stored
 from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
@@ -86,6 +86,7 @@ VALUES = {
         )
     ],
     "provisioners": [grants.Grant(name="k", volumes={"v": 1}, serial=2)],
+    "attachments": [attachments.Holder(name="k/n/v", volume=1, keys=(b"d",))],
     "restore": restores.Attempt(fence=2, phase=restores.Phase.FAILED),
     "kept-segments": retained.Kept(generation=2, wanted=True, segments={b"s": 1}, everything=2),
     "reports": stored.Settings(prices=reports.Prices(disk_tb_month=1.5), webhook_url="u"),
@@ -110,6 +111,7 @@ TABLES = {
         restores.ATTEMPT,
         retained.KEPT,
         grants.GRANTS,
+        attachments.HOLDERS,
         windows.WINDOWS,
         stored.SETTINGS,
         stored.HISTORY,
@@ -122,7 +124,7 @@ TABLES = {
 class SlowReplica:
     """A leader whose proposals take a second, and are applied even if the proposer gives up."""
 
-    def __init__(self, level=7):
+    def __init__(self, level=8):
         self.state, self.level, self.log = MemoryStore(), level, []
 
     def require(self):
@@ -172,7 +174,12 @@ def test_a_change_starts_from_a_cancelled_one_that_is_still_in_the_log(name):
 
 @pytest.mark.parametrize(
     ("case", "level"),
-    [("gateways", 4), ("gateways/domains", 5), *((c, 7) for c in VALUES if c.endswith("/volumes"))],
+    [
+        ("attachments", 8),
+        ("gateways", 4),
+        ("gateways/domains", 5),
+        *((c, 7) for c in VALUES if c.endswith("/volumes")),
+    ],
 )
 def test_neither_a_table_nor_a_field_is_written_below_its_level(case, level):
     table = Stored(
