@@ -3,28 +3,29 @@
 import errno
 import fcntl
 import os
-import signal
 import stat
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
+import trio
 
 from cfs.cli.mount_control import open_control
 from cfs.core.errors import CfsError
 from cfs.fs.csi import messages as m
 from cfs.fs.csi import methods
-from cfs.fs.csi.node import binds
-from cfs.fs.csi.node.shared_mount import HOST_VARIABLE
-from cfs.fs.csi.node.state import IDLE_S, NodeState
-from cfs.fs.gateway.fuse import mount_table, user_table
+from cfs.fs.csi.controller import Controller
+from cfs.fs.csi.link import Link
+from cfs.fs.csi.node import storing
+from cfs.fs.csi.node.state import IDLE_S
+from cfs.fs.gateway.fuse import mount_table
 from cfs.fs.gateway.fuse.control_requests import ControlRequest
-from cfs.fs.node import processes
+from cfs.fs.gateway.fuse.kernel import controls
+from cfs.fs.gateway.unstored_query import query_unstored
 from cfs.net.grpc.status import Code, RpcError
 from tests.grpc_client import Client
 from tests.system.cluster import RELEASE_MOUNTS, cfs, paused, run, until
+from tests.system.csi_node import refusal, started, write_token
 
 GROUPS = 16
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 2, "--newest-level")
@@ -34,119 +35,22 @@ handle = struct.pack("=IiIII", 12, 0x81, *divmod(int(sys.argv[2]), 1 << 32), 0)
 libc = ctypes.CDLL(None, use_errno=True)
 print(libc.open_by_handle_at(os.open(sys.argv[1], 0), handle, 0), ctypes.get_errno())
 """
+ONCE = m.Mode.SINGLE_NODE_MULTI_WRITER
 CONTAINER_ROOT = ("setpriv", "--bounding-set=-all,+chown,+dac_override,+fowner,+setgid,+setuid")
-
-
-class Node:
-    """A plugin and mount hosts, with their state below `base`."""
-
-    def __init__(self, base, token):
-        self.base, self.token, self.state = base, token, NodeState(base / "state")
-        self.volume = self.state.volume("default")
-        self.endpoint = base / "csi.sock"
-        self.children = []
-
-    def serve(self, *words):
-        ready = self.base / f"ready{len(self.children)}"
-        shared = (f"--state={self.base / 'state'}", "--node-name=one", f"--ready-file={ready}")
-        command = [sys.executable, "-m", "cfs.cli.main", "serve", *words, *shared]
-        self.children.append(subprocess.Popen(command))
-        return self.children[-1], ready
-
-    def start_plugin(self):
-        """Start a plugin, and register it as the kubelet does."""
-        socket = self.base / f"registration{len(self.children)}.sock"
-        plugin, ready = self.serve(
-            "csi-node", f"--endpoint={self.endpoint}", f"--registration={socket}"
-        )
-        until(socket.exists, seconds=120, what="the plugin listens")
-        with Client(socket) as client:
-            expected = m.PluginInfo("CSIPlugin", "csi.cfs", str(self.endpoint), ("1.0.0",))
-            assert client.call(methods.GET_INFO) == expected
-            client.call(methods.NOTIFY_REGISTRATION_STATUS, plugin_registered=True)
-        until(ready.exists, seconds=30, what="the plugin is ready")
-        return plugin
-
-    def start_host(self, *options):
-        host, ready = self.serve("csi-mounts", f"--token-file={self.token}", *options)
-        until(ready.exists, seconds=120, what="the host is ready")
-        return host
-
-    def call(self, method, **fields):
-        with Client(self.endpoint, timeout_s=120) as client:
-            return client.call(method, **fields)
-
-    def publish(
-        self, path, name, *, flags=(), group="", mode=m.Mode.MULTI_NODE_MULTI_WRITER, **more
-    ):
-        use = m.VolumeCapability(
-            mount=m.MountVolume(mount_flags=flags, volume_mount_group=group),
-            access_mode=m.AccessMode(mode),
-        )
-        volume_id, target = path if ":" in path else f"default:{path}", self.base / name
-        fields = {"volume_id": volume_id, "target_path": str(target), "volume_capability": use}
-        self.call(methods.NODE_PUBLISH_VOLUME, **fields, **more)
-        return target
-
-    def unpublish(self, name):
-        target = str(self.base / name)
-        self.call(methods.NODE_UNPUBLISH_VOLUME, volume_id="default:/", target_path=target)
-
-    def statistics(self, path, name):
-        fields = {"volume_id": f"default:{path}", "volume_path": str(self.base / name)}
-        return self.call(methods.NODE_GET_VOLUME_STATS, **fields)
-
-    def container_of(self, host):
-        """Return the pids of a host, its daemons and its keepers."""
-        names = {fd.resolve().name for fd in Path(f"/proc/{host.pid}/fd").iterdir()}
-        started = (pid for pid in self.own_processes() if self.host_of(pid) in names)
-        return [host.pid, *started]
-
-    def host_of(self, pid):
-        return processes.environment_of(pid).get(HOST_VARIABLE)
-
-    def own_processes(self):
-        named = os.fsencode(self.volume.path.parent)
-        return [pid for pid, words in processes.command_lines() if named in b" ".join(words)]
-
-    def await_daemon_of(self, host):
-        def serves():
-            return processes.running(self.volume.client) in self.container_of(host)
-
-        until(serves, seconds=120, what="the host runs the daemon")
-
-    def kill(self, *hosts):
-        """Kill hosts with all that they have started, as the end of their containers does."""
-        pids = [pid for host in hosts for pid in self.container_of(host)]
-        for number in (signal.SIGSTOP, signal.SIGKILL):
-            for pid in pids:
-                os.kill(pid, number)
-
-    def stop(self):
-        for child in self.children:
-            child.kill()
-            child.wait()
-        for pid in self.own_processes():
-            os.kill(pid, signal.SIGKILL)
-        for mount in reversed(mount_table.mounts()):
-            if Path(mount.point).is_relative_to(self.base):
-                binds.unmount(mount.point)
-                user_table.forget(mount.point)
 
 
 @pytest.fixture(scope="module")
 def node(cluster, tmp_path_factory):
     base = tmp_path_factory.mktemp("node")
-    admin = ("--dir", cluster.state / "admin")
-    token = cfs("node", "token", *admin, "--role", "provisioner", "--name", "k8s").stdout
-    (base / "token").write_text(token)
-    instance = Node(base, base / "token")
-    try:
-        instance.plugin = instance.start_plugin()
-        instance.standby, instance.host = instance.start_host("--standby"), instance.start_host()
+    with started(base, write_token(cluster, base / "token")) as instance:
+        instance.standby = instance.start_host("--standby")
         yield instance
-    finally:
-        instance.stop()
+
+
+@pytest.fixture(scope="module")
+def other(node, tmp_path_factory):
+    with started(tmp_path_factory.mktemp("other"), node.token, "two") as instance:
+        yield instance
 
 
 @pytest.fixture
@@ -155,12 +59,6 @@ def data(cluster, request):
     directory = cluster.mount / request.node.name
     directory.mkdir()
     return directory, f"/{directory.name}"
-
-
-def refusal(call, *arguments, **options):
-    with pytest.raises(RpcError) as raised:
-        call(*arguments, **options)
-    return raised.value.status
 
 
 def test_calls_are_idempotent(node, data):
@@ -272,6 +170,74 @@ def test_statistics_and_health(cluster, node, data):
     node.unpublish("measured")
 
 
+def test_unpublishing_stores_the_data_or_fails(cluster, node, data):
+    directory, path = data
+    content = os.urandom(200_000)
+    target = node.publish(path, "job")
+    with (target / "result").open("wb", buffering=0) as result, paused(cluster.pid("storage1")):
+        result.write(content)
+        with pytest.raises(RpcError), Client(node.endpoint, timeout_s=2) as client:
+            client.call(methods.NODE_UNPUBLISH_VOLUME, volume_id="a:/", target_path=str(target))
+        assert mount_table.stack(target)
+    node.await_unpublish("job")
+
+    node.publish(path, "job")
+    for number in range(20):
+        (target / str(number)).write_bytes(content)
+    node.unpublish("job")
+    report = query_unstored(node.volume.client)
+    assert (report.count, report.changes) == (0, 0)
+    assert [file.read_bytes() == content for file in directory.iterdir()] == [True] * 21
+    assert storing.SYNC == controls.SYNC
+
+
+def test_read_write_once_is_for_one_node_at_a_time(node, other, data):
+    _, path = data
+    for name in ("first", "second"):
+        node.publish(path, name, mode=ONCE)
+    for name in ("first", "second"):
+        with pytest.raises(RpcError, match="k8s/one/default has it") as refused:
+            other.publish(path, "moved", mode=ONCE)
+        assert refused.value.status == Code.FAILED_PRECONDITION
+        assert not (other.base / "moved").exists()
+        node.unpublish(name)
+    other.publish(path, "moved", mode=ONCE)
+    other.unpublish("moved")
+
+
+def new_claim(node, name, *modes):
+    uses = [m.VolumeCapability(mount=m.MountVolume(), access_mode=m.AccessMode(n)) for n in modes]
+    _, create = Controller(Link(node.token)).handlers[methods.CREATE_VOLUME.path]
+    return trio.run(create, m.CreateVolumeRequest(name, None, tuple(uses))).volume.volume_id
+
+
+@pytest.mark.parametrize("first", [m.Mode.MULTI_NODE_READER_ONLY, ONCE])
+def test_a_claim_is_shared_although_the_kubelet_passes_only_its_first_mode(node, other, first):
+    claim = new_claim(node, f"pvc-{first:d}", first, m.Mode.MULTI_NODE_MULTI_WRITER)
+    for each in (node, other, node):
+        with (each.publish(claim, "modes", mode=first) / "log").open("a") as log:
+            log.write(each.name)
+    assert (other.base / "modes/log").read_text() == "onetwoone"
+    for each in (node, other):
+        each.unpublish("modes")
+
+
+def test_the_mount_group_can_write_to_new_entries_unless_a_program_hides_them(node):
+    target = node.publish(new_claim(node, "pvc-group", ONCE), "group", group="2000", mode=ONCE)
+
+    def shell(user, script):
+        become = ("setpriv", f"--reuid={user}", f"--regid={user}", "--groups=2000")
+        run(*become, "sh", "-ec", script, cwd=target)
+
+    shell(1000, "umask 022; mkdir -p a/b; echo 1 >a/b/file; mkfifo pipe; umask 077; echo 1 >secret")
+    shell(1001, "echo 2 >>a/b/file; touch a/b/new")
+    modes = [
+        (target / name).stat().st_mode & 0o7777 for name in ("a/b", "a/b/file", "pipe", "secret")
+    ]
+    assert modes == [0o2775, 0o664, 0o664, 0o600]
+    node.unpublish("group")
+
+
 def test_files_and_locks_outlive_the_container_of_their_daemon(node, data):
     directory, path = data
     with (node.publish(path, "held") / "log").open("wb", buffering=0) as log:
@@ -326,6 +292,46 @@ def test_targets_are_bound_again_after_the_loss_of_all_holders(node, data):
         node.await_daemon_of(node.host)
     node.unpublish("lost")
     assert not target.exists()
+
+
+@pytest.mark.acceptance
+def test_the_dead_subpaths_of_a_pod_are_detached_and_no_others(node, data):
+    directory, path = data
+    (directory / "tree").mkdir()
+    (directory / "file").touch()
+    name = "pods/uid/volumes/kubernetes.io~csi/pv/mount"
+    (node.base / name).parent.mkdir(parents=True)
+    target, subpaths = node.publish(path, name), node.base / "pods/uid/volume-subpaths"
+    sources = {"pv/a/0": target / "tree", "pv/b/0": target / "file", "pv2/a/0": directory}
+    for point, source in sources.items():
+        (subpaths / point).parent.mkdir(parents=True)
+        (subpaths / point).mkdir() if source.is_dir() else (subpaths / point).touch()
+        run("mount", "--bind", source, subpaths / point)
+    node.kill(node.host, node.standby)
+    node.standby, node.host = node.start_host("--standby"), node.start_host()
+    until(
+        lambda: [bool(mount_table.stack(subpaths / p)) for p in sources] == [False, False, True],
+        seconds=120,
+        what="only the dead mounts are gone",
+    )
+    assert (target / "tree").is_dir()
+    run("umount", "-i", subpaths / "pv2/a/0")
+    node.await_daemon_of(node.host)
+    node.unpublish(name)
+
+
+@pytest.mark.acceptance
+def test_an_outage_keeps_a_pod_with_unstored_data_from_ending(cluster, node, data):
+    directory, path = data
+    with (node.publish(path, "waits") / "log").open("wb", buffering=0) as log:
+        log.write(b"1")
+        with paused(cluster.pid("storage1")):
+            log.write(content := os.urandom(200_000))
+            with paused(cluster.pid("meta1")), pytest.raises(RpcError, match="not stored yet"):
+                node.unpublish("waits")
+    cluster.settle()
+    node.unpublish("waits")
+    assert (directory / "log").read_bytes() == b"1" + content
 
 
 @pytest.mark.acceptance

@@ -83,6 +83,9 @@ class Controller:
             settings=settings,
             source=source,
             label=parameters.label(request.parameters, "pvc"),
+            modes=tuple(
+                dict.fromkeys(capability.parse(each).mode for each in request.volume_capabilities)
+            ),
         )
         item = await self._create(create, lambda item: item.ready)
         return m.CreateVolumeResponse(self._volume(item))

@@ -18,6 +18,8 @@ from pathlib import Path
 
 from cfs.core.errors import Refused
 
+DISCONNECTED = (errno.ENOTCONN, errno.ECONNABORTED)
+"""The errors of a call on a dead mount, and of one that was in flight when it died."""
 _OPEN_TREE, _MOVE_MOUNT, _MOUNT_SETATTR = 428, 429, 442
 """System call numbers, which are the same on all architectures."""
 _ATTRIBUTES = {"ro": 0x1, "nosuid": 0x2, "nodev": 0x4, "noexec": 0x8, "nosymfollow": 0x200000}
@@ -25,7 +27,7 @@ _MOUNT_ATTR = struct.Struct("=4Q")
 """The flags to set and to clear, the propagation, and a user namespace."""
 _AT_FDCWD, _AT_EMPTY_PATH = -100, 0x1000
 _OPEN_TREE_CLONE, _MOVE_MOUNT_F_EMPTY_PATH, _MS_PRIVATE = 1, 4, 1 << 18
-_MNT_DETACH, _UMOUNT_NOFOLLOW = 2, 8
+_MNT_FORCE, _MNT_DETACH, _UMOUNT_NOFOLLOW = 1, 2, 8
 _STEP = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -68,9 +70,13 @@ def bind(source: int, target: str, flags: Iterable[str]) -> None:
         raise OSError(error.errno, error.strerror, target) from None
 
 
-def unmount(path: str | Path) -> None:
-    """Detach the top mount at a path without accessing it, even if it is busy. Raises OSError."""
-    if _libc.umount2(os.fsencode(path), _MNT_DETACH | _UMOUNT_NOFOLLOW):
+def unmount(path: str | Path, *, abort: bool = False) -> None:
+    """Detach the top mount at a path without accessing it, even if it is busy. Raises OSError.
+
+    `abort` also ends its FUSE connection, and with it all other mounts of that.
+    """
+    flags = _MNT_DETACH | _UMOUNT_NOFOLLOW | (_MNT_FORCE if abort else 0)
+    if _libc.umount2(os.fsencode(path), flags):
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number), str(path))
 

@@ -1,10 +1,13 @@
 """Checks how a volume is to be mounted, for the node and for the controller.
 
 A claim is a bind mount, so it can have only the flags that the kernel applies for each mount.
+
+The kubelet passes only the first access mode of a volume. The record of a claim has the others.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from cfs.core.errors import Malformed
@@ -13,16 +16,39 @@ from cfs.fs.csi.messages import Mode, VolumeCapability
 _SET = ("ro", "noexec", "nosymfollow")
 _CLEAR = {"rw": "ro", "exec": "noexec", "symfollow": "nosymfollow"}
 _ALWAYS_APPLIED = ("defaults", "nosuid", "nodev", "relatime")
-_READING = (Mode.SINGLE_NODE_READER_ONLY, Mode.MULTI_NODE_READER_ONLY)
+_READING = {Mode.SINGLE_NODE_READER_ONLY, Mode.MULTI_NODE_READER_ONLY}
+_READ_ANYWHERE = {Mode.MULTI_NODE_READER_ONLY, Mode.MULTI_NODE_SINGLE_WRITER}
 GROUP_MAX = (1 << 32) - 2
+
+
+class Access(NamedTuple):
+    """The limits that access modes put on one pod."""
+
+    read_only: bool
+    one_node: bool
+    one_pod: bool
 
 
 class Use(NamedTuple):
     """The properties that a capability requires of a mount."""
 
     flags: frozenset[str]
+    """Those of the mount options."""
     group: int | None
-    exclusive: bool
+    mode: int
+
+    def access(self, recorded: Sequence[int] = ()) -> Access:
+        """Return what a pod gets, given the access modes with which its claim was created.
+
+        They count only if they begin with `mode`. Otherwise an operator has changed the
+        PersistentVolume, or has written another one for the same directory.
+        """
+        modes = set(recorded) if self.mode in recorded[:1] else {self.mode}
+        is_read_only = "ro" in self.flags or modes <= _READING
+        is_shared = Mode.MULTI_NODE_MULTI_WRITER in modes or (
+            is_read_only and not modes.isdisjoint(_READ_ANYWHERE)
+        )
+        return Access(is_read_only, not is_shared, modes == {Mode.SINGLE_NODE_SINGLE_WRITER})
 
 
 def parse(capability: VolumeCapability | None) -> Use:
@@ -36,8 +62,7 @@ def parse(capability: VolumeCapability | None) -> Use:
         raise Malformed(f"the access mode {mode} is unknown; use ReadWriteMany or ReadWriteOnce")
     if mount.fs_type not in ("", "cfs"):
         raise Malformed(f"a CFS volume cannot have the type {mount.fs_type}; remove fsType")
-    flags = _flags(",".join(mount.mount_flags)) | ({"ro"} if mode in _READING else set())
-    return Use(flags, _group(mount.volume_mount_group), mode == Mode.SINGLE_NODE_SINGLE_WRITER)
+    return Use(_flags(",".join(mount.mount_flags)), _group(mount.volume_mount_group), mode)
 
 
 def _flags(options: str) -> frozenset[str]:

@@ -1,9 +1,9 @@
-"""The process that makes a node a client of one CFS volume, so that the host need not import TLS.
+"""The process that obtains a node's next identity in one CFS volume, if it needs one.
 
-    python -m cfs.fs.csi.node.enrolment TOKEN_FILE DIRECTORY NODE VOLUME AGAIN
+    python -m cfs.fs.csi.node.enrolment TOKEN_FILE VOLUME_DIRECTORY NODE DOUBT
 
-An identity of the token's cluster is kept unless AGAIN is 1, and until another has been issued. The
-caller holds the volume's lock, and no daemon uses the directory.
+It writes only `VolumeState.successor`, so a daemon may be running. If that directory exists after a
+success, it is to replace the present identity. The caller holds the lock of the identities.
 """
 
 from __future__ import annotations
@@ -11,40 +11,79 @@ from __future__ import annotations
 import shutil
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import trio
 
+from cfs.core.api.methods import ROOT_MAP
+from cfs.core.api.root import GetMap
 from cfs.core.errors import CfsError
 from cfs.fs.csi.link import Link
+from cfs.fs.csi.node.credentials import BAD_TOKEN, Doubt
+from cfs.fs.csi.node.state import VolumeState
 from cfs.fs.membership.directory import NodeDirectory
 
 
-async def enrol(link: Link, directory: Path, node: str, volume: str, *, again: bool) -> None:
-    """Make `directory` a client directory. Raises CfsError, OSError."""
-    if not again and _cluster_of(directory) == link.cluster_id:
+class _Certificate(NamedTuple):
+    serial: int
+    authority: int
+
+
+async def prepare(link: Link, volume: VolumeState, node: str, doubt: Doubt) -> None:
+    """Enrol the node unless it has a usable identity of the token's cluster. Raises CfsError."""
+    cluster_id = link.cluster_id
+    following, present, former = (
+        _certificate(directory, cluster_id, node)
+        for directory in (volume.successor, volume.client, volume.former)
+    )
+    if following is None:
+        shutil.rmtree(volume.successor, ignore_errors=True)
+    if (newest := following or present) is not None and await _is_usable(link, newest, doubt):
         return
-    new = directory.with_suffix(".new")
+    replaced = newest or former
+    new = volume.client.with_suffix(".new")
     shutil.rmtree(new, ignore_errors=True)
     new.mkdir(mode=0o700)
-    await link.enrol(new, node=node, volume=volume)
-    shutil.rmtree(directory, ignore_errors=True)
-    new.rename(directory)
+    await link.enrol(
+        new, node=node, volume=volume.name, replaces=replaced.serial if replaced else 0
+    )
+    shutil.rmtree(volume.successor, ignore_errors=True)
+    new.rename(volume.successor)
 
 
-def _cluster_of(directory: Path) -> bytes | None:
+async def _is_usable(link: Link, certificate: _Certificate, doubt: Doubt) -> bool:
+    """Judge by the cluster's own word: one server that is misconfigured also refuses a client."""
+    if doubt != Doubt.REFUSED:
+        return doubt == Doubt.NONE
+    cluster_map = (await link.call(ROOT_MAP, GetMap())).map
+    return cluster_map is None or (
+        certificate.serial not in cluster_map.revoked
+        and certificate.authority >= cluster_map.authority
+    )
+
+
+def _certificate(directory: Path, cluster_id: bytes, node: str) -> _Certificate | None:
+    """Return a directory's certificate, unless it is of another cluster or was copied here."""
+    home = NodeDirectory(directory)
     try:
-        return NodeDirectory(directory).membership().cluster_id
+        member, serial = home.membership(), home.identity().subject.serial
     except (CfsError, OSError):
         return None
+    is_own = (member.cluster_id, member.domain) == (cluster_id, node)
+    return _Certificate(serial, member.authority) if is_own else None
 
 
-async def _main() -> None:
-    token_file, directory, node, volume, again = sys.argv[1:]
-    await enrol(Link(Path(token_file)), Path(directory), node, volume, again=again == "1")
+def _main(token_file: str, directory: str, node: str, doubt: str) -> int:
+    status = BAD_TOKEN
+    try:
+        link = Link(Path(token_file))
+        status = 1
+        trio.run(prepare, link, VolumeState(Path(directory)), node, Doubt(doubt))
+    except (CfsError, OSError) as error:
+        sys.stderr.write(f"{error}\n")
+        return status
+    return 0
 
 
 if __name__ == "__main__":
-    try:
-        trio.run(_main)
-    except (CfsError, OSError) as error:
-        sys.exit(str(error))
+    sys.exit(_main(*sys.argv[1:]))

@@ -18,8 +18,8 @@ from cfs.core.errors import Malformed, NotFound
 from cfs.fs.csi import identity, ids, methods
 from cfs.fs.csi import messages as m
 from cfs.fs.csi.node import capability
-from cfs.fs.csi.node.publications import DISCONNECTED, Publications
-from cfs.fs.csi.node.state import Publication
+from cfs.fs.csi.node.binds import DISCONNECTED
+from cfs.fs.csi.node.publications import Publications, Request
 from cfs.net.grpc.methods import Handlers, serves
 from cfs.net.grpc.status import Code, RpcError
 from cfs.net.log import LOG
@@ -78,13 +78,8 @@ class NodeService:
         volume = ids.parse_volume(request.volume_id)
         flags = use.flags | ({"ro"} if request.readonly else set())
         may_change = _allows_group(request.volume_context) or bool(volume.provisioner)
-        wanted = Publication(
-            volume_id=request.volume_id,
-            target=target,
-            flags=tuple(sorted(flags)),
-            group=use.group if may_change and "ro" not in flags else None,
-            exclusive=use.exclusive,
-        )
+        use = use._replace(flags=flags, group=use.group if may_change else None)
+        wanted = Request(request.volume_id, target, use)
         await _in_thread(partial(self._publications.publish, wanted), self._limiter(volume.volume))
         LOG.info("volume_published", volume=wanted.volume_id, target=target)
         return m.Empty()

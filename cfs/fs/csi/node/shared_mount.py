@@ -2,8 +2,8 @@
 
 Every host holds a copy of the mount's FUSE connection, and revives the mount in its own container
 if the daemon and its keeper have died. The leading host also starts the mount when it is wanted,
-takes it over from other hosts, and ends it when it is idle. A host acts only under the volume's
-lock, and never accesses the mount, which it might have to revive.
+takes it over from other hosts, and ends it when it is idle or its identity is obsolete. A host acts
+only under the volume's lock, and never accesses the mount, which it might have to revive.
 """
 
 from __future__ import annotations
@@ -21,10 +21,12 @@ import msgspec
 
 from cfs.core.errors import CfsError, Unavailable
 from cfs.fs.csi.node import binds
+from cfs.fs.csi.node.credentials import Credentials
 from cfs.fs.csi.node.state import Status, VolumeState
 from cfs.fs.gateway.fuse import mount_table, user_table
-from cfs.fs.gateway.fuse.kernel import keeper
+from cfs.fs.gateway.fuse.kernel import group_writes, keeper
 from cfs.fs.gateway.fuse.kernel.standby import Standby
+from cfs.fs.gateway.unstored_query import GIVE_UP, query_unstored
 from cfs.fs.node import processes
 from cfs.net.log import LOG
 
@@ -36,8 +38,8 @@ ABANDONED_S = 5.0
 ACTION_S = 200.0
 """The limit for starting a daemon, which may wait for its predecessor to store dirty data."""
 RETRY_S, RETRY_MAX_S = 2.0, 60.0
-ENROL_AGAIN_S = 3600.0
-"""The least time between replacements of an identity, each of which revokes a certificate."""
+GIVE_UP_S = 3.0
+"""How long a daemon gets to exit once it has been told to discard its data."""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,11 +72,16 @@ class SharedMount:
     def __init__(self, host: Host, volume: VolumeState) -> None:
         self._host, self._volume = host, volume
         self._standby = Standby(volume.client, volume.mountpoint)
-        self._environment = {**os.environ, HOST_VARIABLE: host.name, keeper.STANDBY_VARIABLE: "1"}
+        self._environment = {
+            **os.environ,
+            HOST_VARIABLE: host.name,
+            keeper.STANDBY_VARIABLE: "1",
+            group_writes.VARIABLE: "1",
+        }
+        self._credentials = Credentials(volume, host.settings.token_file, host.settings.node)
         self._children: list[subprocess.Popen[bytes]] = []
         self._served_at = time.monotonic()
         self._retry_at, self._retry_s = 0.0, RETRY_S
-        self._enrol_again_at = 0.0
         self._has_failed = False
         self.is_here = False
         """Whether the mount would be disturbed by the end of this host's container."""
@@ -98,19 +105,31 @@ class SharedMount:
         leads, wanted = self._host.leads(), volume.is_wanted()
         if pid or standby.has_keeper:
             self._served_at = time.monotonic()
-            self.is_settled = standby.connection is not None and (self.is_here or not leads)
-            if self.is_here and (not wanted or self._host.must_end(used=volume.is_used())):
-                self._attempt(self._end)
-            elif self.is_here and standby.connection is not None:
-                volume.set_status(Status(device=standby.connection.number.decode()))
-            elif leads and standby.connection is not None and self._is_due():
-                self._attempt(self._take_over)
+            self._tend(leads=leads, wanted=wanted)
             return True
         self.is_settled = True
         is_abandoned = time.monotonic() > self._served_at + ABANDONED_S
         if leads and self._is_due() and (is_abandoned or not mount_table.stack(volume.mountpoint)):
             self._attempt(self._mount if wanted else self._unmount)
         return wanted or bool(leads and mount_table.stack(volume.mountpoint))
+
+    def _tend(self, *, leads: bool, wanted: bool) -> None:
+        """Take the next step for a mount that has a daemon, or a keeper that starts one."""
+        volume, connection, credentials = self._volume, self._standby.connection, self._credentials
+        if leads:
+            credentials.watch()
+        else:
+            credentials.forget()
+        self.is_settled = connection is not None and (self.is_here or not leads)
+        if credentials.is_obsolete:
+            if self._is_due():
+                self._attempt(self._retire)
+        elif self.is_here and (not wanted or self._host.must_end(used=volume.is_used())):
+            self._attempt(self._end)
+        elif self.is_here and connection is not None:
+            volume.set_status(Status(device=connection.number.decode(), error=credentials.problem))
+        elif leads and credentials.is_checked and connection is not None and self._is_due():
+            self._attempt(self._take_over)
 
     def _is_orphaned(self) -> bool:
         standby = self._standby
@@ -161,7 +180,7 @@ class SharedMount:
             return
         volume.set_status(Status())
         try:
-            self._enrol()
+            self._credentials.provide(has_failed=self._has_failed)
             if not mount_table.stack(volume.mountpoint):
                 volume.mountpoint.mkdir(exist_ok=True)
             self._has_failed = True
@@ -171,23 +190,6 @@ class SharedMount:
             volume.set_status(Status(error=str(error)))
             raise
         LOG.info("mount_started", volume=volume.name)
-
-    def _enrol(self) -> None:
-        """Get an identity if there is none, or a new one if the last may have been rejected."""
-        settings, volume = self._host.settings, self._volume
-        again = self._has_failed and time.monotonic() >= self._enrol_again_at
-        names = (settings.token_file, str(volume.client), settings.node, volume.name)
-        command = [sys.executable, "-P", "-m", f"{__package__}.enrolment", *names, str(int(again))]
-        try:
-            done = subprocess.run(  # noqa: S603 - our own program
-                command, capture_output=True, text=True, check=False, timeout=ACTION_S
-            )
-        except subprocess.TimeoutExpired:
-            raise Unavailable("the cluster does not answer; see 'cfs status'") from None
-        if done.returncode:
-            raise Unavailable(done.stderr.strip().rpartition("\n")[2])
-        if again:
-            self._enrol_again_at = time.monotonic() + ENROL_AGAIN_S
 
     def _start_daemon(self, *options: str) -> None:
         volume, standby = self._volume, self._standby
@@ -226,12 +228,42 @@ class SharedMount:
             return
         LOG.info("mount_ends", volume=volume.name, used=used)
         os.kill(pid, signal.SIGTERM)
-        deadline = time.monotonic() + ACTION_S
-        while processes.alive(pid):
-            if time.monotonic() > deadline:
-                raise Unavailable("the mount daemon cannot store its data; see 'cfs status'")
-            self._standby.watch(TICK_S)
+        if not self._await_exit(pid, ACTION_S):
+            raise Unavailable("the mount daemon cannot store its data; see 'cfs status'")
         self._unmount()
+
+    def _retire(self) -> None:
+        """End the mount of an obsolete identity, although pods may use it.
+
+        The daemon stores its data if its cluster lets it. Otherwise it logs what is lost.
+        """
+        volume = self._volume
+        if not volume.successor.exists():  # another host has been faster
+            self._credentials.forget()
+            return
+        volume.set_status(Status())
+        pid = processes.running(volume.client) or self._standby.pid
+        LOG.warning("mount_replaced", volume=volume.name, used=volume.is_used())
+        _signal(pid, signal.SIGTERM)
+        deadline = time.monotonic() + ACTION_S
+        while processes.alive(pid) and time.monotonic() < deadline:
+            if (report := query_unstored(volume.client)) is not None and report.cause:
+                break
+            self._standby.watch(TICK_S)
+        if processes.alive(pid):
+            query_unstored(volume.client, GIVE_UP)
+            self._await_exit(pid, GIVE_UP_S)
+        for _ in mount_table.stack(volume.mountpoint):
+            binds.unmount(volume.mountpoint, abort=True)  # so that no keeper revives it
+        _signal(pid, signal.SIGKILL)
+        self._await_exit(pid, GIVE_UP_S)
+        self._unmount()
+
+    def _await_exit(self, pid: int, timeout_s: float) -> bool:
+        deadline = time.monotonic() + timeout_s
+        while processes.alive(pid) and time.monotonic() < deadline:
+            self._standby.watch(TICK_S)
+        return not processes.alive(pid)
 
     def _unmount(self) -> None:
         if not processes.running(self._volume.client):
@@ -239,3 +271,9 @@ class SharedMount:
             for _ in mount_table.stack(self._volume.mountpoint):
                 binds.unmount(self._volume.mountpoint)
             user_table.forget(str(self._volume.mountpoint))
+
+
+def _signal(pid: int, number: int) -> None:
+    if processes.alive(pid):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)

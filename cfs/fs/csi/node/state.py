@@ -3,10 +3,13 @@
     hosts/RANK-TIME           locked by each live mount host; the greatest name serves
     targets.lock              one byte is locked for each call on a target path
     volumes/NAME/client/      the node's identity in one CFS volume
+    volumes/NAME/client.next/ the identity that is to replace it
+    volumes/NAME/client.last/ the one that it has replaced
     volumes/NAME/cache/       its disk cache
     volumes/NAME/mnt/         its shared mount
-    volumes/NAME/lock         locked by the host that starts or ends a daemon
+    volumes/NAME/lock         one byte is locked for each `Lock`
     volumes/NAME/status       `Status` as JSON, written by a host
+    volumes/NAME/attached     `Attachments` as JSON, written by the plugin
     volumes/NAME/users/HASH   `Publication` as JSON, written by the plugin before it binds
 
 Two releases run side by side during an upgrade, so records may only gain fields. None is synced:
@@ -16,6 +19,7 @@ they describe mounts, which a power failure ends too.
 from __future__ import annotations
 
 import contextlib
+import enum
 import fcntl
 import hashlib
 import os
@@ -30,10 +34,20 @@ import msgspec
 
 IDLE_S = 300.0
 """How long a shared mount outlasts its last publication, so that a pod's successor finds it."""
-_OFD_GETLK, _OFD_SETLK = 36, 37
+_OFD_GETLK, _OFD_SETLK, _OFD_SETLKW = 36, 37, 38
 """From `asm-generic/fcntl.h`; some builds of Python lack these names."""
 _FLOCK = struct.Struct("hhqqi")
 _Record = TypeVar("_Record")
+
+
+class Lock(enum.IntEnum):
+    """The activities on one CFS volume that exclude others of their kind. All have a time limit."""
+
+    DAEMON = 0
+    """A host starts or ends a daemon."""
+    IDENTITIES = 1
+    ATTACHMENTS = 2
+    REPORTS = 3
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,7 +56,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     device: str = ""
     """Its `major:minor`, while it may be bound."""
     error: str = ""
-    """Why the last attempt to mount has failed."""
+    """Why the last attempt to mount has failed, or why new pods must not get this mount."""
 
 
 class Publication(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +68,19 @@ class Publication(msgspec.Struct, frozen=True, kw_only=True):
     group: int | None = None
     exclusive: bool = False
     """No other pod may have the volume."""
+    one_node: bool = False
+    """No other node may have it."""
+
+
+class Attachments(msgspec.Struct, frozen=True, kw_only=True):
+    """The last request for the directories that this node needs to itself, and its answer."""
+
+    daemon: str = ""
+    paths: tuple[str, ...] = ()
+    at: float = 0.0
+    elsewhere: dict[str, str] = {}
+    """The node that has each path that was refused."""
+    error: str = ""
 
 
 class VolumeState:
@@ -63,6 +90,7 @@ class VolumeState:
         self.name = path.name
         self.path = path
         self.client, self.cache, self.mountpoint = path / "client", path / "cache", path / "mnt"
+        self.successor, self.former = path / "client.next", path / "client.last"
         self._users = path / "users"
 
     def status(self) -> Status:
@@ -74,7 +102,20 @@ class VolumeState:
 
     def lock(self) -> contextlib.AbstractContextManager[bool]:
         """Try to become the host that acts on this mount."""
-        return try_lock(self.path / "lock")
+        return try_lock(self.path / "lock", Lock.DAEMON)
+
+    @contextlib.contextmanager
+    def wait_for(self, lock: Lock) -> Iterator[None]:
+        """Hold a lock against other threads and processes."""
+        with (self.path / "lock").open("ab") as file:
+            fcntl.fcntl(file, _OFD_SETLKW, _FLOCK.pack(fcntl.F_WRLCK, 0, lock, 1, 0))
+            yield
+
+    def attachments(self) -> Attachments:
+        return _read(self.path / "attached", Attachments) or Attachments()
+
+    def set_attachments(self, attachments: Attachments) -> None:
+        _write(self.path / "attached", attachments)
 
     def publication(self, target: str) -> Publication | None:
         return _read(self._users / _digest(target), Publication)
