@@ -4,5 +4,6 @@ install.sh  installs Kubernetes, the container runtime, the sidecars and csi-san
 sandbox     machines made of namespaces and a cgroup subtree
 cluster     a control plane, CFS servers and kubelets on such machines
 images      the images that the pods run
+manual      runs the commands of docs/kubernetes.md
 workloads   claims and pods
 """

@@ -5,6 +5,7 @@ is no kube-proxy, DNS or registry: the API server listens on the address of its 
 are imported from files. Kubelets and pods authenticate as they do in production, under RBAC.
 """
 
+import itertools
 import json
 import os
 import secrets
@@ -16,7 +17,6 @@ from tests.system.cluster import run, until
 
 PROGRAMS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "cfs/kubernetes")
 SERVICES, API, SERVERS = "203.0.113.128/25", "203.0.113.129", "203.0.113.1"
-ADMIN = "/var/lib/cfs/admin"
 PAUSE_IMAGE = "docker.io/library/busybox:1"
 WAIT_S = 300
 CONTAINERD = """
@@ -39,6 +39,9 @@ class Kubernetes:
 
     def __init__(self, base, images, names=("one", "two")):
         self.base, self.images = base, images
+        self.admin = ""
+        """The administrator's directory of the CFS cluster that `cfs` calls."""
+        self._ports = itertools.count(7001, 20)
         path = f"{PROGRAMS / 'bin'}:{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
         environment = {"PATH": path, "HOME": "/var/lib", "KUBECONFIG": str(base / "admin.json")}
         self.control = Machine("control", base / "control", environment)
@@ -49,7 +52,7 @@ class Kubernetes:
         for address in (API, SERVERS, *map(self.address, self.nodes)):
             self.control.run("ip", "address", "add", address, "dev", "lo")
         self._start_api_server()
-        self._start_cfs()
+        self.start_cfs("first")
         until(
             lambda: not self.kubectl("get", "--raw=/readyz", check=False).returncode,
             seconds=WAIT_S,
@@ -77,7 +80,7 @@ class Kubernetes:
 
     def cfs(self, *words, **options):
         """Run the cfs command as the administrator, outside Kubernetes."""
-        return self.control.run("cfs", *words, "--dir", ADMIN, **options)
+        return self.control.run("cfs", *words, "--dir", self.admin, **options)
 
     def get(self, *words):
         return json.loads(self.kubectl("get", "--output=json", *words).stdout)
@@ -213,18 +216,32 @@ class Kubernetes:
         self.wait("condition=Established", "crd", "--all")
         self.control.start("snapshot-controller", "snapshot-controller", shared[0])
 
-    def _start_cfs(self):
-        """Start one metadata node and one storage node, as the installation guide does."""
-        home, host = "/var/lib/cfs", f"--host={SERVERS}"
-        small = ("--profile=1+0", "--shards=2", "--groups=16")
-        first = (f"--dir={home}/meta", f"--admin={ADMIN}", host, "--port=7001")
+    def start_cfs(self, name, *options):
+        """Start a cluster as the installation guide does, and become its administrator."""
+        home, host, port = f"/var/lib/cfs/{name}", f"--host={SERVERS}", next(self._ports)
+        self.admin = f"{home}/admin"
+        small = (f"--name={name}", "--profile=1+0", "--groups=16", *(options or ["--shards=2"]))
+        first = (f"--dir={home}/meta", f"--admin={self.admin}", host, f"--port={port}")
         self.control.run("cfs", "cluster", "init", *first, *small)
-        self.control.start("cfs-meta", "cfs", "serve", "meta", f"--dir={home}/meta")
+        self.control.start(f"{name}-meta", "cfs", "serve", "meta", f"--dir={home}/meta")
         token = until(
             lambda: self.cfs("node", "token", "--role=storage", check=False).stdout,
             seconds=WAIT_S,
             what="the metadata node answers",
         )
-        disk = (f"--dir={home}/storage", "--name=disk", host, f"--disk={home}/disk")
-        self.control.run("cfs", "node", "join", "--token-file=-", *disk, text=token)
-        self.control.start("cfs-storage", "cfs", "serve", "storage", f"--dir={home}/storage")
+        disk = (f"--dir={home}/storage", "--name=disk", f"--disk={home}/disk")
+        address = (host, f"--port={port + 10}")
+        self.control.run("cfs", "node", "join", "--token-file=-", *disk, *address, text=token)
+        self.control.start(f"{name}-storage", "cfs", "serve", "storage", f"--dir={home}/storage")
+        until(
+            lambda: not self.cfs("status", check=False).returncode,
+            seconds=WAIT_S,
+            what="the cluster is healthy",
+        )
+
+    def kill_cfs(self, admin):
+        """Kill the servers of the cluster that has this administrator."""
+        script = (
+            'for role in meta storage; do read pid _ <"$0/../$role/run.pid"; kill -9 $pid; done'
+        )
+        self.control.run("sh", "-ec", script, admin)

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kubernetes import images, workloads
+from tests.kubernetes import images, manual, workloads
 from tests.kubernetes.cluster import PROGRAMS, Kubernetes
 from tests.kubernetes.sandbox import CGROUPS, KUBELET_SYSCTLS
 from tests.system.cluster import FULL, run
@@ -35,10 +35,9 @@ def kubernetes(tmp_path_factory):
     cluster = Kubernetes(base, images.build(base))
     try:
         cluster.start()
-        token = cluster.cfs("node", "token", "--role=provisioner", "--name=k8s").stdout
-        secret = ("secret", "generic", "cfs-token", "--from-file=token=/dev/stdin")
-        cluster.kubectl("create", *secret, workloads.SYSTEM, text=token)
-        workloads.helm(cluster, "install", f"--set=image={images.CFS}")
+        manual.run(cluster, "--name k8s | kubectl create secret")
+        manual.run(cluster, "helm install")
+        workloads.settle(cluster)
         yield cluster
     finally:
         cluster.stop()

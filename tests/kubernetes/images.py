@@ -6,11 +6,13 @@ from pathlib import Path
 
 from tests.kubernetes.cluster import PAUSE_IMAGE, PROGRAMS
 from tests.system.cluster import run
+from tests.upgrade import software
 from tools.dist import architecture, image, oci
 from tools.shell import TOP
 
 CHART = TOP / "deploy/helm/cfs"
 CFS, NEXT_CFS = "registry.example/cfs:1", "registry.example/cfs:2"
+FIRST_CFS = "registry.example/cfs:0"
 POSTGRES = "registry.example/postgres:1"
 
 
@@ -23,6 +25,18 @@ def build(directory):
     for name, program in re.findall(r" (\S+/(csi-\w+):\S+)", (CHART / "values.yaml").read_text()):
         _write(directory, name, {program: PROGRAMS / "bin" / program}, Entrypoint=[f"/{program}"])
     return sorted(directory.glob("*.tar"))
+
+
+def build_first(directory):
+    """Write the image and the chart of release 1.0.0 into a new directory; return their paths."""
+    directory.mkdir()
+    commit, chart = software.PREVIOUS[7], CHART.relative_to(TOP)
+    software.earlier(commit, directory)
+    git = ("git", "-c", f"safe.directory={TOP}", "-C", TOP)
+    run(*git, "archive", f"--output={directory / 'chart.tar'}", commit, chart)
+    run("tar", "-xf", directory / "chart.tar", "-C", directory)
+    image.of_checkout(directory.with_suffix(".tar"), FIRST_CFS, code=directory)
+    return directory.with_suffix(".tar"), directory / chart
 
 
 def _write(directory, name, entries, **settings):

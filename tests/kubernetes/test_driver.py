@@ -2,17 +2,17 @@
 
 import json
 import re
-import textwrap
 
 import pytest
 
-from tests.kubernetes import images, workloads
+from tests.kubernetes import images, manual, workloads
 from tests.kubernetes.cluster import WAIT_S
 from tests.kubernetes.workloads import (
     STATE,
     SYSTEM,
     await_daemon,
     await_progress,
+    check_writer,
     claim,
     container_id,
     daemon,
@@ -21,10 +21,11 @@ from tests.kubernetes.workloads import (
     lines,
     manifest,
     pod,
+    restarts,
     start,
+    start_writer,
 )
 from tests.system.cluster import until
-from tools.shell import TOP
 
 pytestmark = pytest.mark.acceptance
 
@@ -36,13 +37,24 @@ def test_the_sandbox_has_no_route_out(kubernetes):
 
 
 def test_the_first_pod_of_the_manual(kubernetes):
-    objects = re.search(r"<<END\n(.*?) +END", (TOP / "docs/kubernetes.md").read_text(), re.DOTALL)
-    kubernetes.kubectl("apply", "-f", "-", text=textwrap.dedent(objects[1]))
+    assert "kubeletDirectory" in manual.run(kubernetes, "helm show values")
+    assert "provisioner" not in manual.run(kubernetes, "cfs status")
+    manual.run(kubernetes, "kubectl apply")
     kubernetes.wait("condition=Ready", "pod/first")
-    shown = kubernetes.kubectl("exec", "first", "--", "df", "-h", "/data").stdout
+    assert "ProvisioningSucceeded" in manual.run(kubernetes, "kubectl describe")
+    assert "process_start" in manual.run(kubernetes, "kubectl logs")
+    shown = manual.run(kubernetes, "kubectl exec")
     assert shown.split()[-5:] == ["1.0G", "0", "1.0G", "0%", "/data"]
-    made = inside(kubernetes, "first", "touch /data/new; stat -c %u:%g /data/new", "shell")
-    assert made.stdout == "1000:2000\n"
+    made = inside(kubernetes, "first", "touch /data/new; stat -c %u:%g:%a /data/new", "shell")
+    assert made.stdout == "1000:2000:664\n"
+
+
+def test_the_storage_class_of_the_manual(kubernetes):
+    (kubernetes.base / "classes.yaml").write_text(manual.example("storageClasses:"))
+    manual.run(kubernetes, "--values classes.yaml")
+    workloads.settle(kubernetes)
+    assert kubernetes.get("storageclass", "research")["parameters"]["storageClass"] == "fast"
+    assert kubernetes.get("storageclass", "cfs")["provisioner"] == "csi.cfs"
 
 
 def test_csi_sanity(kubernetes):
@@ -78,7 +90,7 @@ def test_pods_on_two_nodes_share_a_claim(kubernetes):
         pod("bob", "two", shared, runAsUser=1001, fsGroup=2000),
         pod("reader", "two", shared, read_only={"/data"}),
     )
-    inside(kubernetes, "ann", "umask 007; echo ann >/data/file")
+    inside(kubernetes, "ann", "echo ann >/data/file")
     inside(kubernetes, "bob", "echo bob >>/data/file")
     assert lines(kubernetes, "ann", "/data/file") == ["ann", "bob"]
     assert lines(kubernetes, "reader", "/data/file") == ["ann", "bob"]
@@ -172,34 +184,6 @@ def test_root_in_a_pod_sees_only_its_claim(kubernetes):
     kubernetes.cfs("snapshot", "delete", "all")
 
 
-def restarts(kubernetes, name):
-    item = kubernetes.get("pod", name)
-    counts = [status["restartCount"] for status in item["status"]["containerStatuses"]]
-    return item["metadata"]["uid"], sum(counts)
-
-
-def check_writer(kubernetes, *, errors_max):
-    """Check that the writer still has its descriptor and lock, and has lost nothing silently."""
-    await_progress(kubernetes, "writer", "/tmp/acknowledged")
-    acknowledged = lines(kubernetes, "writer", "/tmp/acknowledged")
-    assert set(acknowledged) <= set(lines(kubernetes, "witness", "/data/log"))
-    assert len(lines(kubernetes, "writer", "/tmp/errors")) <= errors_max
-    assert (
-        inside(kubernetes, "witness", "flock -n -E 75 /data/log true", check=False).returncode == 75
-    )
-    assert restarts(kubernetes, "writer")[1] == 0
-
-
-def start_writer(kubernetes):
-    start(
-        kubernetes,
-        claim("log"),
-        pod("writer", "one", {"/data": "log"}, workloads.WRITER),
-        pod("witness", "two", {"/data": "log"}),
-    )
-    await_progress(kubernetes, "writer", "/tmp/acknowledged")
-
-
 def test_pods_do_not_notice_when_the_pods_of_the_driver_are_deleted(kubernetes):
     start_writer(kubernetes)
     for components in (["mount"], ["node"], ["mount", "node"]):
@@ -272,13 +256,9 @@ def test_postgresql_through_an_upgrade_and_killed_daemons(kubernetes):
     start(kubernetes, claim("database", "1Gi"), workloads.database("postgres", "one"))
     check_commits(kubernetes, "postgres")
     uid, pid = restarts(kubernetes, "postgres")[0], daemon(kubernetes, "one")[0]
-    for node in kubernetes.nodes.values():
-        node.run(
-            "ctr", "--namespace=k8s.io", "images", "tag", "--force", images.CFS, images.NEXT_CFS
-        )
-    workloads.helm(
-        kubernetes, "upgrade", "--reset-then-reuse-values", f"--set=image={images.NEXT_CFS}"
-    )
+    workloads.tag_next_image(kubernetes)
+    manual.run(kubernetes, "--set image=registry.example/cfs:NEW")
+    workloads.settle(kubernetes)
     await_daemon(kubernetes, "one", other_than=pid)
     check_commits(kubernetes, "postgres")
     assert lines(kubernetes, "postgres", "/shared/errors", "client") == []

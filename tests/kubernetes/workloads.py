@@ -93,10 +93,10 @@ def inside(kubernetes, name, script, container="main", **options):
     return kubernetes.kubectl(*words, **options)
 
 
-def helm(kubernetes, *words):
-    """Install or upgrade the driver, and wait until only its new pods are left."""
-    kubernetes.control.run("helm", words[0], "cfs", images.CHART, SYSTEM, *words[1:])
-    settle(kubernetes)
+def tag_next_image(kubernetes):
+    for node in kubernetes.nodes.values():
+        words = ("images", "tag", "--force", images.CFS, images.NEXT_CFS)
+        node.run("ctr", "--namespace=k8s.io", *words)
 
 
 def settle(kubernetes):
@@ -178,4 +178,50 @@ def await_progress(kubernetes, name, path, container="main"):
         lambda: len(lines(kubernetes, name, path, container)) >= wanted,
         seconds=WAIT_S,
         what=lambda: kubernetes.kubectl("logs", name, "--all-containers", "--tail=20").stdout,
+    )
+
+
+def restarts(kubernetes, name):
+    item = kubernetes.get("pod", name)
+    counts = [status["restartCount"] for status in item["status"]["containerStatuses"]]
+    return item["metadata"]["uid"], sum(counts)
+
+
+def check_writer(kubernetes, *, errors_max):
+    """Check that the writer still has its descriptor and lock, and has lost nothing silently."""
+    await_progress(kubernetes, "writer", "/tmp/acknowledged")
+    acknowledged = lines(kubernetes, "writer", "/tmp/acknowledged")
+    assert set(acknowledged) <= set(lines(kubernetes, "witness", "/data/log"))
+    assert len(lines(kubernetes, "writer", "/tmp/errors")) <= errors_max
+    assert (
+        inside(kubernetes, "witness", "flock -n -E 75 /data/log true", check=False).returncode == 75
+    )
+    assert restarts(kubernetes, "writer")[1] == 0
+
+
+def start_writer(kubernetes):
+    start(
+        kubernetes,
+        claim("log"),
+        pod("writer", "one", {"/data": "log"}, WRITER),
+        pod("witness", "two", {"/data": "log"}),
+    )
+    await_progress(kubernetes, "writer", "/tmp/acknowledged")
+
+
+def await_output(kubernetes, name, script, expected):
+    """Wait until a script in a pod prints a text, through restarts of its container."""
+    until(
+        lambda: inside(kubernetes, name, script, check=False).stdout == expected,
+        seconds=WAIT_S,
+        what=kubernetes.warnings,
+    )
+
+
+def await_refusal(kubernetes, name, text):
+    """Wait until the kubelet reports that the driver has refused a pod its volume."""
+    until(
+        lambda: text in kubernetes.kubectl("events", f"--for=pod/{name}").stdout,
+        seconds=WAIT_S,
+        what=kubernetes.warnings,
     )

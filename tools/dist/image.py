@@ -74,15 +74,18 @@ def build(source: Source, built: Bundle, directory: Path, *, fast: bool) -> Path
     return path
 
 
-def of_checkout(path: Path, name: str, extra: Mapping[str, oci.Entry] | None = None) -> str:
+def of_checkout(
+    path: Path, name: str, extra: Mapping[str, oci.Entry] | None = None, *, code: Path = TOP
+) -> str:
     """Write an image with this checkout's code in seconds, for tests; return its digest.
 
-    It has the base, runtime and settings of a release's image. `extra` adds files by path.
+    It has the base, runtime and settings of a release's image. `extra` adds files by path, and
+    `code` is another directory to take the package `cfs` from.
     """
     native = architectures.native()
-    run(sys.executable, "-m", "compileall", "-q", "cfs")
+    run(sys.executable, "-m", "compileall", "-q", code / "cfs")
     packages = f"{BUNDLE}/{runtime.PACKAGES}"
-    entries: dict[str, oci.Entry] = dict(_checkout_files(packages))
+    entries: dict[str, oci.Entry] = dict(_checkout_files(code, packages))
     installed = metadata.distribution("cfs")
     description = f"Metadata-Version: 2.1\nName: cfs\nVersion: {installed.version}\n"
     entries[f"{packages}/cfs-{installed.version}.dist-info/METADATA"] = description.encode()
@@ -166,7 +169,7 @@ def _base(system: sysroot.Sysroot) -> dict[str, oci.Entry]:
     }
 
 
-def _checkout_files(packages: str) -> Iterator[tuple[str, Path]]:
-    for directory, _, names in os.walk(TOP / "cfs", followlinks=True):
+def _checkout_files(code: Path, packages: str) -> Iterator[tuple[str, Path]]:
+    for directory, _, names in os.walk(code / "cfs", followlinks=True):
         for path in (Path(directory, name) for name in names):
-            yield f"{packages}/{path.relative_to(TOP)}", path
+            yield f"{packages}/{path.relative_to(code)}", path
