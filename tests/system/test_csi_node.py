@@ -198,7 +198,7 @@ def test_read_write_once_is_for_one_node_at_a_time(node, other, data):
     for name in ("first", "second"):
         with pytest.raises(RpcError, match="k8s/one/default has it") as refused:
             other.publish(path, "moved", mode=ONCE)
-        assert refused.value.status == Code.FAILED_PRECONDITION
+        assert refused.value.status == Code.UNAVAILABLE
         assert not (other.base / "moved").exists()
         node.unpublish(name)
     other.publish(path, "moved", mode=ONCE)

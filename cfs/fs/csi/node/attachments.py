@@ -34,8 +34,10 @@ def require(volume: VolumeState, wanted: Publication, *, patient: bool = False) 
     if answer.error:
         raise RpcError(Code.UNAVAILABLE, f"{wanted.volume_id} cannot be attached: {answer.error}")
     if holder := answer.elsewhere.get(ids.parse_volume(wanted.volume_id).path):
+        # After a final status, the kubelet deletes its record of the volume. If it has restarted
+        # since it first mounted the volume, it can then never finish deleting the pod.
         raise RpcError(
-            Code.FAILED_PRECONDITION,
+            Code.UNAVAILABLE,
             f"{wanted.volume_id} is for one node at a time, and {holder} has it: end its pods "
             "there, or list ReadWriteMany first in the accessModes of the PersistentVolume",
         )
