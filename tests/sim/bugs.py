@@ -17,7 +17,7 @@ from cfs.core import levels
 from cfs.core.api.locking import Lock, LockKind
 from cfs.core.api.session import SHORT_TURN_MS, Empty
 from cfs.core.errors import CfsError
-from cfs.core.leases.client import ClientLease
+from cfs.core.leases.client import Action, ClientLease
 from cfs.core.leases.leader import LeaderLease
 from cfs.core.meta import (
     collection,
@@ -44,6 +44,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.leases import lock_table
 from cfs.fs.client.leases.recall import Recalls as ClientRecalls
+from cfs.fs.client.leases.states import Leases as ClientLeases
 from cfs.fs.client.loans import Loan
 from cfs.fs.client.programs import Programs
 from cfs.fs.client.shards.session import Session
@@ -279,6 +280,58 @@ def no_grace() -> None:
         await trio.lowlevel.checkpoint()
 
     Recalls._barrier = barrier  # type: ignore[method-assign]
+
+
+RELEASES: dict[str, Any] = {
+    "file": 9,
+    "tree": 0,
+    "swap": 0,
+    "lock": 0,
+    "turns": 0,
+    "logs": 0,
+    "busy": 0,
+    "large": 0.0,
+    "files": 9,
+    "workers": 3,
+    "limits": {"writable": 1, "flush_every_s": 0.01},
+}
+
+
+def _number_no_grants() -> None:
+    levels.NUMBERED_GRANTS = levels.newest() + 1
+
+
+@bug("a renewal lets grants in during a release", "slow_link", kernel_s=0.3, **RELEASES)
+def release_hold_shared() -> None:
+    _number_no_grants()
+
+    def dropped(self: Any, newest: int) -> None:
+        self.dropping = self.releasing = 0
+        self.outdate(newest)
+
+    def released(self: Any, newest: int) -> None:
+        self.releasing = 0
+        self.outdate(newest)
+
+    ClientLease.dropped, ClientLease.released = dropped, released  # type: ignore[method-assign]
+
+
+@bug("a release keeps grants out only once its task runs", "slow_link", start_s=0.005, **RELEASES)
+def release_hold_late() -> None:
+    _number_no_grants()
+    original = ClientLeases._send
+
+    def send_release(self: Any, _newest: int, *, is_numbered: bool) -> Action:
+        is_due, self.is_release_due = self.is_release_due, False
+        return Action.SEND if is_due else Action.IGNORE
+
+    async def send(self: Any, shard: int, release: Any) -> None:
+        for ino in release.inos:
+            self._inodes.lease(ino).releasing += 1
+        await original(self, shard, release)
+
+    ClientLease.send_release = send_release  # type: ignore[method-assign]
+    ClientLeases._send = send  # type: ignore[method-assign]
 
 
 # --- turns

@@ -25,6 +25,7 @@ from cfs.fs.membership.directory import Membership
 from cfs.fs.root.bootstrap import map_after
 from cfs.fs.root.cluster.health.detector import lacks_fragments
 from cfs.fs.root.runtime.vault import Vault
+from tests.sim.clients import SlowKernel
 from tests.sim.clocks import EPOCH_NS
 from tests.sim.engine import inside
 from tests.sim.loans import FakeEngine
@@ -329,6 +330,8 @@ class Cluster:
             node = life.process(machine, "client_node.ClientNode")
             async with trio.open_nursery() as nursery:
                 files = await node.start(nursery)
+                if machine.kernel_s:
+                    files.attach(SlowKernel(machine.rng, machine.kernel_s))
                 if hasattr(files, "lend_to"):  # older releases have no engine
                     FakeEngine(self, files)
                 life.node = node

@@ -8,6 +8,7 @@
 * Every process reads its machine's own clock (`clocks`). Its deadlines are stored in true time.
 * A task belongs to the process in its context (`CURRENT`). `RunQueue` holds back the tasks of a
   frozen process until it is thawed. This emulates SIGSTOP, including late timers.
+* trio does not promise when a new task starts, so a process can have its new tasks start late.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import heapq
 import math
 import random
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -139,10 +140,30 @@ class RunQueue(deque):
                 raise Livelock(f"at {self.clock.now:.6f}, in {task.name}: {where(task)}")
             self.steps, self.last_jumps = 0, self.clock.jumps
         process = task.context.get(CURRENT)
+        if process is not None and process.start_s and not getattr(task.coro, "cr_suspended", True):
+            due = self.clock.now + process.start_s * process.rng.random() ** 2
+            self.clock.at(due, lambda: self._admit(task, process))
+        else:
+            self._admit(task, process)
+
+    def _admit(self, task: Any, process: Any) -> None:
         if process is not None and process.frozen:
             process.stash.append(task)
         else:
             super().append(task)
+
+
+class _StepHook(dict):
+    """Takes the place of trio's instruments, which are much slower."""
+
+    def call(self, name: str, task: Any) -> None:
+        self[name](task)
+
+
+def before_each_step(function: Callable[[Any], None]) -> None:
+    """Call `function(task)` whenever a task of this simulation is about to run."""
+    runner = trio._core._run.GLOBAL_RUN_CONTEXT.runner
+    runner.instruments = _StepHook(before_task_step=function)
 
 
 def where(task: Any) -> str:

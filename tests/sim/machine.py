@@ -214,6 +214,11 @@ class Machine:
         self.stash: list[Any] = []
         self.stalled = False
         self.slow = 1.0
+        self.start_s = 0.0
+        """The longest delay before a new task takes its first step."""
+        self.kernel_s = 0.0
+        """The longest time that a client waits for its kernel; 0 means that it has none."""
+        self.client_limits: dict[str, Any] = {}
         self.restart_s = RESTART_S
         self.failures: list[str] = []
         """The errors with which this simulated machine's processes exited."""

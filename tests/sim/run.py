@@ -15,7 +15,7 @@ import trio
 
 from cfs.core.errors import CfsError
 from cfs.core.root import commands
-from tests.sim import checks, space, stored, truth
+from tests.sim import checks, clients, space, stored, truth
 from tests.sim.clocks import DRIFT_MAX
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.engine import simulate
@@ -30,6 +30,7 @@ from tests.sim.faults import (
 )
 from tests.sim.guards import KINDS, Updater
 from tests.sim.history import History
+from tests.sim.leases import LeaseWatch
 from tests.sim.machine import DISK_FAULT_EXITS, Machine
 from tests.sim.operator import GRACE_S
 from tests.sim.pairs.deleters import DeleterRun
@@ -190,6 +191,7 @@ class Run:
         self.plan.rate = self.quota / self.work_s / self.plan.workers
         self.plan.logs = random.Random(f"{seed}/logs").choice((0, 0, 3, 10))
         self.plan.turns = random.Random(f"{seed}/turns").choice((0, 0, 1, 3))
+        self.plan.burden_clients(random.Random(f"{seed}/clients"))
         racing = random.Random(f"{seed}/races")
         self.plan.racers = racing.choice((0, 0, 1, 2))
         # nothing but the outcome of a race may depend on how long removed inodes are kept
@@ -251,6 +253,8 @@ class Run:
 
     async def run(self) -> None:
         cluster, report = self.cluster, self.report
+        clients.apply_limits()
+        self.leases = LeaseWatch(cluster)
         async with trio.open_nursery() as nursery:
             await cluster.make(nursery)
             await self._prepare()
@@ -304,12 +308,15 @@ class Run:
         """Run one simulated client, restarting it after each crash until the workload ends."""
         name = f"client{number + 1}"
         machine = self.cluster.new_client(name)
+        machine.kernel_s, machine.start_s = self.plan.kernel_s, self.plan.start_s
+        machine.client_limits = self.plan.limits
         self.world.left[name] = self.quota
         while self.world.should_continue(name) or not machine.lives:
             rng = random.Random(f"{self.seed}/{name}/{machine.lives + 1}")
             key = f"{name}.{machine.lives + 1}"
 
             async def work(files: Any, _life: Any, key: str = key, rng: Any = rng) -> None:
+                self.leases.add(machine, files)
                 workers = [
                     Worker(self.world, files, key, random.Random(rng.getrandbits(64)), n)
                     for n in range(self.plan.workers)

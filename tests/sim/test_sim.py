@@ -15,6 +15,8 @@ from tests.unit.seeds import commit_seed
 MINUTES = float(os.environ.get("CFS_SIM_MINUTES", "1"))
 SAMPLE_BUGS = (
     "readers_not_recalled",
+    "release_hold_shared",
+    "release_hold_late",
     "link_not_counted",
     "apply_not_deterministic",
     "pinned_while_reclaimed",

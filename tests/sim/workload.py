@@ -24,6 +24,7 @@ from cfs.core.ids import shard_of
 from cfs.core.meta.spreading import SPREAD_XATTR
 from cfs.fs.client.files import Files
 from cfs.fs.meta.transactions.plan import home_of_directory
+from tests.sim.clients import draw_limits
 from tests.sim.explanations import Explanations
 from tests.sim.guards import Guards
 from tests.sim.history import History, Op
@@ -132,6 +133,15 @@ class Plan:
         """
         self.clones = 0.2
         """Fraction of the workload's atomic file replacements whose new file is a clone."""
+        self.kernel_s = self.start_s = 0.0
+        self.limits: dict[str, Any] = {}
+        """The clients' `Machine.kernel_s`, `start_s` and `client_limits`."""
+
+    def burden_clients(self, rng: random.Random) -> None:
+        """Randomly give the clients a slow kernel, late tasks and tiny limits; see `clients`."""
+        self.kernel_s = rng.choice((0.0, 0.002, 0.03, 0.3))
+        self.start_s = rng.choice((0.0, 0.0, 0.005))
+        self.limits = draw_limits(rng)
 
     def widen(self, rng: random.Random) -> None:
         """Randomly add read-only processes and long-held locks to the simulated workload."""

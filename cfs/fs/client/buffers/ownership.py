@@ -139,7 +139,7 @@ class Ownership:
 
         At most an eighth of the limit on retained leases is released.
         """
-        self.release(list(islice(self.releasable(), self._limits.writable // 8)))
+        self.release(list(islice(self.releasable(), max(1, self._limits.writable // 8))))
 
     def releasable(self) -> Iterator[File]:
         """Yield the closed files without uncommitted changes, those idle longest first."""

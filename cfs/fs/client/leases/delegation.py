@@ -122,7 +122,7 @@ class Delegations:
         self.retained[ino] = None
         if len(self.retained) <= self._limits.delegated:
             return
-        for old in list(self.retained)[: self._limits.delegated // 8]:
+        for old in list(self.retained)[: max(1, self._limits.delegated // 8)]:
             inode = self._inodes.get(old)
             if inode is not None and inode.refs:
                 continue

@@ -1,0 +1,78 @@
+"""Checks before every step of a client that each lease which it trusts is on record.
+
+WRITE must be in the shard's state. READ must be in its leader's table, unless WRITE covers it or
+the leader still waits for the session to reassert its leases.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cfs.core.meta import read
+from tests.sim.engine import CURRENT, before_each_step
+
+
+class LeaseWatch:
+    """Compares the leases of a simulated cluster's clients with the records of its shards."""
+
+    def __init__(self, cluster: Any) -> None:
+        self._cluster = cluster
+        self._clients: dict[Any, tuple[Any, Any]] = {}
+        """The process and the client of each machine."""
+        self._leaders: dict[int, tuple[Any, Any, Any]] = {}
+        """The machine, process and leader of each shard's latest term."""
+        self._writers: dict[int, tuple[int, dict[int, int | None]]] = {}
+        """For each shard, a log index and the holders of WRITE that were looked up at it."""
+        before_each_step(self._step)
+
+    def add(self, machine: Any, files: Any) -> None:
+        """Watch the client that a machine has started."""
+        self._clients[machine] = machine.life, files.client
+
+    def _step(self, task: Any) -> None:
+        machine = task.context.get(CURRENT)
+        if machine is None:
+            return
+        if machine.role == "meta" and machine.node is not None:
+            for shard, (leader, _) in machine.node.service._shard_leaders.items():
+                if shard not in self._leaders or leader.term > self._leaders[shard][2].term:
+                    self._leaders[shard] = machine, machine.life, leader
+        elif machine in self._clients:
+            life, client = self._clients[machine]
+            if life.alive and not client.session._stopped:
+                self._check(machine, client)
+
+    def _check(self, machine: Any, client: Any) -> None:
+        now, session = machine.monotonic.read(self._cluster.clock.now), client.session.id
+        leaders = {
+            shard: leader
+            for shard, (host, life, leader) in self._leaders.items()
+            if life.alive and leader.group.is_leader and not host.corrupted
+            if leader.term == leader.group.term
+            if (state := client.session.shard_state(shard)) and now < state.trust_until
+        }
+        self._cluster.trace.counts["steps with leases checked"] += 1
+        for ino, inode in client.inodes.items():
+            leader = leaders.get(inode.shard)
+            if leader is None or not inode.modes or inode.local_only:
+                continue
+            table = leader.table
+            is_read = session in table.of(ino).readers or session in table.unasserted
+            if (is_read and not inode.writable) or self._writer(leader, ino) == session:
+                continue
+            if read.inode(leader.group.state, ino) is not None:  # else its leases went with it
+                mode = "WRITE" if inode.writable else "READ"
+                self._cluster.watch.violate(
+                    f"{machine.name} trusts a {mode} lease on inode {ino} that is not on record"
+                )
+                del self._clients[machine]
+                return
+
+    def _writer(self, leader: Any, ino: int) -> int | None:
+        index, writers = self._writers.get(leader.shard, (0, {}))
+        if index != leader.group.applied:
+            writers = {}
+            self._writers[leader.shard] = leader.group.applied, writers
+        if ino not in writers:
+            writers[ino] = read.write_lease(leader.group.state, ino)
+        return writers[ino]
