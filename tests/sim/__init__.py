@@ -9,6 +9,7 @@ disks         disks and key-value stores that outlive a process
 homes         in-memory node directories
 machine       one machine: its ports and its process restarts
 cluster       creates and supervises a cluster
+clients       slow kernels and tiny limits for the clients
 workload      the clients' operations
 guards        counters that clients update under lock files and locks
 races         clients that use inodes while they are being unlinked
@@ -28,6 +29,7 @@ models        the sequential models
 explanations  requires an injected fault behind every error
 watch         invariants checked during a run
 truth         compares the status with the fragments on the disks, during a run
+leases        checks at every step that each trusted lease is on record
 checks        invariants checked after a run
 stored        checks that every referenced segment has all its fragments
 space         checks that unused space is reclaimed
