@@ -255,6 +255,7 @@ class Run:
         cluster, report = self.cluster, self.report
         clients.apply_limits()
         self.leases = LeaseWatch(cluster)
+        cluster.watch.ends_run = self.options.brief
         async with trio.open_nursery() as nursery:
             await cluster.make(nursery)
             await self._prepare()

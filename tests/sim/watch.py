@@ -17,7 +17,7 @@ POLL_S = 0.05
 
 
 class Violation(Exception):
-    """Raised when a simulated cluster violates a Raft safety invariant."""
+    """Raised when a simulated cluster violates a safety invariant."""
 
 
 class Watch:
@@ -31,6 +31,8 @@ class Watch:
         self.highest: dict[int, int] = {}
         """The highest index of a command that any replica has applied, by group."""
         self.violations: list[str] = []
+        self.ends_run = False
+        """Whether the first violation ends the run."""
 
     def adopt(self, machine: Any, node: Any) -> None:
         """Start checking Raft invariants on a metadata node's state machines."""
@@ -60,6 +62,8 @@ class Watch:
     async def run(self) -> None:
         """Keep checking that each Raft group has at most one leader per term, until cancelled."""
         while True:
+            if self.ends_run and self.violations:
+                raise Violation(self.violations[0])
             for machine in self.cluster.metas():
                 if machine.node is None or machine.frozen:
                     continue
