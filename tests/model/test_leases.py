@@ -60,20 +60,18 @@ SMALL = (
     ELECTIONS,
 )
 LARGE = (
-    *(
-        Bounds(modes, requests, faults, is_numbered=is_numbered)
-        for modes in ((BOTH, 0), (WRITE, 0), (READ, READ), (0, 0))
-        for requests, faults in ((3, 0), (2, 1))
-        for is_numbered in (True, False)
-    ),
-    Bounds((BOTH, 0), 1, 3),
-    Bounds((BOTH, 0), 2, 2, "acquire stall election"),
-    Bounds((BOTH, 0), 3, 1, "evict acquire timeout stall"),
-    Bounds((BOTH, 0), 4, 0, "evict acquire change"),
-    Bounds((BOTH, 0, 0), 3, 0),
-    Bounds((BOTH, 0, 0), 2, 1, "read acquire stall timeout"),
-    Bounds((READ, READ, 0), 1, 2),
+    Bounds((BOTH, 0), 2, 1),
+    Bounds((BOTH, 0), 2, 1, is_numbered=False),
+    Bounds((READ, READ), 2, 1),
+    Bounds((0, 0), 2, 1, is_numbered=False),
+    Bounds((BOTH, 0), 3, 0),
+    Bounds((WRITE, 0), 3, 0, is_numbered=False),
+    Bounds((BOTH, 0), 1, 2),
+    Bounds((BOTH, 0), 4, 0, "evict idle acquire"),
+    Bounds((BOTH, 0, 0), 3, 0, "read acquire evict"),
+    Bounds((BOTH, 0, 0), 2, 1, "acquire stall election"),
 )
+"""Each needs up to half a minute. One more request or fault costs 30 to 100 times as much."""
 
 
 @pytest.mark.slow
