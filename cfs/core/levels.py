@@ -53,6 +53,10 @@ RECOVERIES = 8
 
 Software that supports this level serves `store.last_state`, whatever the cluster's level.
 """
+SLOW_DISKS = 8
+"""From this level, data that was replicated to avoid a slow disk is re-encoded afterwards."""
+MOUNT_POINTS = 8
+"""From this level, a storage node records the mount point of each disk."""
 OFFICE = 7
 """From this level, one gateway runs Samba, with `fruit`, and NFS lock owners have an address."""
 VOLUMES = 7

@@ -333,6 +333,20 @@ groups:
         annotations:
           summary: "A storage node runs without a disk that holds data"
           description: "mount the disk, or replace it with cfs node replace-disk; cfs status shows the details"
+      - alert: CfsDiskHung
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="disk_hung"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="disk_hung"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "A disk has stopped answering, so its storage node serves without it"
+          description: "check the disk; if it has failed, run cfs node replace-disk; cfs status shows the details"
+      - alert: CfsDiskSlow
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="disk_slow"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="disk_slow"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A disk takes seconds for a sync, so writes avoid it"
+          description: "check the disk; drain it if it is failing; cfs status shows the details"
       - alert: CfsDiskCritical
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="disk_critical"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="disk_critical"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m

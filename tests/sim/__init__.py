@@ -41,6 +41,7 @@ wan           counts the round trips between two distant sites
 pairs         runs that combine features, and scenarios for everything that deletes data
 journals      scripted scenarios for fsync journals
 copies        scripted scenarios of reverted, copied and removed machines
+slow_disks    scripted scenarios of slow and hung disks
 images        snapshots of machines
 losses        scripted scenarios for lost and missing fragments
 everyday      a fault-free run that detects buffers in reference cycles

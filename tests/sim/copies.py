@@ -11,7 +11,7 @@ from typing import Any
 import trio
 
 from cfs.core.api.root import GetStatus
-from cfs.core.root import events, incarnations
+from cfs.core.root import events, incarnations, records, restore_hold
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.state.state import State
 from cfs.fs.recovery.quorum import Survivor
@@ -83,6 +83,7 @@ async def restarts_are_no_reverts(scene: Scene) -> None:
         await trio.sleep(5.0)
         await cluster.wait_healthy(60)
     assert not any(record.suspected for record in cluster.root().nodes())
+    assert not restore_hold.is_held(cluster.root().state)
 
 
 async def storage_reverted(scene: Scene) -> None:
@@ -142,6 +143,29 @@ async def metadata_majority_reverted(scene: Scene) -> None:
     assert cluster.root() is None
     intact.thaw()
     await cluster.wait_healthy(60)
+
+
+async def all_metadata_reverted(scene: Scene) -> None:
+    """Only the storage nodes remember the later state. The cluster goes on as after a restore."""
+    cluster = scene.cluster
+    await scene.write("/old")
+    await trio.sleep(2.0)
+    metas = cluster.metas()
+    images = [Image(machine) for machine in metas]
+    await scene.write("/lost")
+    await trio.sleep(2.0)
+    issued = records.get_counters(cluster.root().state).next_session
+    async with stopped(cluster, *metas):
+        for image, machine in zip(images, metas, strict=True):
+            image.restore(machine)
+        cluster.watch.forget_history()
+    del scene.files["/lost"]
+    await scene.until_reported("the metadata was restored")
+    assert records.get_counters(cluster.root().state).next_session > issued
+    await scene.write("/new")
+    await scene.command("restore_release")
+    await cluster.wait_healthy(120)
+    assert not restore_hold.is_held(cluster.root().state)
 
 
 # --- copies
@@ -239,6 +263,7 @@ SCENARIOS = {
         disk_reverted_under_a_new_leader,
         metadata_reverted,
         metadata_majority_reverted,
+        all_metadata_reverted,
         copies_are_refused,
         original_returns,
         removed_nodes_reach_only_storage,

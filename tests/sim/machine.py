@@ -153,6 +153,9 @@ class SimPorts:
         disks = {machine.name: (machine.disk, machine.pairs), **machine.more_disks}
         return [handle(name, *parts) for name, parts in disks.items()]
 
+    def disk_threads(self) -> SimThreads:
+        return SimThreads(self._machine, self._life)
+
     def buckets(self) -> SimBuckets:
         return SimBuckets(self._machine, self._life)
 

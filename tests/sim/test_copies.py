@@ -8,6 +8,7 @@ import pytest
 EVERYDAY = (
     "storage_reverted",
     "metadata_reverted",
+    "all_metadata_reverted",
     "copies_are_refused",
     "removed_nodes_reach_only_storage",
 )

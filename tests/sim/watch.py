@@ -55,6 +55,11 @@ class Watch:
         if first != digest:
             self.violate(f"group {group} index {index}: node {node} applies another command")
 
+    def forget_history(self) -> None:
+        """Let terms and log indexes be used again, after every replica was reverted."""
+        self.leaders.clear()
+        self.commands.clear()
+
     def violate(self, text: str) -> None:
         self.cluster.trace.line(f"VIOLATION {text}")
         self.violations.append(text)

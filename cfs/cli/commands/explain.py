@@ -69,6 +69,8 @@ def _show(console: Console, path: str, details: admin.Explained) -> None:
     for name, took in (details.slow or {}).items():
         message = "does not respond" if took is None else f"took {took} ms to respond"
         console.print(styled(f"! storage node {name} {message}", "yellow"))
+    for description in details.slow_disks or ():
+        console.print(styled(f"! {description}", "yellow"))
     _clients(console, details)
     for wait in details.waits:
         console.print(styled(f"! a read may wait: {wait}", "yellow"))

@@ -19,8 +19,9 @@ import typer
 from cfs.cli.commands.own import mark, require_safe
 from cfs.cli.node_files import acting_as_owner, pin
 from cfs.cli.output.report import Json, report
-from cfs.core.api.cluster import Role
+from cfs.core.api.cluster import ClusterMap, Role
 from cfs.core.errors import NotFound, Refused
+from cfs.fs.disk.media import mount_point
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.node import processes
 from cfs.fs.node.ports import SystemPorts
@@ -32,6 +33,9 @@ def replace_disk(
     directory: Annotated[Path, typer.Option("--dir", help="The storage node's directory.")],
     disk: Annotated[Path, typer.Option(help="The configured path of the lost disk.")],
     as_json: Json = False,  # noqa: FBT002
+    unmounted: Annotated[  # noqa: FBT002
+        bool, typer.Option("--unmounted", help="Use the path although nothing is mounted there.")
+    ] = False,
 ) -> None:
     """Replace a failed or drained disk of a storage node.
 
@@ -45,10 +49,14 @@ def replace_disk(
             raise Refused(f"{directory} is a {member.role} node; specify a storage node with --dir")
         ledger = Ledger(ports.note(FILE_NAME), str(directory))
         owned, lost = _find_lost(ports, ledger, directory, disk)
+    warning = "" if unmounted else _check_mounted(ports, lost)
+    given_up = msgspec.structs.replace(
+        lost, given_up=True, mount_point=msgspec.UNSET if unmounted else lost.mount_point
+    )
     _chown_replacement(Path(lost.path), directory.stat())
     with acting_as_owner(directory):
         ledger.write(
-            msgspec.structs.replace(entry, given_up=True) if entry is lost else entry
+            given_up if entry is lost else entry
             for entry in owned
             if not (entry is lost and lost.removed)
         )
@@ -65,12 +73,24 @@ def replace_disk(
     )
     report(
         "given up",
-        f"disk {lost.path} {outcome}\n{next_step}; see 'cfs status' and 'cfs admin jobs'",
+        f"disk {lost.path} {outcome}\n{warning}{next_step}; see 'cfs status' and 'cfs admin jobs'",
         as_json=as_json,
         name=member.name,
         disk=lost.path,
         disk_id=lost.disk_id,
     )
+
+
+def _check_mounted(ports: SystemPorts, lost: OwnedDisk) -> str:
+    """Raise Refused if the new disk is not mounted. Return a warning if that is only possible."""
+    if all(place.path != lost.path for place in ports.disks()):
+        return ""
+    current = mount_point(Path(lost.path))
+    if text := lost.unmounted_text(current):
+        raise Refused(text)
+    if lost.mount_point or current not in ("/", mount_point(ports.directory)):
+        return ""
+    return f"that path is on the file system at {current}: if it needs a disk, mount that now\n"
 
 
 def _find_lost(
@@ -82,7 +102,7 @@ def _find_lost(
 
     def id_at(path: str) -> str:
         try:
-            return disk_at(path, member.cluster_id, member.node_id)
+            return disk_at(path, member.cluster_id, member.node_id, ports.node_directory.load_map())
         except PermissionError:
             return ""  # a new file system that is still closed to the node's user
 
@@ -93,7 +113,11 @@ def _find_lost(
     lost = next((entry for entry in owned if entry.path in candidates), None)
     if lost is None:
         named = ", ".join(sorted({entry.path for entry in owned}))
-        raise NotFound(f"{member.name} has no disk {disk}; it has {named or 'none'}")
+        raise NotFound(
+            f"{member.name} has no disk {disk}; it has {named or 'none'}. If that disk was left "
+            f"out when the others were adopted, add its path to storage.disks in {directory}/"
+            "cfs.toml and restart the node; if it is lost, its data is rebuilt automatically"
+        )
     is_listed = lost.disk_id and lost.path in configured and not lost.removed
     if is_listed and id_at(lost.path) == lost.disk_id:
         raise Refused(
@@ -114,7 +138,7 @@ def _chown_replacement(path: Path, node: os.stat_result) -> None:
         mark(disk, node.st_uid)
 
 
-def disk_at(path: str, cluster_id: bytes, node_id: int) -> str:
+def disk_at(path: str, cluster_id: bytes, node_id: int, cluster_map: ClusterMap | None) -> str:
     """Return the id of the disk at a path, or "". Raises Refused for a foreign or busy disk."""
     try:
         directory = RealDirectory(path, make=False)
@@ -123,6 +147,8 @@ def disk_at(path: str, cluster_id: bytes, node_id: int) -> str:
     except Refused:
         raise Refused(f"disk {path} is present and in use: it cannot be replaced") from None
     try:
-        return read_disk_id(directory, name=path, cluster_id=cluster_id, node_id=node_id)
+        return read_disk_id(
+            directory, name=path, cluster_id=cluster_id, node_id=node_id, cluster_map=cluster_map
+        )
     finally:
         directory.close()

@@ -183,7 +183,8 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
         raise Refused(f"{member.name} is running: stop it first")
     with open_survivor(node_directory) as survivor:
         replicas = survivor.replicas
-        require_lost_quorum(directory)
+        if node_directory.load_map() is not None:  # without it, no other node is known
+            require_lost_quorum(directory)
         if not as_json:
             typer.echo(f"{member.name} has {len(replicas)} groups:")
         for number, replayed in sorted(replicas.items()):

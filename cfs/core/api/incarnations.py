@@ -37,6 +37,15 @@ class Incarnation(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     disks: tuple[DiskMark, ...] = ()
 
 
+class Stamp(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """How far the root group had got when its leader answered a heartbeat."""
+
+    leadership: bytes
+    """A random id of that leader's term, because a reverted group uses its terms again."""
+    epoch: int
+    index: int
+
+
 class IncarnationReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The part of a heartbeat that describes its sender."""
 
@@ -47,6 +56,8 @@ class IncarnationReport(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
     """Where the disks' earlier openings ended; sent until the leader has recorded the new ones."""
     copy_at: str = ""
     """The address of a copy of the node that has called this process."""
+    seen: Stamp | None = None
+    """The stamp of the last reply."""
 
 
 class CheckNode(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -12,7 +12,7 @@ import msgspec
 from cfs.core.api.audit import Actor
 from cfs.core.api.cluster import ClusterMap, MapDelta
 from cfs.core.api.gateways import AddressStatus, Exports, GatewayStatus
-from cfs.core.api.incarnations import IncarnationReport
+from cfs.core.api.incarnations import IncarnationReport, Stamp
 from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.api.s3 import Access
 from cfs.core.api.smb import Table as SmbTable
@@ -257,6 +257,8 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Describes each key of the node's configuration file that has no effect."""
     incarnation: IncarnationReport | None = None
     """From feature level 8. The cluster status does not repeat it."""
+    slow_log_ms: int = 0
+    """How long a sync of a metadata node's log takes, if its disk is slow."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -278,6 +280,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     """Whether the root group stores the openings of the caller's disks."""
     runs_at: str = ""
     """If the caller is a copy and must end, the address at which its node runs."""
+    stamp: Stamp | None = None
 
 
 class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -313,6 +316,7 @@ class FreeSpace(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     age_ms: int
     """The age of the oldest heartbeat that these figures include."""
     full_nodes: tuple[int, ...]
+    """The storage nodes that new data avoids where possible, because they are full or slow."""
     classes: tuple[ClassSpace, ...] = ()
     """The storage classes other than the default one, which the figures above describe."""
 

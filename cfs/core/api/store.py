@@ -183,6 +183,10 @@ class DiskStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     draining: bool = False
     detected: str = ""
     """The disk class that the node detects. A label in the cluster map overrides it."""
+    slow_ms: int = 0
+    """How long a slow or hung disk takes to answer; 0 for any other."""
+    hung: bool = False
+    """Whether the node serves without the disk. Its space still counts, so writers wait."""
 
 
 class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -226,7 +230,7 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     @property
     def usable_disks(self) -> tuple[bytes, ...]:
         """The ids of the disks that accept fragments."""
-        return tuple(d.disk_id for d in self.disks if d.usable)
+        return tuple(d.disk_id for d in self.disks if d.usable and not d.hung)
 
 
 def disk_space(stores: Iterable[StoreStat]) -> dict[str, int]:

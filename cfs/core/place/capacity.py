@@ -35,13 +35,14 @@ class Capacity:
         )
         serving = {n.node_id for n in cluster.nodes if n.state in _SERVING}
         counted = serving & stores.keys() & {node for pool in shares.values() for node in pool}
+        full = {node for node, store in stores.items() if store.full}
         return FreeSpace(
             capacity=default.capacity,
             free=default.free,
             inodes=inodes,
             known=default.known,
             age_ms=max((n.seen_ms_ago or 0 for n in nodes if n.node_id in counted), default=0),
-            full_nodes=tuple(node for node, store in stores.items() if store.full),
+            full_nodes=tuple(sorted(full | slow_nodes(cluster, stores))),
             classes=tuple(others),
         )
 
@@ -55,6 +56,24 @@ class Capacity:
                 shares[pool.storage_class.number] = {n: c / total for n, c in counts.items()}
             self._shares = (cluster.epoch, shares)
         return self._shares[1]
+
+
+def slow_nodes(cluster: ClusterMap, stores: Mapping[int, StoreStat]) -> set[int]:
+    """Return the storage nodes that have only slow disks left for some storage class.
+
+    If that is true of more than a third, the cluster is overloaded and none is returned: avoiding
+    them would replicate the data, and so add to the load.
+    """
+    serving = [n for n in cluster.nodes if n.state in _SERVING and n.node_id in stores]
+    slow = {
+        node.node_id
+        for node in serving
+        if any(disk.slow_ms for disk in stores[node.node_id].disks)
+        for each in classes.all_classes(cluster)
+        if (disks := classes.disks_for(node, stores[node.node_id].disks, each))
+        and all(disk.slow_ms for disk in disks)
+    }
+    return slow if len(slow) <= max(1, len(serving) // 3) else set()
 
 
 def _measure(

@@ -21,6 +21,7 @@ class_commands     the storage class commands
 classes            storage classes and disk labels
 incarnations       the last known process and disk marks of each node
 jobs               background job records
+rollback           continues from an older state after a restore or a revert
 restore_hold       the hold on deletions after a metadata restore
 restore_review     the review of the credentials that a restore brought back
 events             the cluster's event log

@@ -16,7 +16,7 @@ from cfs.core.api.cluster import Node, Profile, ShardPlacement
 from cfs.core.api.volumes import DEFAULT_SCOPE, Scope
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
-from cfs.core.levels import ADOPTION, INVENTORIES, VOLUMES, Since
+from cfs.core.levels import ADOPTION, INCARNATIONS, INVENTORIES, SLOW_DISKS, VOLUMES, Since
 from cfs.core.root.audit import Audit as Audit
 from cfs.core.root.audit import AuditWithExpiry as AuditWithExpiry
 from cfs.core.root.class_commands import AddClass as AddClass
@@ -233,6 +233,21 @@ class MarkUnverified(Command, frozen=True, kw_only=True, tag="unverified"):
     LEVEL: ClassVar[int] = INVENTORIES
 
     node_ids: tuple[int, ...]
+
+
+class NoteRollback(Command, frozen=True, kw_only=True, tag="rollback"):
+    """Continue at `epoch` as after a restore, because the root group has gone back in time."""
+
+    LEVEL: ClassVar[int] = INCARNATIONS
+
+    epoch: int
+    now_ms: int
+
+
+class MarkDegraded(Command, frozen=True, kw_only=True, tag="degraded"):
+    """Record that segments may deviate from their profile, although no node has been down."""
+
+    LEVEL: ClassVar[int] = SLOW_DISKS
 
 
 class MarkNodeCleaned(Command, frozen=True, kw_only=True, tag="tidied"):
@@ -495,6 +510,8 @@ AnyCommand = (
     | AuditWithExpiry
     | SetDisks
     | MarkUnverified
+    | NoteRollback
+    | MarkDegraded
     | MarkNodeCleaned
     | MarkFullyEncoded
     | NoteIncarnations

@@ -129,6 +129,9 @@ MAINTENANCE_ENDED = Wording("maintenance_ended", "node", "the maintenance of {} 
 GONE_BACK = Wording(
     "gone_back", "node", "a disk of {} has gone back in time, as after a revert to a snapshot"
 )
+METADATA_GONE_BACK = Wording(
+    "metadata_gone_back", "cluster", "the metadata has gone back in time, and counts as restored"
+)
 COPY_REFUSED = Wording(
     "copy_refused", "node", "a second process with the identity of {} was refused (address {})"
 )

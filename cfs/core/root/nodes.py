@@ -275,6 +275,13 @@ def mark_fully_encoded(kv: Writer, command: commands.MarkFullyEncoded) -> int:
     return command.epoch
 
 
+def mark_degraded(kv: Writer, _command: commands.MarkDegraded) -> int:
+    """Apply `MarkDegraded`. The new epoch keeps a running job from clearing the marker."""
+    records.bump(kv)
+    note_degraded(kv)
+    return 0
+
+
 def degraded_since(kv: Reader) -> int:
     """Return the epoch since which segments may deviate from the erasure profile, or 0."""
     record = get(kv, records.DegradedRecord, records.DEGRADED_KEY)

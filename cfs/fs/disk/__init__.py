@@ -4,6 +4,7 @@ port     the directory and file interfaces
 real     the Linux implementation
 reserve  preallocates blocks ahead of a growing file
 whole    writes small files atomically
+latency  decides whether a disk is slow or hung
 media    detects SSDs and hard disks
 advice   explains disk errors to the operator
 memory   an in-memory implementation with crashes, torn writes, errors and bit flips

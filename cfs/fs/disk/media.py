@@ -1,7 +1,7 @@
-"""Detects whether a file system is on an SSD or on a hard disk.
+"""Detects where a directory's file system is mounted, and whether it is on an SSD or a hard disk.
 
-Linux reports that for every block device, and passes it on through LVM, dm-crypt and RAID. Virtual
-disks and RAID controllers often report it wrongly, so operators can override the result.
+Linux reports the latter for every block device, and passes it on through LVM, dm-crypt and RAID.
+Virtual disks and RAID controllers often report it wrongly, so operators can override the result.
 """
 
 from __future__ import annotations
@@ -25,6 +25,21 @@ def detect(device: int, root: Path = Path("/")) -> str:
         return _BY_ROTATIONAL.get((disk / "queue/rotational").read_text().strip(), UNKNOWN)
     except OSError:
         return UNKNOWN
+
+
+def mount_point(path: Path) -> str:
+    """Return the topmost directory that is on the same file system as a path, existing or not.
+
+    Bind mounts within one file system, such as a service's sandbox has, make no difference.
+    """
+    path = path.resolve()
+    top, *parents = (each for each in (path, *path.parents) if each.exists())
+    device = top.stat().st_dev
+    for parent in parents:
+        if parent.stat().st_dev != device:
+            break
+        top = parent
+    return str(top)
 
 
 def _source(root: Path, number: str) -> str:

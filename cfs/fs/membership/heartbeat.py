@@ -79,7 +79,9 @@ class HeartbeatSender:
         workers: Callable[[], Iterable[WorkerStatus]] = tuple,
         unapplied: Callable[[], tuple[str, ...]] = tuple,
         incarnation: ThisIncarnation | None = None,
+        slow_log_ms: Callable[[], int] = int,
     ) -> None:
+        self._slow_log_ms = slow_log_ms
         self._incarnation = incarnation
         self._unapplied = unapplied
         self._node_id = node_id
@@ -113,6 +115,7 @@ class HeartbeatSender:
         task_status.started()
         due = self._last_reply_at = trio.current_time()
         while True:
+            reply: HeartbeatReply | None = None
             try:
                 request = self.last = self.make()
                 sent_at = trio.current_time()
@@ -126,14 +129,11 @@ class HeartbeatSender:
                 self._on_reply()
             except (CfsError, OSError) as error:
                 self._on_failure(error)
-                reply = HeartbeatReply(epoch=0)
             due = max(due + period_s(len(self._view.map.nodes)), trio.current_time())
             if (incarnation := self._incarnation) is None:
                 await trio.sleep_until(due)
                 continue
-            if reply.runs_at:
-                raise incarnation.duplicate_error(reply.runs_at)
-            incarnation.answered(is_recorded=reply.is_recorded)
+            incarnation.answered(reply)
             with trio.move_on_at(due):
                 await incarnation.first_write()
                 due = trio.current_time()
@@ -220,6 +220,7 @@ class HeartbeatSender:
             address=self._view.own_move,
             unapplied=self._unapplied(),
             incarnation=self._incarnation.report() if self._incarnation is not None else None,
+            slow_log_ms=self._slow_log_ms(),
         )
 
 

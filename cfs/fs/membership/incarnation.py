@@ -19,8 +19,10 @@ from cfs.core.api.incarnations import (
     Incarnation,
     IncarnationReport,
     NodeCheck,
+    Stamp,
 )
 from cfs.core.api.methods import NODE_CHECK
+from cfs.core.api.root import HeartbeatReply
 from cfs.core.errors import Refused
 from cfs.fs.disk.whole import StateFile
 from cfs.fs.membership.directory import Membership
@@ -70,6 +72,7 @@ class ThisIncarnation:
         self._histories = histories
         self._committed = committed
         self._number = 0
+        self._seen: Stamp | None = None
         self._reported: tuple[DiskMark, ...] = ()
         self._recorded: set[bytes] = set()
         self._was_idle = False
@@ -92,11 +95,19 @@ class ThisIncarnation:
             number=self._number,
             earlier=tuple(mark for marks in new for mark in marks[:-1]),
             copy_at=self._copy_at if trio.current_time() < self._copy_until else "",
+            seen=self._seen,
         )
 
-    def answered(self, *, is_recorded: bool) -> None:
-        """Note whether the root leader has confirmed that it stores the last report's openings."""
-        self._recorded = {mark.opening for mark in self._reported} if is_recorded else set()
+    def answered(self, reply: HeartbeatReply | None) -> None:
+        """Note the reply to the last report, or that there was none. Raises Excluded."""
+        self._recorded = set()
+        if reply is None:
+            return
+        if reply.runs_at:
+            raise self.duplicate_error(reply.runs_at)
+        self._seen = reply.stamp or self._seen
+        if reply.is_recorded:
+            self._recorded = {mark.opening for mark in self._reported}
 
     def note_write(self) -> None:
         """Note that a disk has synced a change."""

@@ -272,6 +272,7 @@ class MetaNode:
             older_mounts=lambda: _older_mounts(server.peers),
             peers=lambda: server.peers,
             incarnation=self._incarnation,
+            slow_log_ms=lambda: self.host.writer.latency.slow_ms,
         )
         self._cluster = ClusterMetrics(self.root_server)
         await process.observe(nursery, self._show, lambda: nodes.health_error(self._heartbeat))

@@ -71,6 +71,10 @@ class Ports(Protocol):
         """Return the configured locations of a storage node's disks."""
         ...
 
+    def disk_threads(self) -> Threads:
+        """Return a thread pool for one disk, so that a hung disk takes no thread from others."""
+        ...
+
     def buckets(self) -> Buckets:
         """Return a storage node's access to S3 services."""
         ...
@@ -131,6 +135,10 @@ class SystemPorts:
         configured = self.configuration.storage.disks
         paths = [self.directory / d for d in configured] or [self.directory / "disk"]
         return [path_of(path) for path in paths]
+
+    def disk_threads(self) -> Threads:
+        """Return a thread pool for one disk, so that a hung disk takes no thread from others."""
+        return TrioThreads()
 
     def buckets(self) -> Buckets:
         """Return a storage node's access to S3 services."""

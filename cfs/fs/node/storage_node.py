@@ -59,6 +59,7 @@ class StorageNode:
             reserve_bytes=section.reserve_bytes or None,
             ledger=Ledger(process.ports.note(FILE_NAME), str(directory)),
             is_writer=self._is_writer,
+            disk_threads=process.ports.disk_threads,
         )
         self._incarnation = process.incarnate(histories=self.service.histories)
         self.service.on_written = self._incarnation.note_write

@@ -26,13 +26,14 @@ from cfs.core.ids import ROOT_GROUP
 from cfs.core.kv import Writer
 from cfs.core.root import records
 from cfs.core.root.map import read_map
+from cfs.core.root.rollback import COUNTER_SKIP
 from cfs.fs.gateway import supervisor
 from cfs.fs.membership.directory import AWAITS_MAP
 from cfs.fs.meta.state.state import State
 from cfs.fs.node.process import Process
 from cfs.fs.recovery.newer_map import adopt_map
 from cfs.fs.recovery.newer_state import Source, adopt_access
-from cfs.fs.recovery.restore import COUNTER_SKIP, edit_group
+from cfs.fs.recovery.restore import edit_group
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.pool import Pool
 from cfs.net.tasks import open_tasks, run_all

@@ -30,10 +30,10 @@ from cfs.core.kv import MemoryStore, Reader, Store
 from cfs.core.meta import keys
 from cfs.core.meta.records import STATE, since_of
 from cfs.core.raft.message import Config, HardState, SnapshotMeta
-from cfs.core.root import records, restore_hold, volume_copies
+from cfs.core.root import records, rollback
 from cfs.core.root.map import read_map
 from cfs.core.root.records import CertificateRecord, NodeRecord, TokenRecord
-from cfs.core.root.sites import require_full_copy
+from cfs.core.root.rollback import COUNTER_SKIP
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.disk.whole import RealStateFile, write_whole
 from cfs.fs.kv.lmdb_store import LmdbStore
@@ -63,14 +63,11 @@ from cfs.fs.recovery.format import (
 )
 from cfs.fs.recovery.port import Objects, Progress
 from cfs.fs.root.runtime.vault import Vault
-from cfs.fs.root.storage.segments import relinker, retained
+from cfs.fs.root.storage.segments import retained
 from cfs.net.certificates import make_request, new_key
 from cfs.net.identity import Identity
 from cfs.net.system import SystemEntropy
 
-COUNTER_SKIP = 1 << 20
-"""How far id counters skip ahead in a restore: more than is allocated between two backups."""
-ID_SKIP = 1000
 _DATA_DIRECTORIES = ("state", "wal")
 _NODE_FILES = ("master.key", "session.key", "map", AWAITS_MAP, FILE_NAME)
 _MARK = "restored"
@@ -270,33 +267,12 @@ def rewrite_root(
                 authority=cluster.authority,
             ),
         )
-    counters = records.get_counters(state)
-    epoch = _next_epoch(counters.epoch)
-    records.put_counters(
-        state,
-        msgspec.structs.replace(
-            counters,
-            epoch=epoch,
-            placement_epoch=epoch,
-            next_node=counters.next_node + ID_SKIP,
-            next_session=counters.next_session + COUNTER_SKIP,
-            next_round=counters.next_round + COUNTER_SKIP,
-            next_job=counters.next_job + ID_SKIP,
-        ),
-    )
-    require_full_copy(state)
-    volume_copies.skip_ahead(state)
-    now_ms = time.time_ns() // 1_000_000
-    relinker.begin(state, now_ms)
-    restore_hold.begin(state, now_ms)
+    epoch = _next_epoch(records.get_counters(state).epoch)
+    rollback.begin(state, epoch, time.time_ns() // 1_000_000)
 
 
 def _next_epoch(epoch: int) -> int:
-    """Return a map epoch beyond the backup's, and beyond those of earlier restores.
-
-    The backup knows nothing of those, so the time in microseconds orders them.
-    """
-    return max(epoch + COUNTER_SKIP, time.time_ns() // 1000)
+    return rollback.next_epoch(epoch, time.time_ns() // 1000)
 
 
 def _counted(pages: Iterator[Records], progress: Progress, label: str) -> Iterator[Records]:

@@ -182,6 +182,7 @@ class RootServer:
             vault=runtime.vault,
             detector=self.detector,
             incarnations=cluster.incarnations,
+            stamp=cluster.rollback.exchange,
             status=self.status,
             clock=runtime.clock,
             repairer=self.storage.stripes.repairer,

@@ -23,6 +23,7 @@ from cfs.core import levels
 from cfs.core.api import admin as api
 from cfs.core.api import audit, meta, root, scrub
 from cfs.core.api.cluster import Node, Role
+from cfs.core.api.incarnations import Stamp
 from cfs.core.api.methods import (
     ROOT_ENROL,
     ROOT_FINDINGS,
@@ -116,12 +117,14 @@ class RootService:
         record: Callable[[audit.Action], Awaitable[None]] | None = None,
         used: Used | None = None,
         problems_of: Callable[[int], Iterable[Problem]] = lambda _volume: (),
+        stamp: Callable[[root.Heartbeat], Stamp | None] = lambda _heartbeat: None,
     ) -> None:
         """Build the dispatch table of the cluster-control RPCs.
 
         `repairer` returns the storage node that is repairing a segment, or 0. `session_key` derives
         session numbers, and is sent to new metadata nodes. `record` writes to the audit log. `used`
         is `Quotas.used`. `problems_of` returns the problems that a volume's tenants are told.
+        `stamp` is `RollbackWatch.exchange`.
         """
         self._session_key = session_key
         self._replica = replica
@@ -139,6 +142,7 @@ class RootService:
         self._vault = vault
         self._detector = detector
         self._incarnations = incarnations
+        self._stamp = stamp
         self._status_builder = status
         self._clock = clock
         self._joining = trio.Lock()
@@ -445,6 +449,7 @@ class RootService:
             lock_grace_s=read_settings(self._replica.state).lock_grace_s,
             is_recorded=verdict.is_recorded,
             runs_at=f"{node.host}:{node.port}" if verdict.is_copy else "",
+            stamp=self._stamp(request),
         )
         if verdict.counts and not node.parent and (address := request.address or verdict.address):
             return self._move(node.node_id, *address, reply)

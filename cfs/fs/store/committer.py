@@ -4,22 +4,30 @@ Each disk has one queue. One `Disk.commit` runs at a time, in a thread, and each
 the commit that includes its job. A job still runs if its caller is cancelled, which is safe because
 jobs are idempotent. A group is limited by `GROUP_BYTES_MAX`, and the queue by the service's
 `QUEUE_BYTES_MAX`.
+
+The committer also times its disk (`cfs.fs.disk.latency`). When the disk hangs, all its jobs fail,
+including those in the thread: the node goes on without the disk, so none may be acknowledged later.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import TypeVar, TypeVarTuple
 
+import structlog
 import trio
 
 from cfs.core.errors import Unavailable
+from cfs.fs.disk.latency import Latency
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.jobs import Delete, Put
 from cfs.net.histogram import Histogram
 from cfs.net.ports import Threads
 from cfs.net.supervision import keep_running
 from cfs.net.tasks import open_tasks
+
+_LOG = structlog.get_logger()
 
 GROUP_BYTES_MAX = 32 << 20
 """The most fragment bytes that a disk writes and syncs in one group commit.
@@ -28,6 +36,13 @@ Syncing them delays the next put by 0.1 s at 350 MB/s.
 """
 CHECKPOINT_S = 1.0
 """Interval between index checkpoints, which limits log replay after a crash."""
+TICK_S = 0.5
+"""Interval between two measurements of a disk's space, and two checks of its waiting calls."""
+PROBE_S = 1.0
+"""How long a disk with a recent slow sync may be idle before it is timed with a probe."""
+
+_T = TypeVar("_T")
+_Args = TypeVarTuple("_Args")
 
 
 class Committer:
@@ -42,7 +57,12 @@ class Committer:
         self.queued_bytes = 0
         self._client_bytes = 0
         self._client_peak = 0
-        self._threads = threads
+        self.threads = threads
+        """The threads for all blocking calls on this disk."""
+        self.latency = Latency()
+        self.is_hung = False
+        self._synced_at = 0.0
+        self._running: list[tuple[Put | Delete, trio.Event]] = []
         self._queue: deque[tuple[Put | Delete, trio.Event]] = deque()
         self._arrived = trio.Event()
         self._due = trio.Event()
@@ -62,6 +82,8 @@ class Committer:
         """
         if self._closed:
             raise Unavailable(f"disk {self.disk.name} is being closed")
+        if self.is_hung:
+            raise self._hung_error()
         done = trio.Event()
         self.queued_bytes += _size(job)
         self._client_bytes += _client_size(job)
@@ -71,6 +93,11 @@ class Committer:
         await done.wait()
         if job.error is not None:
             raise job.error
+
+    async def read(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
+        """Run a short read of the disk in a thread, and watch how long it waits."""
+        with self.latency.waiting("read"):
+            return await self.threads.run(function, *args)
 
     def client_peak(self) -> int:
         """Return the peak bytes of client writes queued for this disk since the last call."""
@@ -83,6 +110,8 @@ class Committer:
             async with open_tasks() as nursery:
                 nursery.start_soon(self.run)
                 nursery.start_soon(keep_running, self.run_checkpoints)
+                nursery.start_soon(keep_running, self._measure)
+                nursery.start_soon(self._watch)
 
     def stop(self) -> None:
         """Refuse further jobs at once, and end `serve`."""
@@ -99,10 +128,7 @@ class Committer:
                 await self._commit_group()
         finally:
             self._closed = True
-            for job, done in self._queue:
-                job.error = Unavailable(f"disk {self.disk.name} is being closed")
-                done.set()
-            self._queue.clear()
+            self._fail_queued(Unavailable(f"disk {self.disk.name} is being closed"))
 
     async def run_checkpoints(self) -> None:
         """Checkpoint the fragment index when due and rebuild it when damaged, until cancelled."""
@@ -112,9 +138,54 @@ class Committer:
                 await self._due.wait()
             self._due = trio.Event()
             if disk.damaged and disk.usable:
-                await self._threads.run(disk.rebuild)
+                await self.threads.run(disk.rebuild)
             elif disk.dirty and disk.usable:
-                await self._threads.run(disk.checkpoint)
+                await self.threads.run(disk.checkpoint)
+
+    async def _measure(self) -> None:
+        """Keep the disk's figures current, and time a suspect disk that is being avoided."""
+        disk, latency = self.disk, self.latency
+        while True:
+            await trio.sleep(TICK_S)
+            if not disk.damaged:  # a rebuild replaces the index
+                with latency.waiting("measure"):
+                    await self.threads.run(disk.measure)
+            began = trio.current_time()
+            if latency.is_suspect and disk.usable and began >= self._synced_at + PROBE_S:
+                with latency.waiting("probe"):
+                    await self.threads.run(disk.probe)
+                self._note_sync(began, 0)
+
+    async def _watch(self) -> None:
+        """Notice when the disk hangs, and when it answers again."""
+        while True:
+            await trio.sleep(TICK_S)
+            if self.disk.usable:  # else a commit may be waiting for a rebuild of the index
+                self.latency.tick(TICK_S)
+            if self.is_hung == self.latency.is_hung:
+                continue
+            self.is_hung = not self.is_hung
+            _LOG.warning("disk_hung" if self.is_hung else "disk_answers_again", disk=self.disk.name)
+            if self.is_hung:
+                self._fail_queued(self._hung_error())
+                for job, done in self._running:
+                    job.error = self._hung_error()
+                    done.set()
+
+    def _hung_error(self) -> Unavailable:
+        return Unavailable(f"disk {self.disk.name} does not answer")
+
+    def _fail_queued(self, error: Unavailable) -> None:
+        while self._queue:
+            job, done = self._queue.popleft()
+            self.queued_bytes -= _size(job)
+            self._client_bytes -= _client_size(job)
+            job.error = error
+            done.set()
+
+    def _note_sync(self, began: float, size: int) -> None:
+        self._synced_at = trio.current_time()
+        self.latency.note_sync(self._synced_at - began, size)
 
     async def _commit_group(self) -> None:
         group: list[tuple[Put | Delete, trio.Event]] = []
@@ -125,14 +196,17 @@ class Committer:
             size += _size(pair[0])
         puts = [job for job, _ in group if isinstance(job, Put)]
         deletes = [job for job, _ in group if isinstance(job, Delete)]
-        began = trio.current_time()
+        began, position = trio.current_time(), self.disk.synced
+        self._running = group
         try:
-            await self._threads.run(self.disk.commit, puts, deletes)
+            with self.latency.waiting("commit"):
+                await self.threads.run(self.disk.commit, puts, deletes)
         except BaseException:
             for job, _ in group:
                 job.error = job.error or Unavailable("the group commit was interrupted: try again")
             raise
         finally:
+            self._running = []
             self.writes.observe(trio.current_time() - began)
             self.queued_bytes -= size
             self._client_bytes -= sum(_client_size(job) for job, _ in group)
@@ -140,6 +214,8 @@ class Committer:
                 for segment in _segments(job):
                     self._on_changed(segment)
                 done.set()
+        if self.disk.synced != position:
+            self._note_sync(began, size)
         if self.disk.checkpoint_due or self.disk.damaged:
             self._due.set()
 

@@ -28,6 +28,7 @@ import errno
 import functools
 import threading
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import lmdb
 
@@ -74,8 +75,18 @@ FULL_BYTES = 4 << 20
 
 It is the size of one largest fragment.
 """
+PROBE_NAME = "cfs-probe"
 REBUILT_MS = 3_600_000
 """How long the status shows a warning after an index rebuild."""
+
+
+class Measured(NamedTuple):
+    """The figures of a disk that take system calls. Sizes are in bytes."""
+
+    allocated: int
+    index_bytes: int
+    device: str
+    detected_class: str
 
 
 class Disk:
@@ -117,6 +128,10 @@ class Disk:
                 self._index.close()
             raise
         self._synced = self._log.position
+        self._usage = total, 0
+        self.measured: Measured | OSError
+        """The sizes as of the last `measure`, or its error."""
+        self.measure()
 
     # --- reading -------------------------------------------------------------------------------
 
@@ -229,6 +244,11 @@ class Disk:
         """Return the disk's fragment index for reading usage counters, even during a rebuild."""
         return self._index
 
+    @property
+    def synced(self) -> int:
+        """The position up to which the fragment log is durable."""
+        return self._synced
+
     def marks(self) -> list[DiskMark]:
         """Return the end of each recent opening of the disk, and last its synced position."""
         return self.history.marks(self._synced)
@@ -237,9 +257,29 @@ class Disk:
         """Return the bytes of disk space that the logs occupy."""
         return self._log.allocated()
 
-    def device(self) -> str:
-        """Return the identifier of the disk's file system."""
-        return self._directory.device()
+    def measure(self) -> None:
+        """Refresh `measured` and `space`, which the event loop reads without touching the disk."""
+        try:
+            self._usage = self._directory.usage()
+            self.measured = Measured(
+                self.allocated(),
+                self._index.bytes_used(),
+                self._directory.device(),
+                self.detected_class,
+            )
+        except OSError as error:
+            self.measured = error
+
+    def probe(self) -> None:
+        """Write and sync one block, to time a disk that gets no other writes."""
+        with contextlib.suppress(OSError):  # a real write finds the error, and fences the disk
+            file = self._directory.open(PROBE_NAME, create=True)
+            try:
+                file.truncate(0)
+                file.append([bytes(ALIGNMENT)])
+                file.sync()
+            finally:
+                file.close()
 
     @functools.cached_property
     def detected_class(self) -> str:
@@ -247,8 +287,11 @@ class Disk:
         return self._directory.disk_class()
 
     def space(self) -> tuple[int, int]:
-        """Return the total bytes and the free bytes above the reserve (may be negative)."""
-        total, free = self._directory.usage()
+        """Return the total bytes and the free bytes above the reserve (may be negative).
+
+        They are those of the last commit or `measure`.
+        """
+        total, free = self._usage
         return total, free + sum(list(self._index.unpunched.values())) - self.reserve_bytes
 
     # --- changing ------------------------------------------------------------------------------
@@ -272,6 +315,8 @@ class Disk:
                     job.error = job.error or Unavailable(f"disk {self.name} failed: {error}")
             if self._log.broken and not self.fenced:
                 self._fence(OSError(errno.EIO, "a failed append could not be truncated"))
+            with contextlib.suppress(OSError):  # `measure` reports it
+                self._usage = self._directory.usage()
 
     def checkpoint(self) -> None:
         """Persist the index, finish deletions and remove empty volumes. Never raises OSError."""

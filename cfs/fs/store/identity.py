@@ -21,6 +21,7 @@ import errno
 import msgspec
 from crc32c import crc32c
 
+from cfs.core.api.cluster import ClusterMap
 from cfs.core.errors import Refused
 from cfs.core.formats import UNREADABLE, Format
 from cfs.fs.disk.port import Directory
@@ -65,14 +66,27 @@ def identify(
     return bytes.fromhex(identity.disk_id)
 
 
-def read_disk_id(directory: Directory, *, name: str, cluster_id: bytes, node_id: int) -> str:
+def read_disk_id(
+    directory: Directory,
+    *,
+    name: str,
+    cluster_id: bytes,
+    node_id: int,
+    cluster_map: ClusterMap | None = None,
+) -> str:
     """Return a directory's disk id in hex, or "" if it has none. Changes nothing.
 
-    Raises Refused as `identify` does, OSError.
+    Raises Refused as `identify` does, with the owner's name if it is in `cluster_map`; OSError.
     """
     identity, _ = _find(directory, name)
     if identity is None:
         return ""
+    is_swapped = identity.cluster_id == cluster_id.hex() and identity.node_id != node_id
+    if is_swapped and cluster_map and (owner := cluster_map.node(identity.node_id)):
+        raise Refused(
+            f"{name} belongs to node {owner.node_id}, which is {owner.name} at {owner.host}: put "
+            "the disk back into that machine, and mount this node's own disk here"
+        )
     _require_owner(identity, name=name, cluster_id=cluster_id, node_id=node_id)
     return identity.disk_id
 

@@ -16,6 +16,7 @@ import msgspec
 
 from cfs.core.errors import CfsError
 from cfs.core.kv import Store
+from cfs.fs.disk.media import mount_point
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.kv.lmdb_store import LmdbStore
@@ -43,12 +44,17 @@ class DiskPath(msgspec.Struct, frozen=True, kw_only=True):
 
     Raises Refused, OSError.
     """
+    mount_point: Callable[[], str] = str
+    """A function that returns where the path's file system is mounted, or "". Raises OSError."""
 
 
 def path_of(path: Path) -> DiskPath:
     """Describe a storage disk's location by its directory, without accessing it."""
     return DiskPath(
-        name=str(path), path=str(path.absolute()), open=lambda make: lock_disk(path, make=make)
+        name=str(path),
+        path=str(path.absolute()),
+        open=lambda make: lock_disk(path, make=make),
+        mount_point=lambda: mount_point(path),
     )
 
 

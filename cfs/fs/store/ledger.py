@@ -7,13 +7,15 @@ own directory:
     format   1
     disks    array of: disk_id (hexadecimal), path, given_up (the operator replaced the disk, or its
              path is no longer configured; removed from the list once the loss is recorded),
-             removed (only if true: the disk was drained, from feature level 7)
+             removed (only if true: the disk was drained, from feature level 7),
+             mount_point (of the disk's file system; from feature level 8)
     check    in later formats: see `formats.check_of`
 
 `check_disks` compares the list with the configured paths before anything is created there:
 
 * A disk is identified by its id, wherever it is mounted.
 * Nothing else is accepted at a listed disk's path until `cfs node replace-disk` allows it.
+* The replacement of a disk that had a file system of its own must be mounted too.
 * An empty directory automatically becomes a disk if it cannot be a listed disk's mount point.
 * A drained disk's path stays out of use until `cfs node replace-disk`, or until it is unconfigured.
 
@@ -24,6 +26,7 @@ If the cluster map shows that it has served before, an empty directory is not a 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from pathlib import PurePath
 
 import msgspec
 
@@ -48,6 +51,18 @@ class OwnedDisk(msgspec.Struct, frozen=True, kw_only=True):
     """The absolute path of the disk's directory."""
     given_up: bool = False
     removed: bool | msgspec.UnsetType = msgspec.UNSET
+    mount_point: str | msgspec.UnsetType = msgspec.UNSET
+
+    def unmounted_text(self, mount_point: str) -> str:
+        """Describe the fault if the disk's path is now on a file system further up; else ""."""
+        former = self.mount_point
+        if not (former and mount_point) or PurePath(mount_point) not in PurePath(former).parents:
+            return ""
+        return (
+            f"nothing is mounted at {former}, so the data of disk {self.path} would fill the file "
+            f"system at {mount_point}: mount the new disk; if that file system is really meant, "
+            "run cfs node replace-disk with --unmounted"
+        )
 
 
 class _List(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,6 +80,7 @@ class DiskProbe(msgspec.Struct, frozen=True, kw_only=True):
     """A description of a missing disk's path for messages, such as "an empty directory"."""
     unusable: str = ""
     """Why the disk path is unusable, such as I/O errors or belonging to another node."""
+    mount_point: str = ""
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
@@ -132,12 +148,20 @@ def check_disks(
         elif expected is None and unconfigured and not probe.disk_id:
             refused[probe.path] = _moved_text(probe, unconfigured[0], directory)
     given_up = [disk for disk in owned if disk.given_up]
+    refused = _unmounted(given_up, probes) | refused
+    given_up = [disk for disk in given_up if not _unmounted([disk], probes)]
     return Verdict(refused=refused, lost=(*given_up, *(() if refused else unconfigured)))
 
 
 def unlisted(probes: Iterable[DiskProbe]) -> tuple[OwnedDisk, ...]:
     """Build a storage node's disk list by assuming that each configured path holds a disk."""
     return tuple(OwnedDisk(disk_id=probe.disk_id, path=probe.path) for probe in probes)
+
+
+def _unmounted(given_up: Iterable[OwnedDisk], probes: Sequence[DiskProbe]) -> dict[str, str]:
+    """Return the reason for each path at which a replacement is expected, but not mounted."""
+    empty = {probe.path: probe.mount_point for probe in probes if not probe.disk_id}
+    return {d.path: text for d in given_up if (text := d.unmounted_text(empty.get(d.path, "")))}
 
 
 def _duplicates(probes: Sequence[DiskProbe]) -> dict[str, str]:

@@ -15,7 +15,10 @@ from collections.abc import Callable, Sequence
 
 import structlog
 import trio
+from msgspec.structs import replace
 
+from cfs.core import levels
+from cfs.core.api.cluster import ClusterMap
 from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.levels import Newer
 from cfs.fs.disk.advice import plain, remedy_of
@@ -46,6 +49,7 @@ class DiskOpener:
         entropy: Entropy,
         ledger: Ledger | None,
         served: Callable[[], bool],
+        cluster_map: Callable[[], ClusterMap | None],
         reserve_bytes: int | None,
     ) -> None:
         self._node_id, self._cluster_id = node_id, cluster_id
@@ -55,6 +59,8 @@ class DiskOpener:
         self._threads, self._clock, self._entropy = threads, clock, entropy
         self._ledger = ledger
         self._served = served
+        self._cluster_map = cluster_map
+        self._mount_points: dict[str, str] = {}
         self._reserve_bytes = reserve_bytes
         self._disks: dict[str, Disk] = {}
         self._handles: dict[str, DiskHandle] = {}
@@ -101,7 +107,7 @@ class DiskOpener:
             path = next((p for p, disk in self._disks.items() if disk.disk_id == disk_id), None)
             if path is None:
                 raise Unavailable("the disk is missing: mount it, or cancel its drain")
-            entry = OwnedDisk(disk_id=disk_id.hex(), path=path, removed=True)
+            entry = replace(self._entry(path), removed=True)
             try:
                 await self._threads.run(self._list_as_removed, entry)
             except OSError as error:
@@ -162,6 +168,14 @@ class DiskOpener:
 
     # --- blocking
 
+    def _entry(self, path: str) -> OwnedDisk:
+        """Return the entry of an open disk for the list of disks."""
+        entry = OwnedDisk(disk_id=self._disks[path].disk_id.hex(), path=path)
+        cluster_map, mount_point = self._cluster_map(), self._mount_points.get(path)
+        if mount_point and cluster_map is not None and cluster_map.level >= levels.MOUNT_POINTS:
+            return replace(entry, mount_point=mount_point)
+        return entry
+
     def _list_as_removed(self, entry: OwnedDisk) -> None:
         if self._ledger is not None:
             others = [disk for disk in self._ledger.read() or () if disk.disk_id != entry.disk_id]
@@ -171,21 +185,26 @@ class DiskOpener:
         if message := self._broken.get(path.path) or self._too_new.get(path.path):
             return DiskProbe(path=path.path, unusable=message), None
         handle: DiskHandle | None = None
+        mount_point = ""
         try:
+            mount_point = self._mount_points[path.path] = path.mount_point()
             handle = path.open(False)
             disk_id = read_disk_id(
                 handle.directory,
                 name=handle.name,
                 cluster_id=self._cluster_id,
                 node_id=self._node_id,
+                cluster_map=self._cluster_map(),
             )
             files = len(handle.directory.names()) if not disk_id else 0
         except FileNotFoundError:
-            return DiskProbe(path=path.path), handle
+            return DiskProbe(path=path.path, mount_point=mount_point), handle
         except (OSError, CfsError) as error:
             return DiskProbe(path=path.path, unusable=self._record_error(path, error)), handle
         contents = f"a directory with {files} other files" if files else "an empty directory"
-        return DiskProbe(path=path.path, disk_id=disk_id, what=contents), handle
+        return DiskProbe(
+            path=path.path, disk_id=disk_id, what=contents, mount_point=mount_point
+        ), handle
 
     def _judge(self, probes: list[DiskProbe]) -> Verdict:
         if self._ledger is None:
@@ -248,7 +267,7 @@ class DiskOpener:
                 _LOG.error("loss_not_noted", error=str(error), advice="restart this node")
                 return
         listed = self._ledger.read()
-        current = [OwnedDisk(disk_id=d.disk_id.hex(), path=path) for path, d in self._disks.items()]
+        current = [self._entry(path) for path in self._disks]
         open_ids, paths = {disk.disk_id for disk in current}, {disk.path for disk in current}
         current += [
             disk

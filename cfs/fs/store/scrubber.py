@@ -98,7 +98,6 @@ class Scrubber:
     ) -> None:
         self._committers = committers
         self._reporter = reporter
-        self._threads = threads
         self._clock = clock
         self._half_ms = max(1, int(period_days * _DAY_MS / 2))
         self._rate_max = bytes_per_s_max
@@ -213,7 +212,7 @@ class Scrubber:
         chunks: dict[bytes, list[Chunk]] = {}
         for committer in self._committers():
             index = committer.disk.index
-            for segment, refs in await self._threads.run(index.entries, request.after, limit):
+            for segment, refs in await committer.threads.run(index.entries, request.after, limit):
                 chunks.setdefault(segment, []).extend(
                     Chunk(
                         chunk_id=r.chunk_id,
@@ -299,7 +298,9 @@ class Scrubber:
         recent = recent_ns(self._clock.time_ns(), age_s)
         cut: tuple[bytes, int] | None = None
         for committer in self._committers():
-            page = await self._threads.run(committer.disk.after, after, after_index, PAGE, recent)
+            page = await committer.threads.run(
+                committer.disk.after, after, after_index, PAGE, recent
+            )
             rows += [(segment, index, committer) for segment, index, _ in page]
             if len(page) >= PAGE:
                 last = page[-1][0], page[-1][1]
@@ -313,7 +314,7 @@ class Scrubber:
         self, committer: Committer, segment: bytes, index: int, *, repair: bool
     ) -> tuple[int, list[Finding]]:
         disk = committer.disk
-        entry, damage = await self._threads.run(disk.damage_of, segment, index)
+        entry, damage = await committer.read(disk.damage_of, segment, index)
         if entry is None:
             return 0, []
         if not damage:

@@ -6,7 +6,8 @@ are considered.
 
 The node accepts a fragment if it is in the placement group, or if the put is a repair (a move
 copies data before the map changes). A failed disk is fenced or left out and reported in the
-warnings, while the others keep serving. Every caller is confined to its volumes (`confinement`).
+warnings, while the others keep serving. A hung disk is left out like a missing one, and a slow one
+takes new fragments only if no other can. Every caller is confined to its volumes (`confinement`).
 
 Requests that need no waiting are served inline. A read of up to `INLINE_BYTES_MAX` first tries the
 page cache (RWF_NOWAIT): 64 KiB take 14 us that way and 69 us through a thread. Longer reads would
@@ -121,8 +122,13 @@ class StorageService:
         reserve_bytes: int | None = None,
         ledger: Ledger | None = None,
         is_writer: Callable[[Writer], Awaitable[bool]] | None = None,
+        disk_threads: Callable[[], Threads] | None = None,
     ) -> None:
-        """Without `is_writer`, which asks the metadata nodes, no tenant can store a fragment."""
+        """Without `is_writer`, which asks the metadata nodes, no tenant can store a fragment.
+
+        `disk_threads` creates the threads of one disk; without it, all disks share `threads`.
+        """
+        self._disk_threads = disk_threads or (lambda: threads)
         self.handlers: dict[str, Handler] = {
             **handles(STORE_PUT, self._put),
             **handles(STORE_GET, self._get),
@@ -145,6 +151,7 @@ class StorageService:
             entropy=entropy,
             ledger=ledger,
             served=self._has_served,
+            cluster_map=cluster_map,
             reserve_bytes=reserve_bytes,
         )
         self._committers: list[Committer] = []
@@ -187,13 +194,15 @@ class StorageService:
                 await self._opener.close()
 
     def committers(self) -> list[Committer]:
-        """Return the group commit queues of the open disks, that of a draining disk first.
+        """Return the group commit queues of the disks that answer, that of a draining disk first.
 
         Raises Unavailable if there are none.
         """
         if not self._committers:
             raise Unavailable("the disks are not open")
-        return self._committers
+        if answering := [c for c in self._committers if not c.is_hung]:
+            return answering
+        raise Unavailable("no disk of this node answers")
 
     def disks_for(self, segment: bytes) -> list[Committer]:
         """Return the usable disks of a segment's storage class, or all if the node has none."""
@@ -220,11 +229,11 @@ class StorageService:
     def location(self, segment: bytes, index: int) -> tuple[str, int, int] | None:
         """Return the file, offset and length of a fragment's payload, or None if unavailable."""
         try:
-            disk, _, entry = self._locate(GetFragment(segment=segment, index=index))
+            committer, _, entry = self._locate(GetFragment(segment=segment, index=index))
             entry.require_local()
         except CfsError:
             return None
-        path = disk.volume_path(entry.volume)
+        path = committer.disk.volume_path(entry.volume)
         return None if path is None else (path, entry.payload_at, entry.payload_length)
 
     def note_read(self, segment: bytes) -> None:
@@ -255,7 +264,12 @@ class StorageService:
         return self._choose(others, put.segment, put.index, span, repair=False)
 
     async def remove_disk(self, disk_id: bytes) -> None:
-        """Take an empty disk out of service without yielding, then close it permanently."""
+        """Take an empty disk out of service without yielding, then close it permanently.
+
+        Raises Unavailable if it is missing or hung.
+        """
+        if any(c.is_hung and c.disk.disk_id == disk_id for c in self._committers):
+            raise Unavailable("the disk does not answer: check it, or cancel its drain")
         self._removed = tuple(disk for disk in self.stat().disks if disk.disk_id == disk_id)
         for committer in self._committers:
             if committer.disk.disk_id == disk_id:
@@ -315,12 +329,14 @@ class StorageService:
             raise Refused("only a storage node may replace a fragment")
         if not request.repair or request.epoch:
             self._check_placement(segment, request.epoch)
-        if sum(c.queued_bytes for c in self._committers) + len(payload) > QUEUE_BYTES_MAX:
-            raise Unavailable("too many puts are queued for the disks: try again")
         span = aligned(record_length(len(payload)))
         committer = self._choose(
             self.committers(), segment, request.index, span, repair=request.repair
         )
+        is_slow = bool(committer.latency.slow_ms)  # slow disks must not use up the others' queue
+        queued = (c.queued_bytes for c in self._committers if bool(c.latency.slow_ms) == is_slow)
+        if sum(queued) + len(payload) > QUEUE_BYTES_MAX:
+            raise Unavailable("too many puts are queued for the disks: try again")
         put = Put(
             segment=segment,
             index=request.index,
@@ -343,7 +359,7 @@ class StorageService:
         if not reaches(context, request.segment):
             self.committers()
             raise self._missing(request)
-        disk, index, entry = self._locate(request)
+        committer, index, entry = self._locate(request)
         entry.require_local()
         if is_client(context) and not request.background:
             self.note_read(request.segment)
@@ -352,22 +368,22 @@ class StorageService:
             raise Malformed(f"a fragment of {entry.payload_length} bytes has no such range")
         length = length or entry.payload_length - offset
         if length <= INLINE_BYTES_MAX:
-            data = disk.read_now(entry, offset, length)
+            data = committer.disk.read_now(entry, offset, length)
             if data is not None:
                 return self._info(request.segment, index, entry), data
-        return self._read(disk, request.segment, index, offset, length)
+        return self._read(committer, request.segment, index, offset, length)
 
     async def _read(
-        self, disk: Disk, segment: bytes, index: int, offset: int, length: int
+        self, at: Committer, segment: bytes, index: int, offset: int, length: int
     ) -> tuple[FragmentInfo, Buffer]:
         try:
-            entry, data = await self._threads.run(disk.read, segment, index, offset, length)
+            entry, data = await at.read(at.disk.read, segment, index, offset, length)
         except Corrupt:
             self.suspect(segment, index)
             raise
         except NotFound:  # a drain may have moved it meanwhile
-            disk, _, _ = self._locate(GetFragment(segment=segment, index=index))
-            entry, data = await self._threads.run(disk.read, segment, index, offset, length)
+            at, _, _ = self._locate(GetFragment(segment=segment, index=index))
+            entry, data = await at.read(at.disk.read, segment, index, offset, length)
         return self._info(segment, index, entry), data
 
     async def _delete(self, _context: Context, request: DeleteSegments, _payload: Buffer) -> Empty:
@@ -393,7 +409,7 @@ class StorageService:
         recent = recent_ns(self._clock.time_ns(), request.age_min_s)
         rows: dict[tuple[bytes, int], Entry] = {}
         for committer in self.committers():
-            page = await self._threads.run(
+            page = await committer.threads.run(
                 committer.disk.after, request.after, request.after_index, limit, recent
             )
             rows.update({(segment, index): entry for segment, index, entry in page})
@@ -447,7 +463,9 @@ class StorageService:
                 self.mark_draining(None)
             if self._opener.has_pending:
                 await self._open_disks(nursery)
-            await self._begin_openings([c.disk for c in self._committers])  # after an upgrade
+            await self._begin_openings(
+                [c.disk for c in self._committers if not c.is_hung]
+            )  # after an upgrade
 
     async def _begin_openings(self, disks: Sequence[Disk]) -> None:
         cluster_map = self._cluster_map()
@@ -465,7 +483,7 @@ class StorageService:
         """Open all available disks and start their committers."""
         disks = await self._opener.open()
         await self._begin_openings(disks)
-        opened = [Committer(disk, self._threads, self._note_change) for disk in disks]
+        opened = [Committer(disk, self._disk_threads(), self._note_change) for disk in disks]
         self._committers = sorted([*self._committers, *opened], key=_order)
         for committer in opened:
             nursery.start_soon(committer.serve)
@@ -521,33 +539,37 @@ class StorageService:
     ) -> Committer:
         """Choose the disk that has the fragment, else one with free space. Raises NoSpace."""
         best: Committer | None = None
-        best_score = math.inf
+        best_score = True, math.inf
         for committer in among:
             disk = committer.disk
             if disk.usable and disk.find(segment, index) is not None:
                 return committer
         for committer in self.disks_for(segment):
             disk = committer.disk
-            try:
-                free = disk.space()[1] - committer.queued_bytes - span
-            except OSError:
+            if isinstance(disk.measured, OSError):
                 continue
+            free = disk.space()[1] - committer.queued_bytes - span
             if repair:
                 free += disk.reserve_bytes // 2
             if free < 0 or committer.draining:
                 continue
             digest = blake2b(segment + disk.disk_id, digest_size=8).digest()
             chance = (int.from_bytes(digest, "big") + 1) / (1 << 64)
-            score = -math.log(chance) / (free + 1)
+            score = bool(committer.latency.slow_ms), -math.log(chance) / (free + 1)
             if best is None or score < best_score:
                 best, best_score = committer, score
         if best is None:
-            if not any(c.disk.usable for c in self._committers):
-                raise Unavailable("every disk of this node failed")
-            raise NoSpace("no disk of this node has free space above its reserve")
+            raise self._no_disk_error()
         return best
 
-    def _locate(self, request: GetFragment) -> tuple[Disk, int, Entry]:
+    def _no_disk_error(self) -> CfsError:
+        if not any(c.disk.usable for c in self._committers):
+            return Unavailable("every disk of this node failed")
+        if any(c.is_hung for c in self._committers):
+            return Unavailable("a disk of this node does not answer, and the others are full")
+        return NoSpace("no disk of this node has free space above its reserve")
+
+    def _locate(self, request: GetFragment) -> tuple[Committer, int, Entry]:
         damaged: IndexDamaged | None = None
         for committer in self.committers():
             try:
@@ -556,7 +578,7 @@ class StorageService:
                 damaged = error
                 continue
             if located is not None:
-                return committer.disk, *located
+                return committer, *located
         raise damaged or self._missing(request)
 
     def _missing(self, request: GetFragment) -> NotFound:

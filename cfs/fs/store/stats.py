@@ -19,26 +19,26 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
     for committer in committers:
         disk = committer.disk
         warnings += disk.current_warnings()
-        try:
-            size, free = disk.space()
-            allocated += disk.allocated()
-            index_bytes += disk.counts().bytes_used()
-            device = disk.device()
-        except OSError as error:
-            warnings.append(f"disk {disk.name}: {error}")
+        if isinstance(measured := disk.measured, OSError):
+            warnings.append(f"disk {disk.name}: {measured}")
             continue
+        size, free = disk.space()
+        allocated += measured.allocated
+        index_bytes += measured.index_bytes
         disks.append(
             DiskStat(
                 name=disk.name,
                 disk_id=disk.disk_id,
-                device=device,
+                device=measured.device,
                 size=size,
                 free=max(0, free),
                 reserve=disk.reserve_bytes,
                 usable=disk.usable,
                 stored=disk.counts().total.stored,
                 draining=committer.draining,
-                detected=disk.detected_class,
+                detected=measured.detected_class,
+                slow_ms=committer.latency.slow_ms,
+                hung=committer.is_hung,
             )
         )
         if committer.draining:

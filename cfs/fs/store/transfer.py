@@ -133,7 +133,7 @@ class Transfers:
         committers = self._committers()
         limit = min(PAGE_ROWS, request.limit // len(committers) + 1) if request.limit else PAGE_ROWS
         for committer in committers:
-            page, stop = await self._threads.run(page_of, committer.disk, request, limit)
+            page, stop = await committer.threads.run(page_of, committer.disk, request, limit)
             if stop is not None:
                 stops.append(stop)
             for row in page:
@@ -211,7 +211,7 @@ class Transfers:
                 continue
             if disk.find(wanted.segment, wanted.index) is None:
                 continue
-            entry, damage = await self._threads.run(disk.damage_of, wanted.segment, wanted.index)
+            entry, damage = await committer.read(disk.damage_of, wanted.segment, wanted.index)
             if entry is not None and not damage:
                 if (
                     entry.stub
@@ -285,7 +285,7 @@ class Transfers:
             located = committer.disk.find(segment, index)
             if located is not None:
                 length = located[1].payload_length
-                _, payload = await self._threads.run(committer.disk.read, segment, index, 0, length)
+                _, payload = await committer.read(committer.disk.read, segment, index, 0, length)
                 return payload
         raise NotFound(f"fragment {segment.hex()}.{index} is not here")
 

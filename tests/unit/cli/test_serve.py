@@ -5,12 +5,13 @@ from __future__ import annotations
 import errno
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from cfs.cli.commands import serve
-from cfs.cli.commands.replace_disk import replace_disk
+from cfs.cli.commands.replace_disk import disk_at, replace_disk
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.disk.advice import one_line
 from cfs.fs.disk.whole import RealStateFile
@@ -18,7 +19,7 @@ from cfs.fs.membership.directory import Membership
 from cfs.fs.node.processes import ProcessError
 from cfs.fs.store.identity import Identity
 from cfs.fs.store.layout import lock_disk
-from cfs.fs.store.ledger import FILE_NAME, Ledger
+from cfs.fs.store.ledger import FILE_NAME, Ledger, OwnedDisk
 from tests.contract import offers
 
 
@@ -89,3 +90,27 @@ def test_only_a_missing_disk_can_be_replaced(node: Path, capsys):
     offers.check_answers("cfs node replace-disk", message)
     kept = [(Path(d.path).name, d.disk_id, d.given_up) for d in ledger.read() or ()]
     assert kept == [("a", "aa", False), ("b", "", True)]
+
+
+def test_a_replacement_must_be_mounted_if_the_lost_disk_was(node: Path, capsys):
+    ledger = Ledger(RealStateFile(node / FILE_NAME), str(node))
+    lost = OwnedDisk(disk_id="bb", path=f"{node}/b", mount_point=f"{node}/b")
+    ledger.write([lost])
+    (node / "b").mkdir()
+    with pytest.raises(Refused, match=f"nothing is mounted at {node}/b"):
+        replace_disk(node, node / "b")
+    assert ledger.read() == (lost,)
+    replace_disk(node, node / "b", unmounted=True)
+    assert ledger.read() == (OwnedDisk(disk_id="bb", path=lost.path, given_up=True),)
+    assert "mount" not in capsys.readouterr().out.replace(str(node), "")
+
+
+def test_a_replacement_gets_a_warning_if_the_former_mount_point_is_unknown(node: Path, capsys):
+    replace_disk(node, node / "b")
+    assert "if it needs a disk, mount that now" in capsys.readouterr().out
+
+
+def test_the_disk_of_another_node_is_reported_with_the_name_of_its_machine(node: Path):
+    owner = SimpleNamespace(node_id=1, name="s1", host="first.example")
+    with pytest.raises(Refused, match=r"which is s1 at first\.example: put the disk back"):
+        disk_at(f"{node}/a", b"c" * 16, 2, SimpleNamespace(node={1: owner}.get))

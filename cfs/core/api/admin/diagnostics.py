@@ -223,6 +223,8 @@ class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     handovers: tuple[Handovers, ...] | None = None
     storage_class: str | None = None
     """The inode's storage class, if it names one or the cluster has classes."""
+    slow_disks: tuple[str, ...] | None = None
+    """Descriptions of the slow and hung disks of the nodes to which the segments belong."""
 
 
 class Explain(Request[Explained], frozen=True, kw_only=True):

@@ -21,6 +21,7 @@ import trio
 
 from cfs.core.errors import Unavailable
 from cfs.core.raft.message import Save
+from cfs.fs.disk.latency import Latency
 from cfs.fs.meta.log.wal import LogFailed, LogFull, Prepared, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.net.histogram import Histogram
@@ -91,6 +92,8 @@ class LogWriter:
         self._last_write_s = 0.0
         self.writes = Histogram()
         """The latency histogram of write-ahead log batch writes."""
+        self.latency = Latency()
+        self._submitted_at = 0.0
 
     def start(self, nursery: trio.Nursery) -> None:
         """Start the write-ahead log writer thread; call this from the event loop.
@@ -125,6 +128,7 @@ class LogWriter:
         batch, self._filling = self._filling, _Batch()
         self._in_flight_waiters = batch.waiters
         self._busy = True
+        self._submitted_at = trio.current_time()
         # Held until the batch is written, to keep `write_now` from running between prepare and
         # commit.
         self._wal_lock.acquire()
@@ -315,6 +319,7 @@ class LogWriter:
 
     def _ended(self, batch: _Batch, error: LogFailed | None) -> None:
         if error is None:  # else stay busy, so nothing more is written or acknowledged
+            self.latency.note_sync(trio.current_time() - self._submitted_at)
             self._busy = False
             for waiter in batch.waiters:
                 waiter.set()

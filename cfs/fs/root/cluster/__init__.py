@@ -7,6 +7,7 @@ incarnations  refuses copies of nodes, and notices disks that have gone back in 
 members   reconciles this node's Raft groups with the cluster map
 settings  lists and changes the cluster settings
 audit     records administrative commands in the audit log
+rollback  notices that the root group has gone back in time
 hold      reports and releases the hold after a metadata restore
 clock     reports leaps of the cluster's time, and accepts one
 upgrade   raises the cluster's feature level

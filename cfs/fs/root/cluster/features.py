@@ -10,6 +10,7 @@ from cfs.fs.root.cluster.audit import AuditLog
 from cfs.fs.root.cluster.clock import ClusterClock
 from cfs.fs.root.cluster.genesis import announce_leader, create_cluster
 from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.slow_disks import SlowDisks
 from cfs.fs.root.cluster.health.status import GatewayStates, StatusBuilder
 from cfs.fs.root.cluster.health.watcher import NodeWatcher
 from cfs.fs.root.cluster.hold import RestoreHold
@@ -21,6 +22,7 @@ from cfs.fs.root.cluster.maintenance.service import Maintenance
 from cfs.fs.root.cluster.maintenance.windows import Windows
 from cfs.fs.root.cluster.members import Members
 from cfs.fs.root.cluster.nodes import NodeRecordCommands
+from cfs.fs.root.cluster.rollback import RollbackWatch
 from cfs.fs.root.cluster.rollout.service import Rollouts
 from cfs.fs.root.cluster.settings import SettingCommands
 from cfs.fs.root.cluster.upgrade import Upgrade
@@ -59,9 +61,13 @@ class Cluster:
         self.incarnations = Incarnations(
             node_id=runtime.member.node_id, replica=replica, detector=detector, calls=runtime.calls
         )
+        self._slow_disks = SlowDisks(replica, runtime.view, detector)
+        self.rollback = RollbackWatch(replica, runtime.view, runtime.entropy)
         self.features = (
+            self.rollback.feature,  # first, before the new leader adds entries of its own
             _health(runtime, detector, status, windows),
             self.incarnations.feature,
+            self._slow_disks.feature,
             maintenance.feature,
             Feature(
                 commands=NodeRecordCommands(replica).table,
@@ -84,8 +90,9 @@ class Cluster:
         )
 
     def avoid_leaders(self) -> tuple[int, ...]:
-        """Return the nodes that should not lead a Raft group, because they may stop soon."""
-        return (*self.rollouts.avoid_leaders(), *sorted(self._windows.nodes()))
+        """Return the nodes that should not lead a Raft group: they may stop soon, or are slow."""
+        stopping = (*self.rollouts.avoid_leaders(), *sorted(self._windows.nodes()))
+        return stopping or self._slow_disks.slow_logs  # a slow leader is better than none
 
 
 def _health(

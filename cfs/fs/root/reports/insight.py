@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import msgspec
 
 from cfs.core.api import admin
+from cfs.core.api.root import NodeStatus
 from cfs.core.errors import CfsError, NotFound
 from cfs.core.meta.entries import SNAPSHOTS
 from cfs.core.root import events, findings
 from cfs.core.root.findings import FindingRecord, FindingState
 from cfs.core.root.snapshots import ready
 from cfs.fs.root.cluster.health.census import Census
+from cfs.fs.root.cluster.health.slow_disks import describe
 from cfs.fs.root.reports.contention import ContentionReports, with_openers
 from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.reports.usage import ClusterUsage
@@ -40,11 +43,13 @@ class Insight:
         explainer: Explainer,
         usage: ClusterUsage,
         contention: ContentionReports,
+        nodes: Callable[[], Sequence[NodeStatus]],
     ) -> None:
         self._census = census
         self._contention = contention
         self._explainer = explainer
         self._usage = usage
+        self._nodes = nodes
         self._replica = replica
         self._paths = paths
         self.table: Table = {
@@ -106,6 +111,19 @@ class Insight:
         return await self._usage.gather()
 
     async def _explain(self, request: admin.Explain, _by: str) -> admin.Explained:
+        """Explain a path, and name the slow disks of the nodes to which its segments belong."""
+        report = await self._explain_path(request)
+        names = {name for row in report.segments or () for name in row.belongs_on}
+        slow_disks = tuple(
+            describe(node.name, disk)
+            for node in self._nodes()
+            if node.name in names and node.heartbeat and node.heartbeat.store
+            for disk in node.heartbeat.store.disks
+            if disk.slow_ms
+        )
+        return msgspec.structs.replace(report, slow_disks=slow_disks or None)
+
+    async def _explain_path(self, request: admin.Explain) -> admin.Explained:
         before, separator, after = request.path.partition(f"/{SNAPSHOTS_DIR}/")
         if not separator:
             return await self._explain_live(request.path)

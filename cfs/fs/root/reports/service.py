@@ -73,6 +73,7 @@ class Reports:
             explainer=Explainer(view=view, calls=calls, shards=shards, paths=paths, census=census),
             usage=ClusterUsage(view=view, calls=calls, paths=paths, replica=replica),
             contention=ContentionReports(view=view, shards=shards),
+            nodes=status.nodes,
         )
         workers = [
             Duty(self._alerter.worker, self._alerter.run, Scope.NODE),

@@ -19,6 +19,7 @@ from cfs.core.kv import MemoryStore
 from cfs.core.meta.commands import Condemn, TakeSnapshot
 from cfs.core.root import findings, jobs, records, rounds
 from cfs.core.root.records import JobRecord, JobState, Phase, RoundRecord
+from cfs.core.root.rollback import begin_relink
 from cfs.core.segment import container
 from cfs.fs.root.runtime.jobs.jobs import JobContext
 from cfs.fs.root.storage.segments import relinker
@@ -336,8 +337,8 @@ def test_a_restored_root_group_starts_with_the_relink_job() -> None:
     state = MemoryStore()
     was = RoundRecord(number=7, phase=Phase.DELETING, segments=(b"s" * 16,), pending=(1, 2))
     state.write([(records.long_key(records.ROUND_PREFIX, 7), records.encode(was))], sync=False)
-    relinker.begin(state, 1000)
-    relinker.begin(state, 2000)  # a backup taken during a relink restarts the job
+    begin_relink(state, 1000)
+    begin_relink(state, 2000)  # a backup taken during a relink restarts the job
     [job] = jobs.read_jobs(state)
     assert (job.kind, job.state, job.cursor, job.started_ms) == ("relink", "running", b"", 2000)
     assert records.get_counters(state).next_job == job.number + 1

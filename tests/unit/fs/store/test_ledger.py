@@ -167,3 +167,21 @@ def test_removing_a_disk_records_its_fragments_as_lost(tmp_path: Path):
 
     trio.run(main)
     assert [Path(disk.path).name for disk in world.ledger().read() or ()] == ["a"]
+
+
+@pytest.mark.parametrize(("found", "is_refused"), [("/", True), ("/srv", False), ("/srv/d", False)])
+def test_a_replacement_is_not_accepted_on_a_file_system_further_up(found: str, *, is_refused: bool):
+    lost = OwnedDisk(disk_id="1", path="/srv/d", given_up=True, mount_point="/srv")
+    probe = DiskProbe(path="/srv/d", mount_point=found)
+    verdict = check_disks([lost], [probe], served=True, directory="/node")
+    assert ("nothing is mounted at /srv" in verdict.refused.get("/srv/d", "")) is is_refused
+    assert verdict.lost == (() if is_refused else (lost,))
+
+
+def test_the_golden_bytes_of_a_disk_with_its_mount_point(tmp_path: Path):
+    ledger = Ledger(RealStateFile(tmp_path / FILE_NAME), "/node")
+    ledger.write([OwnedDisk(disk_id="aa", path="/srv/d", mount_point="/srv")])
+    assert b"".join((tmp_path / FILE_NAME).read_bytes().split()) == (
+        b'{"format":1,"disks":[{"disk_id":"aa","path":"/srv/d","given_up":false,'
+        b'"mount_point":"/srv"}]}'
+    )

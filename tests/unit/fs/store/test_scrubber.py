@@ -12,6 +12,7 @@ from cfs.core.api.scrub import Stripe
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt, NotFound, Unavailable
 from cfs.core.segment import container
+from cfs.fs.store.committer import Committer
 from cfs.fs.store.scrubber import UNREPAIRED_S, Scrubber
 from cfs.fs.store.stripes import StripeVerifier
 from tests.unit.fs.store.rig import Rig, make_put, segment_of, store
@@ -62,8 +63,9 @@ def with_damaged_fragment(peers, body):
     rig.directory.flip("00000001.volume", 64 + 16 + 70_000)
 
     async def main():
+        committer = Committer(disk, Threads())
         scrubber = Scrubber(
-            committers=lambda: [SimpleNamespace(disk=disk)],
+            committers=lambda: [committer],
             peers=peers,
             reporter=SimpleNamespace(add=lambda _findings: None, run=trio.sleep_forever),
             threads=Threads(),

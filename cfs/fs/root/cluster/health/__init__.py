@@ -11,6 +11,7 @@ shortfalls       the lost, damaged and weakly encoded data that is known
 census           both of these as they are now, for jobs and commands
 storage_classes  the space, redundancy and problems of each storage class
 lag              detects lagging metadata replicas
+slow_disks       names slow and hung disks
 skew             detects clock skew
 replication_lag  the state of replication between sites
 """

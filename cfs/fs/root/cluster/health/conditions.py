@@ -20,6 +20,7 @@ from cfs.core.place.replicas import REPLICAS, size_of
 from cfs.core.root import findings, records, sites, snapshots
 from cfs.core.root.findings import FindingState
 from cfs.core.root.records import CertificateRecord, JobRecord, JobState, NodeRecord
+from cfs.core.root.rollback import RELINK
 from cfs.core.root.settings import SettingsRecord
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.detector import lacks_fragments, used_of
@@ -29,7 +30,6 @@ from cfs.net.clocks import format_duration
 
 NAMES_MAX = 5
 REPAIR = "repair"
-RELINK = "relink"
 HEARTBEAT_AGE_MS_MAX = 3000
 REPORTS = 2
 """A node counts as unavailable once this many other nodes cannot reach it."""
@@ -571,7 +571,8 @@ def missing_disks(
             kinds.DISK_MISSING,
             (
                 f"storage node {r.node.name} lacks {count} of {len(r.disks)} disks with its "
-                "data: mount them, or replace them (cfs node replace-disk); their data is "
+                "data: mount them and check that storage.disks in its cfs.toml lists them, or "
+                "replace them (cfs node replace-disk); their data is "
                 f"rebuilt from other nodes {settings.grace_s:.0f} s after they went missing "
                 "(cfs admin jobs)"
             ),
@@ -580,6 +581,7 @@ def missing_disks(
         if r.node.state in _EXPECTED
         and (stats := stores.get(r.node.node_id)) is not None
         and (count := disks_lacking(r, stats))
+        and count > sum(disk.hung for disk in stats.disks)  # those are reported as hung
     )
 
 

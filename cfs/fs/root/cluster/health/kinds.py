@@ -299,6 +299,20 @@ DISK_MISSING = Kind(
     fact="a storage node runs without a disk that holds data",
     action="mount the disk, or replace it with cfs node replace-disk",
 )
+DISK_HUNG = Kind(
+    name="disk_hung",
+    severity=WARNING,
+    after_s=30,
+    fact="a disk has stopped answering, so its storage node serves without it",
+    action="check the disk; if it has failed, run cfs node replace-disk",
+)
+DISK_SLOW = Kind(
+    name="disk_slow",
+    severity=WARNING,
+    after_s=2 * MINUTE_S,
+    fact="a disk takes seconds for a sync, so writes avoid it",
+    action="check the disk; drain it if it is failing",
+)
 DISK_CRITICAL = Kind(
     name="disk_critical",
     severity=CRITICAL,

@@ -31,7 +31,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-import msgspec
 import structlog
 import trio
 
@@ -57,13 +56,13 @@ from cfs.core.ids import (
     volume_of_key,
     volume_of_segment,
 )
-from cfs.core.kv import Writer
 from cfs.core.levels import Newer
 from cfs.core.meta import queries
 from cfs.core.meta.chunk_search import MISSING
 from cfs.core.place.classes import group_of_segment, numbers
-from cfs.core.root import jobs, records, rounds
+from cfs.core.root import jobs, rounds
 from cfs.core.root.records import JobRecord, JobState, Phase
+from cfs.core.root.rollback import RELINK
 from cfs.core.root.settings import read_settings
 from cfs.core.segment.container import Row
 from cfs.fs.data.fragments import Segment
@@ -71,7 +70,6 @@ from cfs.fs.data.segment_reader import HEAD_BYTES
 from cfs.fs.membership.directory import BEFORE_RESTORE
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.conditions import RELINK
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
@@ -110,38 +108,6 @@ REPORT_MS = 24 * 3_600_000
 """How long the status reports permanently lost data."""
 LOSS_DETAIL = "restored metadata refers to this segment, but its data is no longer stored"
 _LAST_INDEX = 65535
-
-
-def begin(state: Writer, now_ms: int) -> None:
-    """Schedule the job that locates chunks after a metadata restore (`relink`).
-
-    It is added to the restored root group, whose open garbage rounds are restarted.
-
-    The shards' backups may be some milliseconds older than the root group's, so a round's
-    conclusions may not hold for them.
-    """
-    for record in rounds.read_rounds(state):
-        again = msgspec.structs.replace(record, phase=Phase.CONDEMNING, pending=())
-        state.put(records.long_key(records.ROUND_PREFIX, record.number), records.encode(again))
-    for job in jobs.read_jobs(state):
-        if job.kind == KIND and not jobs.is_over(job):
-            state.delete(records.long_key(records.JOB_PREFIX, job.number))
-    counters = records.get_counters(state)
-    number = counters.next_job
-    records.put_counters(state, msgspec.structs.replace(counters, next_job=number + 1))
-    job = JobRecord(
-        number=number,
-        kind=KIND,
-        spec={},
-        key=KIND,
-        state=JobState.RUNNING,
-        started_by="restore",
-        started_ms=now_ms,
-        updated_ms=now_ms,
-        rate=read_settings(state).move_rate,
-        unit="segments",
-    )
-    state.put(records.long_key(records.JOB_PREFIX, number), records.encode(job))
 
 
 def status_problems(
