@@ -69,16 +69,18 @@ SCRIPTS = {
         shared=$PWD
         cd "$HOME"
         [ -d .git ] || git init -q -b main
-        for _ in $(seq 100); do
+        for _ in 1 2; do
             if git fetch -q "$shared" main; then git reset -q --hard FETCH_HEAD; fi
             echo "$1" >> log
             git add log
             git commit -q -m "$1"
             echo locked
-            if git push -q "$shared" main; then echo "result $1"; exit; fi
+            if git push -q "$shared" main 2> .git/refusal; then echo "result $1"; exit; fi
+            cat .git/refusal
+            # The other user may win every time, so only another reason fails the job.
+            grep -Eq 'fetch first|non-fast-forward|cannot lock ref' .git/refusal
             sleep 0.5
         done
-        exit 1
     """,
 }
 """What a job does in the directory of its kind; `$1` is its unique name."""
