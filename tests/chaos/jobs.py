@@ -83,7 +83,7 @@ SCRIPTS = {
         done
     """,
 }
-"""What a job does in the directory of its kind; `$1` is its unique name."""
+"""The script that a job runs in the directory of its kind; `$1` is its unique name."""
 COUNTERS = ("flock", "create", "mkdir", "rename")
 GIT_CONFIG = """
 [user]

@@ -132,7 +132,7 @@ class Writeback:
             self._kick.set()
 
     def flush_soon(self, files: Iterable[File]) -> None:
-        """Have files flushed in the background now, whatever their age."""
+        """Start to flush files in the background now, whatever their age."""
         for file in files:
             file.dirty_since = -math.inf
         self._kick.set()
