@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-from configparser import ConfigParser
-from configparser import Error as ParseError
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from cfs.cli.aws_keys import find_key
 from cfs.fs.bucket.port import Account
 from cfs.fs.node.configuration import ConfigurationError, S3Section
-from cfs.fs.node.saved_text import read_secret
 from cfs.fs.recovery.directory import Directory
 from cfs.fs.recovery.port import Objects
 
@@ -26,7 +24,11 @@ Endpoint = Annotated[
 Region = Annotated[str, typer.Option("--s3-region", help="Region of the bucket.")]
 Credentials = Annotated[
     Path | None,
-    typer.Option("--s3-credentials", help="AWS credentials file. Default: ~/.aws/credentials."),
+    typer.Option(
+        "--s3-credentials",
+        help="AWS credentials file, or env for the AWS variables. "
+        "Default: ~/.aws/credentials, or else those.",
+    ),
 ]
 CaFile = Annotated[
     Path | None, typer.Option("--s3-ca", help="PEM file with the CA of the S3 service.")
@@ -43,7 +45,7 @@ def open_store(
 ) -> Objects:
     """Open a backup destination, taking omitted options from the `[s3]` configuration.
 
-    The environment only supplies the endpoint, and only if neither of those sets one.
+    The environment supplies only what neither of those sets; `aws_keys` has the rules for the key.
     """
     if not place.startswith("s3://"):
         check_directory(place)
@@ -75,17 +77,20 @@ def read_account(
 ) -> Account:
     """Combine the `--s3` options with the `[s3]` configuration, and read the files they name."""
     configured = section or S3Section()
-    file = credentials or Path(configured.credentials or "~/.aws/credentials").expanduser()
-    read = read_credentials(file)
+    named = Path(configured.credentials).expanduser() if configured.credentials else None
+    key = find_key(credentials or named)
+    ca = ca or key.ca_file
     certificate = ca.read_text(errors="replace") if ca else ""
     if ca and "BEGIN CERTIFICATE" not in certificate:
         raise ConfigurationError(f"{ca} holds no certificate; give a PEM file with --s3-ca")
+    if configured.region == S3Section().region:
+        region = region or key.region
     return Account(
-        endpoint=endpoint or configured.endpoint or endpoint_from_environment(),
+        endpoint=endpoint or configured.endpoint or endpoint_from_environment() or key.endpoint,
         region=region or configured.region,
-        key_id=read["aws_access_key_id"],
-        secret=read["aws_secret_access_key"],
-        token=read.get("aws_session_token", ""),
+        key_id=key.key_id,
+        secret=key.secret,
+        token=key.token,
         ca_certificate=certificate,
     )
 
@@ -104,20 +109,3 @@ def endpoint_from_environment() -> str:
             typer.echo(f"the S3 service is {endpoint}, set by {variable}", err=True)
             return endpoint
     return ""
-
-
-def read_credentials(file: Path) -> dict[str, str]:
-    """Read the default section of an AWS credentials file. Raises ConfigurationError."""
-    parser = ConfigParser(interpolation=None, default_section="")
-    message = (
-        f"{file} holds no credentials: it needs a section [default] with aws_access_key_id and "
-        "aws_secret_access_key; name another with --s3-credentials"
-    )
-    try:
-        parser.read_string(read_secret(file.read_bytes()))
-        values = dict(parser["default"])
-    except (OSError, KeyError, ParseError):
-        raise ConfigurationError(message) from None  # the original error may quote the secret
-    if not {"aws_access_key_id", "aws_secret_access_key"} <= set(values):
-        raise ConfigurationError(message)
-    return values

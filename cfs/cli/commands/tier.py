@@ -9,13 +9,13 @@ from typing import Annotated, Any
 
 import typer
 
+from cfs.cli.aws_keys import Key, find_key
 from cfs.cli.backup_store import (
     CaFile,
     Credentials,
     Endpoint,
     Region,
     endpoint_from_environment,
-    read_credentials,
 )
 from cfs.cli.calls import call_admin
 from cfs.cli.commands import jobs
@@ -89,10 +89,11 @@ def add(
     """
     parse_url(url)
     policy = TierPolicy(**_policy(after, high, low, recall_reads))
-    if credentials is None and not metadata:
-        credentials = Path("~/.aws/credentials").expanduser()
     endpoint = endpoint or endpoint_from_environment()
-    target = Target(url=url, **_access(endpoint, region, credentials, authority, metadata))
+    if key := _key(credentials, metadata) or (None if metadata else find_key(None)):
+        endpoint, region = endpoint or key.endpoint, region or key.region
+        authority = authority or key.ca_file
+    target = Target(url=url, **_access(endpoint, region, key, authority, metadata))
     call_admin(directory, admin.TierAdd(target=target, policy=policy), timeout_s=CLAIM_S)
     _report_change("added", directory, as_json=as_json)
 
@@ -107,7 +108,8 @@ def set_tier(
     endpoint: Annotated[str, typer.Option("--s3-endpoint", help="New URL of the service.")] = "",
     region: Region = "",
     credentials: Annotated[
-        Path | None, typer.Option("--s3-credentials", help="AWS credentials file with a new key.")
+        Path | None,
+        typer.Option("--s3-credentials", help="AWS credentials file with a new key, or env."),
     ] = None,
     authority: CaFile = None,
     metadata: Metadata = "",
@@ -120,7 +122,7 @@ def set_tier(
     Settings that you omit are unchanged. New credentials and endpoints are tested first.
     """
     changes = _policy(after, high, low, recall_reads)
-    changes |= _access(endpoint, region, credentials, authority, metadata)
+    changes |= _access(endpoint, region, _key(credentials, metadata), authority, metadata)
     if not (changes or take_over):
         raise ConfigurationError("there is nothing to set; see cfs tier set --help")
     call_admin(directory, admin.TierSet(take_over=take_over, **changes), timeout_s=CLAIM_S)
@@ -236,20 +238,21 @@ def _policy(after: str, high: str, low: str, recall_reads: int | None) -> dict[s
     return values
 
 
-def _access(
-    endpoint: str, region: str, credentials: Path | None, authority: Path | None, metadata: str
-) -> dict[str, Any]:
-    values: dict[str, Any] = {"endpoint": endpoint, "region": region}
+def _key(credentials: Path | None, metadata: str) -> Key | None:
     if credentials and metadata:
         raise ConfigurationError("--s3-credentials and --s3-metadata-endpoint conflict; use one")
+    return find_key(credentials) if credentials else None
+
+
+def _access(
+    endpoint: str, region: str, key: Key | None, authority: Path | None, metadata: str
+) -> dict[str, Any]:
+    values: dict[str, Any] = {"endpoint": endpoint, "region": region}
     if metadata:
         values["credentials"] = BucketCredentials(metadata_endpoint=metadata)
-    elif credentials:
-        keys = read_credentials(credentials)
+    elif key:
         values["credentials"] = BucketCredentials(
-            key_id=keys["aws_access_key_id"],
-            secret=keys["aws_secret_access_key"],
-            token=keys.get("aws_session_token", ""),
+            key_id=key.key_id, secret=key.secret, token=key.token
         )
     if authority:
         values["ca_certificate"] = b"\n".join(_CERTIFICATE.findall(authority.read_bytes())).decode()

@@ -114,7 +114,7 @@ class S3Section:
     """URL of the S3 service; empty means AWS."""
     region: str = "us-east-1"
     credentials: str = ""
-    """Path of an AWS credentials file; empty means ~/.aws/credentials."""
+    """Path of an AWS credentials file, or `env`; empty means ~/.aws/credentials, or else `env`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
