@@ -11,6 +11,7 @@ Reaching the cluster
     survivor_check  checks that the quorum is lost before it is recovered
     quorum_probe    fails a request early if the cluster has no quorum
     waiting         polls until a transient condition has passed
+    member_names    lets a machine's name stand for one of its members
     index_calls     queries the file index
     propagation     waits until clients and gateways have a changed setting
 
@@ -31,6 +32,7 @@ Nodes
     node_files      safe access by root to an unprivileged node's files
     units           starts, finds and reloads systemd units
     backup_store    opens the destination of a backup
+    aws_keys        finds the key for an S3 service
     backup_options  the shared arguments of `cfs backup`
     repository      opens the destination of `cfs backup`, with its keys
     saved_key       reads a saved master key or its shares

@@ -56,7 +56,9 @@ def text_of(command: Any) -> str:
 
 
 def _all(command: Any, name: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    children = getattr(command, "commands", {})
+    # In display order, which does not depend on the order in which the modules were imported.
+    words = command.list_commands(None) if hasattr(command, "commands") else []
+    children = {word: command.commands[word] for word in words}
     options = [p for p in command.params if p.param_type_name == "option"]
     yield (
         name,

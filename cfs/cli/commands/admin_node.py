@@ -23,6 +23,7 @@ from cfs.cli.commands.jobs import (
 )
 from cfs.cli.commands.node import app, enrol_here, make_token
 from cfs.cli.commands.status import fetch
+from cfs.cli.member_names import NODES, member_named
 from cfs.cli.output.placement import WIDTH, Domain, describe_tolerance, show_plan
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.rows import print_table
@@ -30,6 +31,7 @@ from cfs.cli.output.screen import Console
 from cfs.cli.output.totals import size
 from cfs.cli.sections import SectionedGroup
 from cfs.core.api import admin
+from cfs.core.api.cluster import Role
 from cfs.core.api.root import Status
 from cfs.core.errors import Refused
 from cfs.core.place import classes
@@ -44,7 +46,7 @@ aliases = typer.Typer(
 """The hidden group below `cfs admin` that keeps these commands' former spellings working."""
 
 LOOPBACK = "127.0.0.1"
-Name = Annotated[str, typer.Argument(help="Node name, as shown by `cfs node list`.")]
+Name = Annotated[str, typer.Argument(help="A node as `cfs node list` shows it, or its machine.")]
 
 
 @app.command()
@@ -141,6 +143,7 @@ def drain(
 
     With `--disk`, the data moves to the node's other disks, and the node then releases the disk.
     """
+    name = member_named(directory, name, NODES if disk is None else [Role.STORAGE])
     if disk is not None and undo:
         call_admin(directory, admin.DiskDrainUndo(node=name, disk=disk))
         message = one_line(f"disk {disk} of {name} is back in service")
@@ -171,6 +174,7 @@ def out(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> None
     The node must be down. Without this command, the rebuild starts after the `grace_s` setting. If
     the node comes back after all, it returns to service.
     """
+    name = member_named(directory, name, NODES)
     call_admin(directory, admin.NodeOut(node=name))
     message = f"{name} is out, and its data is rebuilt on other nodes; see cfs status"
     report("out", message, as_json=as_json, name=name)
@@ -186,6 +190,7 @@ def remove(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> N
     A dead node becomes `out`, and its data is rebuilt elsewhere, after the `grace_s` setting. To
     rebuild sooner, use `cfs node out`.
     """
+    name = member_named(directory, name, NODES)
     call_admin(directory, admin.NodeRemove(node=name))
     message = f"{name} was removed from the cluster: stop it and delete its directory"
     report("removed", message, as_json=as_json, name=name)
@@ -206,7 +211,7 @@ def set_node(
     Shows the resulting data movement. Metadata replicas move immediately; file data moves with the
     next `cfs admin rebalance`.
     """
-    path = domain or None
+    name, path = member_named(directory, name, NODES), domain or None
     plan = call_admin(directory, admin.RebalancePlan(node=name, domain=path, weight=weight))
     if not dry_run:
         call_admin(directory, admin.NodeSet(node=name, domain=path, weight=weight))
@@ -242,6 +247,7 @@ def processes(
     The node starts or stops them, and its shards move between them online. Each has its own port,
     which all nodes and clients must be able to reach. Needs feature level 5.
     """
+    name = member_named(directory, name, [Role.META])
     request = admin.NodeProcesses(node=name, count=count, first_port=first_port)
     addresses = call_admin(directory, request).processes
     lines = [one_line(f"{process} at {address}") for process, address in addresses.items()]

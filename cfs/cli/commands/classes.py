@@ -14,11 +14,13 @@ from cfs.cli.commands import admin_node, jobs
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate
 from cfs.cli.commands.scrub import path_inside
 from cfs.cli.commands.status import fetch
+from cfs.cli.member_names import member_named
 from cfs.cli.output import classes as output
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.rows import print_table
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
+from cfs.core.api.cluster import Role
 from cfs.fs.display.classes import disk_rows
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import (
@@ -157,7 +159,7 @@ def list_classes(*, directory: Directory = ADMIN, as_json: Json = False) -> None
 
 @app.command()
 def label(
-    node: Annotated[str, typer.Argument(help="The name of a storage node.")],
+    node: Annotated[str, typer.Argument(help="A storage node, or its machine.")],
     disk_class: Annotated[str, typer.Argument(help="Any name, or auto for the detected class.")],
     *,
     disk: Annotated[
@@ -173,6 +175,7 @@ def label(
     """
     if not disk_class:
         raise ConfigurationError("the disk class is empty; write a name such as ssd, or auto")
+    node = member_named(directory, node, [Role.STORAGE])
     chosen = tuple(name.rstrip("/") or name for name in disk or ())
     wanted = "" if disk_class == "auto" else disk_class
     reply = call_admin(directory, admin.DisksLabel(node=node, disk_class=wanted, disks=chosen))

@@ -11,9 +11,11 @@ import typer
 from cfs.cli.calls import call_admin
 from cfs.cli.commands.status import fetch
 from cfs.cli.location import ADMIN, Administrator, AnyMember
+from cfs.cli.member_names import member_named
 from cfs.cli.output.gateways import addresses_of, print_table
 from cfs.cli.output.report import Json, report
 from cfs.core.api import admin
+from cfs.core.api.cluster import Role
 from cfs.core.api.gateways import ServiceReport
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.quantity import ConfigurationError
@@ -57,7 +59,7 @@ def list_gateways(directory: AnyMember = ADMIN, as_json: Json = False) -> None: 
 
 @app.command()
 def forget(
-    name: Annotated[str, typer.Argument(help="The gateway's name.")],
+    name: Annotated[str, typer.Argument(help="A gateway, or its machine.")],
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
@@ -65,13 +67,14 @@ def forget(
 
     This does not revoke its certificate; see `cfs node revoke`.
     """
+    name = member_named(directory, name, [Role.GATEWAY])
     call_admin(directory, admin.GatewayForget(name=name))
     report("forgotten", f"gateway {one_line(name)} is no longer listed", as_json=as_json, name=name)
 
 
 @app.command("allow-volumes")
 def allow_volumes(
-    name: Annotated[str, typer.Argument(help="The gateway's name.")],
+    name: Annotated[str, typer.Argument(help="A gateway, or its machine.")],
     directory: Administrator = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
@@ -80,6 +83,7 @@ def allow_volumes(
     Restart the gateway afterwards. It then obtains a new certificate, and the keys of every volume.
     Gateways that joined at feature level 7 have these already.
     """
+    name = member_named(directory, name, [Role.GATEWAY])
     restart = call_admin(directory, admin.GatewayAllowVolumes(name=name)).restart
     outcome = "serves all volumes once you restart it" if restart else "already reaches all volumes"
     message = f"gateway {one_line(name)} {outcome}"

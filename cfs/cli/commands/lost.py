@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import re
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,6 +21,7 @@ from cfs.cli.commands.key import describe_rotation
 from cfs.cli.commands.node import app, role_of
 from cfs.cli.commands.status import fetch
 from cfs.cli.location import OneAdministrator
+from cfs.cli.member_names import machine_of, member_named
 from cfs.cli.output.report import Json
 from cfs.core.api import admin
 from cfs.core.api.cluster import Role, effective_scope
@@ -47,9 +47,6 @@ _FIRST = {
 _ALL, _REMOVED = "*", "(removed)"
 """How the list of certificates shows a member of all volumes, and one whose volume is gone."""
 
-_SUFFIX = re.compile(r"-(disk|client|reader|gateway|admin)$")
-"""The role suffixes that `cfs node join` appends to a machine's name."""
-
 
 class Reach(NamedTuple):
     """The volumes that a lost member could reach."""
@@ -70,7 +67,9 @@ def advice(name: str, role: Role, reach: Reach) -> list[str]:
 
 @app.command()
 def lost(
-    name: Annotated[str, typer.Argument(help="Member name, as shown by `cfs node list`.")],
+    name: Annotated[
+        str, typer.Argument(help="A member as `cfs node list` shows it, or its machine.")
+    ],
     directory: OneAdministrator,
     role: Annotated[str, typer.Option(help="Needed when several roles share the name.")] = "",
     as_json: Json = False,  # noqa: FBT002
@@ -82,6 +81,7 @@ def lost(
     """
     if role and role not in tuple(Role):
         raise Refused(f"{role} is not a role; see 'cfs node list'")
+    name = member_named(directory, name, [role] if role else tuple(Role))
     # A member that is already revoked is not listed, but can be specified with its role.
     member_role = Role(role or role_of(directory, name, ""))
     own = NodeDirectory(directory).membership()
@@ -117,13 +117,13 @@ def _others(directory: Path, name: str) -> list[tuple[str, str]]:
 
     A Kubernetes node, `PROVISIONER/NODE/VOLUME`, also has its provisioner's token.
     """
-    machine, provisioner = _SUFFIX.sub("", name), (Role.PROVISIONER, name.partition("/")[0])
+    machine, provisioner = machine_of(name), (Role.PROVISIONER, name.partition("/")[0])
     certificates = call_admin(directory, admin.CertificateList()).certificates
     return sorted(
         {
             (row.role, row.name)
             for row in certificates
-            if _SUFFIX.sub("", row.name) == machine or (row.role, row.name) == provisioner
+            if machine_of(row.name) == machine or (row.role, row.name) == provisioner
             if row.name != name and not row.revoked
         }
     )

@@ -21,6 +21,7 @@ from cfs.cli.commands.rebuild_meta import rebuild_meta
 from cfs.cli.commands.replace_disk import replace_disk
 from cfs.cli.commands.restore import recover_meta
 from cfs.cli.location import OneAdministrator
+from cfs.cli.member_names import member_named
 from cfs.cli.output.placement import Domain
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.screen import Console
@@ -288,7 +289,9 @@ def list_members(
 @app.command()
 def revoke(
     directory: OneAdministrator,
-    name: Annotated[str, typer.Option(help="Member name, as shown by `cfs node list`.")] = "",
+    name: Annotated[
+        str, typer.Option(help="A member as `cfs node list` shows it, or its machine.")
+    ] = "",
     role: Annotated[str, typer.Option(help="Needed when several roles share the name.")] = "",
     serial: Annotated[
         str,
@@ -303,6 +306,7 @@ def revoke(
     if bool(name) == bool(serial):
         raise ConfigurationError("specify what to revoke: --name, or --serial for one certificate")
     if name:
+        name = member_named(directory, name, [role] if role else tuple(Role))
         request = api.Revoke(name=name, role=role_of(directory, name, role))
     else:
         request = api.Revoke(serial=_parse_serial(serial))

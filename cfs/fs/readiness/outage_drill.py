@@ -51,7 +51,9 @@ ATTEMPT_S = 1.0
 
 
 def select_nodes(status: Status, target: str) -> list[Node]:
-    """Return the nodes in a failure domain, or else the node of that name. Raises NotFound.
+    """Return the nodes in a failure domain, or else the node or machine of that name.
+
+    Raises NotFound.
 
     An empty `target` selects the failure domain of the first storage node.
     """
@@ -59,6 +61,7 @@ def select_nodes(status: Status, target: str) -> list[Node]:
     target = target or next((node.domain for node in nodes if node.role == Role.STORAGE), "")
     inside = [node for node in nodes if (node.domain + SEPARATOR).startswith(target + SEPARATOR)]
     selected = inside or [node for node in nodes if target in (node.name, node.member_name)]
+    selected = selected or [node for node in nodes if node.name == f"{target}-disk"]
     if not selected:
         raise NotFound(f"there is no node or failure domain '{target}'; see cfs node list")
     return selected
