@@ -399,7 +399,7 @@ class Locking:
         record.reported = set_range(record.reported, op.start, op.end, op.kind, op.pid)
 
     async def _ask_holders(self, op: Lock, deadline: float) -> LockHolder | None:
-        """Have other clients update the shard's record of their locks; return a conflict."""
+        """Make other clients update the shard's record of their locks; return a conflict."""
         if trio.current_time() >= deadline:
             raise DeadlineExceeded(
                 f"inode {op.ino}: timed out waiting for other clients to release its lease"

@@ -156,7 +156,7 @@ class LockTable:
         self._blankets[ino] = _Blanket([])
 
     def inherit(self) -> None:
-        """Have all locks of a killed process reported again, because the shards may differ.
+        """Mark all locks of a killed process as unreported, because the shards may differ.
 
         Such a report may meet another client's lock or WRITE lease. The file then has no blanket
         lock, so the shard has granted or been told of every lock, and the refusal changes nothing.

@@ -167,7 +167,7 @@ class Freezer:
     # --- the stages
 
     async def flush(self, leader: Term, number: int, coverage: Coverage) -> None:
-        """Have the changes that clients have buffered so far committed. Raises Refused.
+        """Make clients commit the changes that they have buffered so far. Raises Refused.
 
         The work outlives the request, whose repetitions have the same `number` and join it.
         """
@@ -205,7 +205,7 @@ class Freezer:
             raise _unstored()
 
     async def drain(self, leader: Term, epoch: int, volume: int | None) -> None:
-        """Hold back a volume's new changes, and have the others committed. Raises Refused."""
+        """Hold back a volume's new changes, and flush its buffered ones. Raises Refused."""
         self._close(leader, epoch, volume)
         if volume is not None and not await self._emptied(epoch, volume, self._closed_at + DRAIN_S):
             raise _unstored()

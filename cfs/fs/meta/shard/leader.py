@@ -160,9 +160,8 @@ class ShardLeader:
         self.locks = LockQueue(group=group, recalls=self.recalls, revocations=self.revocations)
         self.contention = Contention()
         self.recalls.on_recalled = self.contention.recalled
-        self.freezer = Freezer(
-            group, BufferedChanges(group, self.table, self.recalls), self.propose
-        )
+        buffered = BufferedChanges(group, self.table, self.recalls)
+        self.freezer = Freezer(group, buffered, self.propose)
         self.replayer = Replayer(group, self._propose)
         self.spreader = Spreader(group, clock)
         self.quota_shares = QuotaShares(shard=shard, group=group)

@@ -258,10 +258,7 @@ class Mutations:
                 await leader.recalls.clear(own, inos)
                 if protected:  # the sender's own buffered writes are committed first, too
                     await leader.recalls.recall(protected, but=NO_SESSION, keep=Lease.READ)
-                if leader.freezer.epoch:
-                    await leader.freezer.unfrozen()
-                if mirror.is_secondary(leader.group.state):  # perhaps since it was admitted
-                    check_secondary(ops)
+                await _pass_freeze(leader, ops)
                 if leader.group.applied != planned_at and not request.chained:
                     self._check_unchanged(leader, own, ops, [i for i in inos if ino_key(i) in keys])
                 if request.versions and keys and leader.level >= levels.WRITE_GRACE:
@@ -355,6 +352,13 @@ def _keep_reads(leader: ShardLeader, session: Session, ops: Sequence[Any]) -> No
     for ino in (ino for op in releases for ino in op.inos):
         if 0 < ino < visibility.INO_END:
             leader.table.downgrade(session, ino, read.write_lease(leader.group.state, ino))
+
+
+async def _pass_freeze(leader: ShardLeader, ops: Sequence[Any]) -> None:
+    """Wait while the shard is frozen. Raises EROFS if a freeze has made it a secondary's."""
+    await leader.freezer.unfrozen()
+    if mirror.is_secondary(leader.group.state):
+        check_secondary(ops)
 
 
 def _join_queues(

@@ -260,7 +260,7 @@ async def errors_of(*calls: Awaitable[object]) -> list[int]:
 
 
 LATER = [(), ("kill",), ("remount",), ("kill", "remount", "kill")]
-"""What happens to a mount between a loss and its report."""
+"""The replacements of a mount's process between a loss and its report."""
 
 
 @pytest.mark.parametrize("later", LATER)

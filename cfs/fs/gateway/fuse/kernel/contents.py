@@ -196,7 +196,7 @@ class Contents(Handlers):
             raise
 
     async def _tell_size(self, ino: int, fh: int) -> None:
-        """Tell the kernel a file's size, so that a program's truncation below it is recognised."""
+        """Raise the kernel's size of a file, so that a program's truncation is recognised."""
         with trio.move_on_after(SIZE_S), contextlib.suppress(CfsError):
             size = await self.replies.raise_size(await self.files.getattr(ino))
             self.replies.failed_writes.note(fh, size)
