@@ -263,6 +263,7 @@ class Mutations:
                     self._check_unchanged(leader, own, ops, [i for i in inos if ino_key(i) in keys])
                 if request.versions and keys and leader.level >= levels.WRITE_GRACE:
                     await _refuse_outdated(leader, own, request.versions, first_seq, ops)
+                    await _pass_freeze(leader, ops)  # a refusal waits for the log
                 if not leader.group.is_leader:
                     raise NotLeader(f"shard {leader.shard} moved", leader=leader.group.leader)
                 session.check_not_lapsed()  # a new WRITE lease would vouch for its stale cache
