@@ -54,7 +54,7 @@ from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
 from cfs.fs.client.programs import Programs
 from cfs.fs.client.receive_buffer import ReceiveBuffer
-from cfs.fs.client.recovery_log import RecoveryLog
+from cfs.fs.client.recovery_log import Event, RecoveryLog
 from cfs.fs.client.shards.router import Router, new_session
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S, Session
 from cfs.fs.client.volume_rates import VolumeRates
@@ -151,6 +151,14 @@ class Client:
             router=self.router,
             limits=self.limits,
         )
+        self.access_times = AccessTimes(self.router, self.inodes, clock)
+        self.on_expired: list[Callable[[int], None]] = []
+        """Callbacks for each shard in which the session, with its leases and locks, expires."""
+        self._ended = trio.Event()
+        self._assemble_local_changes()
+
+    def _assemble_local_changes(self) -> None:
+        """Construct the components that change names and grant locks without a round trip."""
         self.ordering = Ordering(
             self.ownership, self.writeback, self.queue, self.turns, self.limits
         )
@@ -167,9 +175,8 @@ class Client:
             session=self.session, leases=self.leases, replies=self.replies, cache=self.cache,
             ownership=self.ownership, writeback=self.writeback, queue=self.queue,
             delegations=self.delegations, xattr_names=self.xattr_names, quotas=self.quotas,
-            clock=clock, unlinked=self.unlinked, ordering=self.ordering,
+            clock=self.clock, unlinked=self.unlinked, ordering=self.ordering,
         )  # fmt: skip
-        self.access_times = AccessTimes(self.router, self.inodes, clock)
         self.locks = LockTable(
             session=self.session,
             replies=self.replies,
@@ -178,9 +185,6 @@ class Client:
             ordering=self.ordering,
             programs=self.programs,
         )
-        self.on_expired: list[Callable[[int], None]] = []
-        """Callbacks for each shard in which the session, with its leases and locks, expires."""
-        self._ended = trio.Event()
 
     @property
     def turns(self) -> Turns:
@@ -201,7 +205,7 @@ class Client:
     @functools.cached_property
     def programs(self) -> Programs:
         """The programs that hold locks, or have lost one."""
-        return Programs(self.recovery_log, self.router.level, self._program_fenced)
+        return Programs(self.router.level, self._program_fenced)
 
     @functools.cached_property
     def idle_leases(self) -> IdleLeases:
@@ -400,8 +404,9 @@ class Client:
             return FsError(errno.EIO, f"inode {op.ino}: its locks were lost")
         return None
 
-    def _program_fenced(self, program: int) -> None:
+    def _program_fenced(self, program: int, fh: int) -> None:
         """Keep a fenced program's unstored changes from overtaking those of the next holder."""
+        self.recovery_log.put(Event.PROGRAM_FENCED, program, fh)
         for file in self.ownership.unclean:
             if program in file.writers:
                 file.forfeited = True

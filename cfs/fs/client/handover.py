@@ -25,7 +25,8 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Directory, Handle, Handles
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.numbers import SNAPSHOT_BIT
-from cfs.fs.client.recovery_log import NO_HANDLE, SYNCED_THEN_LOST
+from cfs.fs.client.programs import UNTIL_END
+from cfs.fs.client.recovery_log import SYNCED_THEN_LOST
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S
 from cfs.fs.client.snapshot_view import SnapshotFile
 
@@ -218,7 +219,7 @@ class Handover:
         handles.due.update(dict.fromkeys(handed.due, error))
         handles.barred.update({fh: set(pids) for fh, pids in handed.barred.items()})
         for program, fh in handed.fenced_programs:
-            if fh == NO_HANDLE or fh in handles.files:
+            if fh == UNTIL_END or fh in handles.files:
                 self.client.programs.fence(program, fh)
         rolled_back = set(handed.rolled_back)
         for opened in handed.files:

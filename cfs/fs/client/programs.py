@@ -24,12 +24,13 @@ from contextvars import ContextVar
 from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.errors import FsError
-from cfs.fs.client.recovery_log import NO_HANDLE, Event, RecoveryLog
 from cfs.net.log import LOG
 
 Program = int | None
 UNIDENTIFIED = 0
 """The program of all callers that cannot be identified."""
+UNTIL_END = 0
+"""Stands for a handle that is never closed."""
 CURRENT: ContextVar[int] = ContextVar("program")
 """The program whose request the running task serves."""
 
@@ -42,16 +43,13 @@ CHANGES = (*CLAIMS, meta.SetAttr, meta.SetXattr, meta.RemoveXattr, meta.Protect,
 class Programs:
     """The programs of one client that hold locks or are fenced."""
 
-    def __init__(
-        self, log: RecoveryLog, level: Callable[[], int], on_fenced: Callable[[int], None]
-    ) -> None:
-        self._log = log
+    def __init__(self, level: Callable[[], int], on_fenced: Callable[[int, int], None]) -> None:
         self._level = level
         self._on_fenced = on_fenced
         self.default: Program = None
         """The program of the requests that name none in `CURRENT`."""
         self.fenced: dict[int, set[int]] = {}
-        """The handles that keep each program fenced. `NO_HANDLE` is never closed."""
+        """The handles that keep each program fenced."""
         self.lock_shards: dict[Program, Counter[int]] = {}
         """How many lock records each program has in each shard."""
 
@@ -66,7 +64,7 @@ class Programs:
 
     def refusal(self, program: int) -> FsError:
         """Return the error for the changes of a fenced program."""
-        if NO_HANDLE not in self.fenced[program]:
+        if UNTIL_END not in self.fenced[program]:
             lost, remedy = "a lock", "close the locked file"
         elif program == UNIDENTIFIED:
             lost, remedy = "a name that may be a lock", "connect or mount again"
@@ -74,16 +72,15 @@ class Programs:
             lost, remedy = "a name that may be a lock", "start it again in a new session"
         return FsError(errno.EIO, f"the program has lost {lost}, and may change nothing: {remedy}")
 
-    def fence(self, program: int, fh: int = NO_HANDLE) -> None:
+    def fence(self, program: int, fh: int = UNTIL_END) -> None:
         """Refuse a program's changes until the handle `fh` is closed, or the program has ended."""
         if self._level() < levels.WRITE_GRACE:
             return
         handles = self.fenced.setdefault(program, set())
         if fh not in handles:
             handles.add(fh)
-            self._log.put(Event.PROGRAM_FENCED, program, fh)
             LOG.error("program_fenced", process_session=program, error=str(self.refusal(program)))
-            self._on_fenced(program)
+            self._on_fenced(program, fh)
 
     def closed(self, fh: int) -> None:
         """Lift the fences that last until a handle is closed."""

@@ -22,14 +22,12 @@ import os
 from collections.abc import Iterator
 from enum import IntEnum
 from struct import Struct
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
 from cfs.core.formats import Format
-
-if TYPE_CHECKING:
-    from cfs.fs.client.inodes.inode import Owner, OwnerLocks
+from cfs.fs.client.inodes.inode import Owner, OwnerLocks
 from cfs.net.identity import memory_file
 
 _FORMAT = Format("the recovery log of a mount", "the mount is disconnected; mount it again")

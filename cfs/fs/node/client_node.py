@@ -239,12 +239,7 @@ async def connect(
         expiry_clock=process.time.earliest,
         name=process.member.name,
         pacer=process.pool.pacer,
-        limits=Limits(
-            dirty=section.dirty_bytes,
-            flush_age_s=section.flush_s / 2,
-            delegate=delegate,
-            serves_programs=serves_programs,
-        ),
+        limits=_limits(process, delegate=delegate, serves_programs=serves_programs),
     )
     _apply_identity(files, process.member.role, keys, exclusive=exclusive)
     nursery.start_soon(keys.follow, uploader, fetcher)
@@ -254,6 +249,16 @@ async def connect(
     await files.start(nursery, session=own)
     await _enter(files, nursery, handed, exclusive=exclusive, beside=beside)
     return files
+
+
+def _limits(process: Process, *, delegate: bool, serves_programs: bool) -> Limits:
+    section = process.configuration.client
+    return Limits(
+        dirty=section.dirty_bytes,
+        flush_age_s=section.flush_s / 2,
+        delegate=delegate,
+        serves_programs=serves_programs,
+    )
 
 
 def _apply_identity(files: Files, role: str, keys: VolumeKeys, *, exclusive: bool) -> None:
