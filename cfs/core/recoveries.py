@@ -157,8 +157,8 @@ STATES = (
     ),
     State(
         "members",
-        "kkk kkk m kk",
-        "A metadata restore has the backup's members, without those that were revoked since.",
+        "kkk kkk k kk",
+        "A metadata restore revokes the lost metadata nodes.",
         keys="s",
     ),
     State("join tokens", "kkk kkk n kk", "A metadata restore deletes them all.", keys="t"),

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.last_state import Position
 from cfs.core.errors import NotFound
-from cfs.core.ids import DEFAULT_VOLUME
+from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME
 from cfs.core.kv import Writer
 from cfs.core.root import records, restore_review, volumes
 from cfs.core.root.restore_review import Review
@@ -88,12 +88,16 @@ def _copy_of(source: Source, vault: Vault) -> AccessCopy | None:
 def _store(state: Writer, vault: Vault, copy: AccessCopy) -> None:
     """Store a copy's tables, without what refers to volumes and provisioners that came later."""
     known = {DEFAULT_VOLUME, *(volume.number for volume in volumes.read_all(state))}
+    for certificate in copy.certificates:
+        key = records.long_key(records.CERTIFICATE_PREFIX, certificate.serial)
+        if state.get(key) is None and certificate.scope.volume in {*known, ALL_VOLUMES}:
+            records.put_certificate(state, certificate)
     tables = {each.table.name: each.table for each in rights.ALL}
     for name, secret in copy.secrets.items():
         packed = secret
         if table := tables.get(name):
             packed = table.encode(rights.within_volumes(table, table.decode(secret), known))
-        elif name == GRANTS.name:  # the certificate of a later one is not on record
+        elif name == GRANTS.name:  # a later one's claims are gone
             names = {grant.name for grant in GRANTS.read(vault, state)}
             packed = GRANTS.encode(
                 [

@@ -74,8 +74,6 @@ def judge(
 
 
 def _merged(recovery: Recovery, row: str, old: Reading, now: Reading, base: Any) -> Reading:
-    if recovery == Recovery.METADATA:
-        return {key: value for key, value in old.items() if key in now}
     if recovery != Recovery.FAILBACK:
         return old | now
     changed = {key for key in (*base, *now) if base.get(key) != now.get(key)}
@@ -165,6 +163,7 @@ async def _restore_cluster(rig: Rig, copy: Readings, where: tuple[str, ...]) -> 
 
 
 async def _restore_metadata(rig: Rig) -> None:
+    await trio.sleep(SETTLE_S)
     await mishaps.first_start(rig, await mishaps.lose_and_restore(rig))
     await mishaps.resume(rig, rig.primary)
     rig.require(not await has_review(rig.primary), "the storage nodes knew the newer rights")

@@ -3,7 +3,8 @@
 A backup has the rights of its own time, so a restore takes the newer tables from the storage nodes
 (`cfs.fs.recovery.newer_state`). A copy is the msgpack of `AccessCopy`, wrapped under the master
 key, so a storage node can neither read nor forge it. Revoked certificates are in the cluster map,
-which a node stores before it confirms a copy.
+which a node stores before it confirms a copy. The copy has the valid ones, because a member that
+joined or renewed after the backup could not be revoked without its record.
 
 A command that changes a right returns when the storage nodes in service have the change, or after
 `WAIT_S`. The worker reaches the others later.
@@ -24,6 +25,8 @@ from cfs.core.errors import CfsError, NotFound, Unavailable
 from cfs.core.formats import UNREADABLE
 from cfs.core.recoveries import ACCESS_SECRETS
 from cfs.core.root import records
+from cfs.core.root.records import CertificateRecord
+from cfs.fs.root.cluster.keys import admission
 from cfs.fs.root.runtime.feature import Duty, Feature
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.runtime.vault import Vault
@@ -35,6 +38,10 @@ PERIOD_S = 2.0
 CALL_TIMEOUT_S = 10.0
 WAIT_S = 3.0
 AT_ONCE = 32
+RECORDS_PER_S = 500
+"""The certificates are read again after one second for this many, so renewals cost little."""
+CERTIFICATES_MAX = 100_000
+"""The most certificates in a copy, the newest first: about 8 MiB."""
 _PURPOSE = "access-copy"
 
 
@@ -44,6 +51,8 @@ class AccessCopy(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     position: Position
     secrets: dict[str, bytes]
     """The unwrapped secrets that `ACCESS_SECRETS` names, without those that were never written."""
+    certificates: tuple[CertificateRecord, ...] = ()
+    """The valid certificates of the members other than nodes."""
 
 
 def open_copy(vault: Vault, wrapped: bytes) -> AccessCopy | None:
@@ -65,11 +74,14 @@ class AccessCopies:
         self._copy = KeepAccess(position=(0, 0)), b""
         self._holders: set[int] = set()
         """The nodes that have confirmed the current copy."""
+        self._certificates: tuple[CertificateRecord, ...] = ()
+        self._certificates_due = 0.0
         self._awaited: object = None
         """The basis for which a command has last waited."""
         self.feature = Feature(workers=[Duty(self._worker, self._run)], after_change=[self._flush])
 
     async def _run(self) -> None:
+        self._certificates_due = 0.0
         await run_periodically(
             self._send, PERIOD_S, worker=self._worker, failure_event="access_not_copied"
         )
@@ -86,13 +98,27 @@ class AccessCopies:
         """Return a value that changes whenever a right does."""
         state = self._replica.state
         stored = [state.get(records.SECRET_PREFIX + name.encode()) for name in ACCESS_SECRETS]
-        return self._replica.require().term, stored, self._runtime.view.map.revoked
+        revoked = self._runtime.view.map.revoked
+        return self._replica.require().term, stored, revoked
+
+    def _read_certificates(self) -> None:
+        recorded = admission.certificates(self._replica.state)
+        now_ms = self._replica.earliest_ms()
+        valid = [
+            c
+            for c in recorded
+            if not c.revoked and c.expires_ms > now_ms and c.role not in (Role.META, Role.STORAGE)
+        ]
+        self._certificates = tuple(sorted(valid, key=lambda c: -c.expires_ms)[:CERTIFICATES_MAX])
+        self._certificates_due = trio.current_time() + len(recorded) / RECORDS_PER_S
 
     async def _send(self) -> None:
         """Send the current copy to the nodes that lack it. Raises Unavailable if none has it."""
         if self._replica.require().level < levels.RECOVERIES:
             return
-        if (basis := self._read_basis()) != self._basis:
+        if trio.current_time() >= self._certificates_due:
+            self._read_certificates()
+        if (basis := (self._read_basis(), self._certificates)) != self._basis:
             self._basis, self._copy, self._holders = basis, self._make_copy(), set()
         (request, payload), holders, failures = self._copy, self._holders, []
 
@@ -122,5 +148,6 @@ class AccessCopies:
             with suppress(NotFound):
                 secrets[name] = vault.unwrap_named(state, name)
         position = records.get_counters(state).epoch, self._replica.require().applied
-        packed = msgspec.msgpack.encode(AccessCopy(position=position, secrets=secrets))
+        copy = AccessCopy(position=position, secrets=secrets, certificates=self._certificates)
+        packed = msgspec.msgpack.encode(copy)
         return KeepAccess(position=position), vault.wrap_named(_PURPOSE, packed)

@@ -51,7 +51,7 @@ def test_the_file_has_these_bytes():
     assert decode_file(data) == ((2, 3), b"wrapped")
     assert [decode_file(data[:length]) for length in range(len(data))] == [None] * len(data)
     copy = AccessCopy(position=(2, 3), secrets={"s3": b"t"})
-    assert msgspec.msgpack.encode(copy).hex() == "9292020381a27333c40174"
+    assert msgspec.msgpack.encode(copy).hex() == "9392020381a27333c4017490"
 
 
 def test_the_newest_copy_counts_unless_the_backup_is_newer():
