@@ -16,7 +16,7 @@ from cfs.core.api.backup import Expected
 from cfs.fs.backup import marks, prune, reconcile
 from cfs.fs.client.source_check import SourceCheck
 from cfs.fs.membership.trusted_clock import TrustedClock
-from cfs.fs.recovery import restore
+from cfs.fs.recovery import first_start, restore
 from cfs.fs.root.backups import scheduler
 from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
 from cfs.fs.root.sites.chunks import Chunks
@@ -146,6 +146,7 @@ def restore_keeps_no_undo() -> None:
 @bug("a second restore has an older map", "second metadata restore", "none", pairs=True)
 def restores_share_an_epoch() -> None:
     restore._next_epoch = lambda epoch: epoch + restore.COUNTER_SKIP
+    first_start.COUNTER_SKIP = -restore.COUNTER_SKIP  # it would pass the storage nodes' epoch
 
 
 @bug("a mount dates files by its own clock", "lifecycle rules", "clock behind", pairs=True)
