@@ -52,7 +52,7 @@ from cfs.fs.root.provisioning.grants import GRANTS
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.storage.segments.retained import KEPT
 from cfs.fs.root.storage.tier import settings as tier_settings
-from cfs.fs.store import identity, index, ledger
+from cfs.fs.store import identity, index, last_state, ledger
 from cfs.fs.store.tier.objects import decode_owner
 from cfs.net import frame, hello, token, wrapping
 
@@ -294,6 +294,7 @@ SPECIMENS = {
         lambda: with_check(b"CFSt\x02" + bytes(30)),
         lambda data: decode_owner(data, "the bucket"),
     ),
+    "cfs.fs.store.last_state": (lambda: with_check(b"\x02" + bytes(20)), last_state.decode_file),
     "cfs.fs.store.ledger": (
         lambda: json(format=2, disks={}),
         lambda data: ledger.Ledger(Memory("note", data), "/node").read(),

@@ -1,4 +1,4 @@
-"""Brings a restored root group up to date with what the storage nodes know.
+"""Updates the access tables of a restored root group from the storage nodes' copies.
 
 A backup lacks the later placement of data and the rights that were withdrawn since. Every storage
 node keeps the newest cluster map and a copy of the access tables. They may be stopped during `cfs
@@ -19,9 +19,10 @@ from msgspec.structs import replace
 
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.api.last_state import Position
-from cfs.core.errors import NotFound
+from cfs.core.errors import Corrupt, NotFound
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME
 from cfs.core.kv import Writer
+from cfs.core.levels import Newer
 from cfs.core.root import records, restore_review, volumes
 from cfs.core.root.restore_review import Review
 from cfs.fs.disk.whole import RealStateFile
@@ -34,7 +35,7 @@ from cfs.fs.store.last_state import ACCESS_FILE, decode_file
 
 
 class Source(NamedTuple):
-    """What one storage node knows."""
+    """The map and the access tables of one storage node."""
 
     map: ClusterMap
     access: bytes
@@ -81,8 +82,10 @@ def adopt_access(
 
 
 def _copy_of(source: Source, vault: Vault) -> AccessCopy | None:
-    stored = decode_file(source.access)
-    return stored and open_copy(vault, stored[1])
+    try:
+        return open_copy(vault, decode_file(source.access)[1])
+    except (Corrupt, Newer):
+        return None
 
 
 def _store(state: Writer, vault: Vault, copy: AccessCopy) -> None:

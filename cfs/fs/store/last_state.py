@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 import trio
@@ -20,7 +21,7 @@ from cfs.core import levels
 from cfs.core.api.last_state import KeepAccess, LastState, Position
 from cfs.core.api.meta import Empty
 from cfs.core.api.methods import STORE_KEEP_ACCESS, STORE_LAST_STATE
-from cfs.core.errors import Unavailable
+from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.formats import CHECK_BYTES, Format, has_check, with_check
 from cfs.fs.disk.whole import StateFile
 from cfs.fs.membership.view import ClusterView
@@ -41,10 +42,12 @@ def encode_file(position: Position, wrapped: bytes) -> bytes:
     return with_check(_HEAD.pack(_FORMAT.version, *position) + wrapped)
 
 
-def decode_file(data: bytes) -> tuple[Position, bytes] | None:
-    """Return a file's position and wrapped tables; None if it is damaged, or too new."""
-    if len(data) < _HEAD.size + CHECK_BYTES or not has_check(data) or data[0] != _FORMAT.version:
-        return None
+def decode_file(data: bytes) -> tuple[Position, bytes]:
+    """Return a file's position and wrapped tables. Raises Corrupt, Newer."""
+    if len(data) < _HEAD.size + CHECK_BYTES or not has_check(data):
+        raise Corrupt(f"the file {ACCESS_FILE} is missing or damaged")
+    if data[0] != _FORMAT.version:
+        raise _FORMAT.later(data[0])
     _, epoch, index = _HEAD.unpack_from(data)
     return (epoch, index), data[_HEAD.size : -CHECK_BYTES]
 
@@ -69,8 +72,10 @@ class LastStateKeeper:
     async def _keep(self, _context: Context, request: KeepAccess, payload: Any) -> Empty:
         data = encode_file(request.position, bytes(payload))
         async with self._lock:
-            stored = decode_file(await self._read())
-            if stored is None or stored[0] < request.position:
+            stored = (0, 0)
+            with suppress(Corrupt):
+                stored = decode_file(await self._read())[0]
+            if stored < request.position:
                 try:
                     await self._threads.run(self._file.write, data)
                 except OSError as error:

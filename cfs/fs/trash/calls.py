@@ -59,7 +59,7 @@ class FileCalls(Protocol):
         ...
 
     def restore_class(self, source: Path, directory: int, *, destination: str) -> str:
-        """Give a directory the storage class of a trash entry. Raises Refused.
+        """Assign the storage class of a trash entry to a directory. Raises Refused.
 
         Returns the name of that class if it no longer exists.
         """

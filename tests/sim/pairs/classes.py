@@ -14,7 +14,7 @@ NARROW, SAFE = "narrow", "safe"
 
 
 async def assign(rig: Rig, directory: str = "") -> bool:
-    """Give the directory of a file a class, which is created first if necessary."""
+    """Assign a class to the directory of a file, after creating it if necessary."""
     site, name = rig.primary, rig.rng.choice((NARROW, SAFE))
     if not directory and not rig.promises.live:
         return False

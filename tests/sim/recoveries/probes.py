@@ -166,7 +166,7 @@ async def _identity(files: Any, directory: str) -> Any:
     return attr.ino, attr.btime_ns, attr.generation
 
 
-async def _written_anew(_files: Any, _stage: Stage, _directory: str) -> None:
+async def _no_change(_files: Any, _stage: Stage, _directory: str) -> None:
     """Change nothing, because the probe of the contents has replaced the file."""
 
 
@@ -184,7 +184,7 @@ async def _protected(site: Site, directories: tuple[str, ...]) -> Reading:
         entries = await files.list_directory(directory)
         return [e.name for e in entries if (await files.getattr(e.ino)).protection]
 
-    names = await of_files(_written_anew, flagged).read(site, directories)
+    names = await of_files(_no_change, flagged).read(site, directories)
     return {(directory, name): True for directory in names for name in names[directory]}
 
 
@@ -475,8 +475,8 @@ PROBES: dict[str, Probe] = {
     "owners, modes and ACLs": of_files(_permit, _permissions),
     "extended attributes": of_files(_tag, _tags),
     "modification and access times": of_files(_touch, _times),
-    "inode numbers and birth times": of_files(_written_anew, _identity),
-    "storage classes of directories": Probe(_assign, of_files(_written_anew, _class).read),
+    "inode numbers and birth times": of_files(_no_change, _identity),
+    "storage classes of directories": Probe(_assign, of_files(_no_change, _class).read),
     "quotas": Probe(_limit, _quotas),
     "snapshot schedules": Probe(_schedule, _schedules),
     "tier pins": Probe(_pin, _pins),

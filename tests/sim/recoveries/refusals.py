@@ -36,7 +36,7 @@ async def stopped_storage(rig: Rig) -> None:
     listed = "".join((await site.cfs("admin", "review")).lines)
     rig.require(f"S3 key {kept}" in listed and f"key {withdrawn}" not in listed, listed)
     await site.cfs("admin", "release")
-    rig.require(await has_review(site), "the review has ended by itself")
+    rig.require(await has_review(site), "the review has ended with the release")
     await site.cfs("admin", "review", "--done")
     await trio.sleep(2)
     rig.require(not await has_review(site), "the review does not end")

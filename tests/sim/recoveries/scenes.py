@@ -154,10 +154,10 @@ async def _restore_cluster(rig: Rig, copy: Readings, where: tuple[str, ...]) -> 
     await site.start(rig.nursery)
     await _add_tier(site)
     present = await read(site, *where)
-    said = "".join(await _succeed(rig, site.backup("restore", "--master-key", MASTER_KEY)))
+    output = "".join(await _succeed(rig, site.backup("restore", "--master-key", MASTER_KEY)))
     judge(rig, Recovery.CLUSTER, copy=copy, present=present, after=await read(site, *where))
     for words in ("the storage class mark-a", "S3 key until-b", "SMB user until-b"):
-        rig.require(words in said, f"the restore of the cluster does not list {words}: {said}")
+        rig.require(words in output, f"the restore of the cluster does not list {words}: {output}")
     rig.require(await has_review(site), "the restored cluster asks for no review")
     site.stop()
 

@@ -17,13 +17,15 @@ from cfs.fs.client.numbers import SNAPSHOT_BIT, live_ino, slot_of, slot_of_epoch
 from cfs.fs.root.runtime.paths import Paths, is_directory
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
-from cfs.fs.root.storage.classes.tree import MARK_S
+
+ASSIGN_S = 60.0
+"""The timeout for changing the class of a directory, which includes recalling its leases."""
 
 
 async def assign(shards: Shards, ino: int, name: str) -> None:
     """Make a storage class a directory's own, without visiting its entries."""
     command = AssignClass(ino=ino, storage_class=name, own=True)
-    await shards.command(group_of(shard_of(Ino(ino))), command, timeout_s=MARK_S)
+    await shards.command(group_of(shard_of(Ino(ino))), command, timeout_s=ASSIGN_S)
 
 
 class FormerClasses:

@@ -35,7 +35,7 @@ class ClassMerge:
         self._defined = defined
 
     async def match(self, here: Files, copy: int, original: Attr) -> None:
-        """Give the copy of a directory the class of its original, before it is filled."""
+        """Assign the class of a directory to its copy, before it is filled."""
         if (await here.getattr(copy)).storage_class != original.storage_class:
             await here.sync()
             await assign(self._shards, copy, original.storage_class)

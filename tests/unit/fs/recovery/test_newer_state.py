@@ -49,7 +49,6 @@ def test_the_file_has_these_bytes():
     data = encode_file((2, 3), b"wrapped")
     assert data.hex() == "010000000000000002000000000000000377726170706564fe4243e4"
     assert decode_file(data) == ((2, 3), b"wrapped")
-    assert [decode_file(data[:length]) for length in range(len(data))] == [None] * len(data)
     copy = AccessCopy(position=(2, 3), secrets={"s3": b"t"})
     assert msgspec.msgpack.encode(copy).hex() == "9392020381a27333c4017490"
 
