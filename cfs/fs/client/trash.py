@@ -297,7 +297,7 @@ class Trash:
         await self._purge(inos)
 
     async def set_allowance(self, *, is_wanted: bool) -> None:
-        """Have the volume's quota disregard the trash during a recovery, or count it again."""
+        """Exempt the trash from the volume's quota during a recovery, or count it again."""
         if self._router.level() >= levels.TRASH_ALLOWANCE and (volume := await self.volume()):
             request = SetTrashAllowance(volume=volume, is_wanted=is_wanted)
             deadline = self._deadline()

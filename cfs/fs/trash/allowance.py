@@ -12,7 +12,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TypeVar
 
-from cfs.fs.client.trash import ALLOWANCE
 from cfs.fs.trash.calls import TRASH, FileCalls
 
 _T = TypeVar("_T")
@@ -48,7 +47,7 @@ class Allowance(AbstractContextManager["Allowance"]):
 
     def _set(self, value: bytes) -> bool:
         try:
-            self._calls.setxattr(self._calls.root / TRASH, ALLOWANCE.decode(), value)
+            self._calls.setxattr(self._calls.root / TRASH, "user.cfs.allowance", value)
         except OSError:  # the caller is not root, or the mount or the cluster is older
             return False
         return True

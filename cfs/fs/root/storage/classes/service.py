@@ -215,7 +215,7 @@ class StorageClasses:
         self._settled = None if is_left else basis
 
     async def _follow_changes(self, ask: tree.Queries, basis: object) -> None:
-        """Give renamed and linked inodes their new class, unless no shard has changed."""
+        """Update the classes of renamed and linked inodes, unless no shard has changed."""
         if basis != self._surveyed and not (await self._survey(ask)).skipped:
             self._surveyed = basis
 
