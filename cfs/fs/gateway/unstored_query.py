@@ -14,8 +14,6 @@ from pathlib import Path
 
 import msgspec
 
-from cfs.core.formats import UNREADABLE
-
 SOCKET = "unstored.sock"
 REPORT, GIVE_UP = b"?", b"!"
 REPLY_TIMEOUT_S = 15.0
@@ -54,7 +52,7 @@ def query_unstored(directory: Path, command: bytes = REPORT) -> Unstored | None:
             connection.sendall(command)
             reply = b"".join(iter(lambda: connection.recv(1 << 16), b""))
         return msgspec.msgpack.decode(reply, type=Unstored)
-    except (OSError, *UNREADABLE):
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):  # `formats` would take 3 MB
         return None
 
 
