@@ -30,13 +30,12 @@ def build(directory):
 def build_first(directory):
     """Write the image and the chart of release 1.0.0 into a new directory; return their paths."""
     directory.mkdir()
-    commit, chart = software.PREVIOUS[7], CHART.relative_to(TOP)
-    software.earlier(commit, directory)
-    git = ("git", "-c", f"safe.directory={TOP}", "-C", TOP)
-    run(*git, "archive", f"--output={directory / 'chart.tar'}", commit, chart)
-    run("tar", "-xf", directory / "chart.tar", "-C", directory)
-    image.of_checkout(directory.with_suffix(".tar"), FIRST_CFS, code=directory)
-    return directory.with_suffix(".tar"), directory / chart
+    archive, git = directory.with_suffix(".tar"), ("git", "-c", f"safe.directory={TOP}", "-C", TOP)
+    run(*git, "archive", f"--output={archive}", software.PREVIOUS[7])
+    run("tar", "-xf", archive, "-C", directory)
+    archive.unlink()
+    image.of_checkout(archive, FIRST_CFS, code=directory)
+    return archive, directory / CHART.relative_to(TOP)
 
 
 def _write(directory, name, entries, **settings):
