@@ -71,7 +71,7 @@ LARGE = (
     Bounds((BOTH, 0, 0), 3, 0, "read acquire evict"),
     Bounds((BOTH, 0, 0), 2, 1, "acquire stall election"),
 )
-"""Each needs up to half a minute. One more request or fault costs 30 to 100 times as much."""
+"""Each has up to about 300,000 states. One more request or fault multiplies that by 40 to 100."""
 
 
 @pytest.mark.slow
