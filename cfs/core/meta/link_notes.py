@@ -3,7 +3,7 @@
 A shard moves an inode to the trash only when its last name goes. For any other name the client
 creates a symbolic link in the same directory and removes it at once. That link is the note:
 
-    name     `.cfs-removed-link-SESSION-TIME`
+    name     `.cfs-removed-link-SESSION-TIME-HASH`
     target   `cfs-removed-link/INODE/PARENT/REMOVED_NS/NAME`, the numbers in hexadecimal
     rdev     `MARK`
 
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import re
 import stat
+import zlib
 from typing import NamedTuple
 
 from cfs.core.api.attr import Attr
@@ -43,9 +44,9 @@ class RemovedLink(NamedTuple):
         return b"cfs-removed-link/%x/%x/%x/%s" % self
 
 
-def temporary_name(session: int, now_ns: int) -> bytes:
-    """Return a temporary name for the placeholder that lists a removed hard link in the trash."""
-    return b".cfs-removed-link-%x-%x" % (session, now_ns)
+def temporary_name(session: int, now_ns: int, removed: bytes) -> bytes:
+    """Return the name of a note. It depends on the removed name, as removals may be concurrent."""
+    return b".cfs-removed-link-%x-%x-%x" % (session, now_ns, zlib.crc32(removed))
 
 
 def read(attr: Attr) -> RemovedLink | None:

@@ -648,7 +648,7 @@ class Names:
         See `link_notes`.
         """
         client = self.client
-        note = link_notes.temporary_name(client.session.id, client.clock.time_ns())
+        note = link_notes.temporary_name(client.session.id, client.clock.time_ns(), link.name)
         op = meta.Unlink(parent=directory, name=note)
         with trio.CancelScope(shield=True):  # an interrupted caller must not leave the link there
             await self.create(

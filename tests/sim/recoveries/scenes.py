@@ -130,7 +130,7 @@ async def one_site(rig: Rig) -> None:
         judge(rig, recovery, copy=copy, present=present, after=await read(site, *where))
 
     await _remove(site, data[1])
-    await check(Recovery.UNDELETE, of_gone, data[1:], steps.undelete_path(site, data[1]))
+    await check(Recovery.UNDELETE, of_gone, data[1:], _undelete(site, data[1]))
     await _remove(site, data[1])
     snapshot = "/.snapshots/mark-a/data"
     await check(Recovery.SNAPSHOT, of_data, data, _roll_back(rig, snapshot))
@@ -143,6 +143,10 @@ async def one_site(rig: Rig) -> None:
     await _remove(site, data[1])
     await check(Recovery.METADATA, of_data, data, _restore_metadata(rig))
     _check_declared(rig, site)
+
+
+async def _undelete(site: Site, path: str) -> None:
+    (await steps.undelete_path(site, path)).check()
 
 
 async def _roll_back(rig: Rig, snapshot: str) -> None:
