@@ -162,6 +162,9 @@ def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
             stop=lambda r: bool(r.violations),
         ):
             tried += 1
+            if report.crashed:
+                print(f"seed {report.seed} with {name} has no result: {report.violations[0]}")
+                return 1
             if report.violations and not finding:
                 finding = f"seed {report.seed}: {report.violations[0].splitlines()[0][:110]}"
                 break
@@ -321,4 +324,4 @@ def _reap(pid: int, job: Options, data: bytes) -> Report:
     why = f"the process ended with status {status}"
     if os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGXCPU:
         why = f"took more than {_limit_s(job)} s of CPU time"
-    return Report(seed=job.seed, violations=[why])
+    return Report(seed=job.seed, violations=[why], crashed=True)

@@ -74,6 +74,8 @@ class Report:
     """The name of a directed scenario."""
     digest: str = ""
     violations: list[str] = dataclasses.field(default_factory=list)
+    crashed: bool = False
+    """Whether the simulator's own process ended without a result."""
     virtual_s: float = 0.0
     cpu_s: float = 0.0
     operations: int = 0

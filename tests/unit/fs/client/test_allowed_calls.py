@@ -24,7 +24,7 @@ FOR_USERS = {"root.take", "root.job", "root.job_control", "meta.purge"}
 """A user of a mount or of the API asks for these, and a job never does."""
 FOR_NFS = {"meta.receipt"}
 """It follows only an operation with a request id, which only an NFS gateway sends."""
-FOR_WRITING = {"meta.journal", "store.put", "store.find", "store.publish"}
+FOR_WRITING = {"meta.journal", "store.put", "store.find", "store.publish", "root.trash_allowance"}
 READING = ONLY_WITH_PERMISSION | FOR_USERS | FOR_NFS | FOR_WRITING
 UNUSED = [
     (Role.CLIENT, DEFAULT_SCOPE, set()),
