@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from msgspec.structs import replace
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
@@ -82,7 +83,8 @@ def fsck(
     """
     start_and_follow(directory, "fsck", {"repair": repair}, as_json=as_json, detach=detach)
     if not as_json and not detach:
-        _show(call_admin(directory, admin.FindingList()), empty="nothing is wrong")
+        reply = call_admin(directory, admin.FindingList())
+        _show(replace(reply, unverified=()), empty="nothing is wrong")  # fsck reads no fragment
 
 
 def findings(
