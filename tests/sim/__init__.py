@@ -15,7 +15,7 @@ guards        counters that clients update under lock files and locks
 races         clients that use inodes while they are being unlinked
 faults        fault schedules and fault injection
 changes       membership changes, lost disks, snapshots, rebalancing
-accidents     an operator's mistakes with the machines and disks of storage nodes
+accidents     an operator's mistakes with machines and disks
 limits        quota changes and quota checks
 versions      two product versions in one process
 next_version  the features that the simulated next version adds

@@ -1,4 +1,4 @@
-"""The operator's accidents with the machines and disks of storage nodes. `faults` schedules them.
+"""The operator's accidents with machines and disks. `faults` schedules them.
 
 Each stays within the redundancy, except `beyond_parity`. That one destroys data, so it follows the
 other checks of a run, and has its own.
@@ -10,13 +10,19 @@ import random
 
 import trio
 
+from cfs.core.api.incarnations import DiskMark
 from cfs.core.place.classes import group_of_segment
+from cfs.core.root import incarnations
 from cfs.core.root.findings import FindingState
 from tests.sim import checks, truth
-from tests.sim.changes import Changes
+from tests.sim.changes import METAS_MIN, Changes
 from tests.sim.disks import Pairs, SimDisk
+from tests.sim.images import Image
+from tests.sim.machine import Machine
 
-KINDS = ("disk_dropped",)
+NEED_NEWEST_LEVEL = ("reverted", "cloned", "removed_returns")
+KINDS = ("disk_dropped", "reverted", *NEED_NEWEST_LEVEL)
+RECORDED_S = 10.0
 REPAIR_S = 180.0
 REPORT_S = 30.0
 
@@ -40,6 +46,76 @@ class Accidents(Changes):
         await trio.sleep(machine.restart_s + length)
         machine.kill()
         del machine.more_disks[name]
+
+    async def _reverted(self, rng: random.Random, length: float) -> None:
+        """Put a storage machine, or only its disk, back to a snapshot."""
+        if (machine := self._victim(rng)) is None or not (marks := _marks(machine)):
+            return
+        image, node_id = Image(machine), machine.home.membership().node_id
+        await trio.sleep(length)
+        with trio.move_on_after(RECORDED_S) as unchanged:
+            while not self._has_recorded_later(node_id, marks):  # noqa: ASYNC110 - a poll
+                await trio.sleep(0.1)
+        if unchanged.cancelled_caught or machine.name not in self.cluster.machines:
+            return
+        machine.cut_power(None)
+        rng.choice((image.restore, image.restore_disk))(machine)
+        machine.disk.capacity = machine.capacity  # another fault may have filled it in the image
+        self.counts["machines reverted"] += 1
+
+    def _has_recorded_later(self, node_id: int, marks: list[DiskMark]) -> bool:
+        """Return whether every future root leader can tell that these marks are outdated."""
+        root = self.cluster.root()
+        if root is None or any(meta.pairs.corrupted for meta in self.cluster.metas()):
+            return False
+        stored = incarnations.read(root.state, node_id)
+        ends = {mark.opening: mark.position for mark in marks}
+        return any(ends.get(m.opening, -1) < m.position for m in (stored.disks if stored else ()))
+
+    async def _cloned(self, rng: random.Random, length: float) -> None:
+        """Run a copy of a storage machine beside it. Under other faults, the copy may take over."""
+        if (machine := self._victim(rng)) is None or not _marks(machine):
+            return
+        machine.cloned = True
+        copy = Image(machine).clone(self.cluster, f"copy-of-{machine.name}")
+        await self.cluster.start_outsider(copy)
+        await trio.sleep(length)
+        while self._has_unrecorded_writes(copy):  # noqa: ASYNC110 - a poll
+            await trio.sleep(0.1)
+        self.counts["copies refused" if copy.excluded else "copies stopped"] += 1
+        copy.kill()
+
+    def _has_unrecorded_writes(self, copy: Machine) -> bool:
+        """Return whether a copy has taken over, and the root group does not know that yet."""
+        if not copy.up or (root := self.cluster.root()) is None:
+            return False
+        node_id = copy.home.membership().node_id
+        node, stored = root._view.node(node_id), incarnations.read(root.state, node_id)
+        has_address = node is not None and node.host == copy.name
+        return has_address and (stored is None or stored.address[0] != copy.name)
+
+    async def _removed_returns(self, rng: random.Random, length: float) -> None:
+        """Remove a node, and then start it from a snapshot in which it is still a member."""
+        async with self._leaving:
+            cluster = self.cluster
+            is_meta = len(cluster.metas()) > METAS_MIN and rng.random() < 0.7
+            machine = rng.choice(cluster.metas() if is_meta else cluster.storages())
+            if not machine.node or machine.corrupted or machine.more_disks:
+                return
+            image = Image(machine)
+            await self._drain_and_remove(machine)
+        if machine.name in cluster.machines:
+            return
+        await machine.life.ended.wait()
+        image.restore(machine)
+        machine.disk.capacity = machine.capacity
+        await cluster.start_outsider(machine)
+        self.counts["removed nodes started"] += 1
+        await trio.sleep(length)
+        groups = machine.node.host.groups.values() if is_meta and machine.node else ()
+        if any(group.is_leader for group in groups):
+            cluster.watch.violate(f"{machine.name} was removed, and leads a group")
+        machine.kill()
 
     async def beyond_parity(self, rng: random.Random) -> list[str]:
         """Replace more disks than the parity covers; check that exactly the losses are reported."""
@@ -92,3 +168,9 @@ class Accidents(Changes):
                 return [f"{len(lost)} segments are lost, {len(reported)} reported: {wrong[:3]}"]
             await trio.sleep(1.0)
             await cluster.wait_healthy(REPAIR_S)
+
+
+def _marks(machine: Machine) -> list[DiskMark]:
+    """Return the history of a storage node's disk; empty unless the node is serving."""
+    committers = machine.node.service._committers if machine.node else []
+    return list(committers[0].disk.marks()) if committers else []

@@ -22,6 +22,7 @@ from cfs.core.errors import CfsError
 from cfs.core.root import commands, records
 from cfs.core.root.sites import SECRET_FOLLOWS
 from cfs.fs.membership.directory import Membership
+from cfs.fs.membership.incarnation import EXCLUDED_NAME
 from cfs.fs.root.bootstrap import map_after
 from cfs.fs.root.cluster.health.detector import lacks_fragments
 from cfs.fs.root.runtime.vault import Vault
@@ -309,6 +310,17 @@ class Cluster:
         mains = {"meta": self._meta, "storage": self._storage}
         await machine.start(self.nursery, mains[machine.role])
 
+    async def start_outsider(self, machine: Machine) -> None:
+        """Start a node that is no member, so that neither the supervisor nor the watch follows."""
+
+        async def main(machine: Machine, life: Incarnation) -> None:
+            kind = "meta_node.MetaNode" if machine.role == "meta" else "storage_node.StorageNode"
+            life.node = life.process(machine, kind)
+            async with trio.open_nursery() as nursery:
+                await life.node.run(nursery)
+
+        await machine.start(self.nursery, main)
+
     async def _meta(self, machine: Machine, life: Incarnation) -> None:
         node = life.process(machine, "meta_node.MetaNode")
         node.host.sender = FaultySender(self, machine, node.host.sender)
@@ -363,6 +375,8 @@ class Cluster:
             elif machine.failures and machine.misses_disk:
                 machine.replace_disk()
                 self.trace.counts["disks replaced"] += 1
+            elif machine.cloned and machine.excluded:  # its copy had taken over
+                machine.notes.pop(EXCLUDED_NAME, None)
             elif machine.failures and machine.outdated:
                 machine.version = self.version
                 self.trace.counts["old software refused"] += 1

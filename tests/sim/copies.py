@@ -59,18 +59,6 @@ async def assert_repaired(scene: Scene, name: str, *, times: int) -> None:
     await cluster.wait_healthy(120)
 
 
-async def start_copy(cluster: Cluster, copy: Machine) -> None:
-    """Start a node that is no member, so that neither the supervisor nor the watch follows it."""
-
-    async def main(machine: Machine, life: Any) -> None:
-        kind = "meta_node.MetaNode" if machine.role == "meta" else "storage_node.StorageNode"
-        life.node = life.process(machine, kind)
-        async with trio.open_nursery() as nursery:
-            await life.node.run(nursery)
-
-    await copy.start(cluster.nursery, main)
-
-
 # --- reverts
 
 
@@ -175,12 +163,12 @@ async def copies_are_refused(scene: Scene) -> None:
     cluster = scene.cluster
     for original in (cluster.machines["storage3"], leader_of(cluster)):
         copy = Image(original).clone(cluster, f"copy-of-{original.name}")
-        await start_copy(cluster, copy)
+        await cluster.start_outsider(copy)
         await scene.write(f"/beside-{original.name}")
         await until(lambda copy=copy: copy.excluded, 10)
         await scene.until_reported(f"identity of {original.name} was refused (address {copy.name}")
         async with stopped(cluster, original):  # the copy does not use this chance
-            await start_copy(cluster, copy)
+            await cluster.start_outsider(copy)
             await trio.sleep(5.0)
             assert "to start it nevertheless" in copy.failures[-1]
         await cluster.wait_healthy(60)
@@ -194,7 +182,7 @@ async def original_returns(scene: Scene) -> None:
     copy = Image(original).clone(cluster, "copy")
     await scene.write("/only-on-original1", "/only-on-original2", "/only-on-original3")
     async with stopped(cluster, original):
-        await start_copy(cluster, copy)
+        await cluster.start_outsider(copy)
         await until(lambda: record_of(cluster, "storage3").node.host == "copy")
         await until(lambda: record_of(cluster, "storage3").verified == 1)
         await scene.write("/only-on-copy")
@@ -233,7 +221,7 @@ async def removed_nodes_reach_only_storage(scene: Scene) -> None:
     survivor, lost = await recover(cluster)
     async with stopped(cluster, survivor, *cluster.storages()[1:]):
         for machine in lost:
-            await start_copy(cluster, machine)
+            await cluster.start_outsider(machine)
         for _ in range(100):
             assert not has_leader(lost)
             await trio.sleep(0.1)
@@ -246,7 +234,7 @@ async def removed_nodes_learn_it_later(scene: Scene) -> None:
     survivor, lost = await recover(cluster)
     async with stopped(cluster, survivor, *cluster.storages()):
         for machine in lost:
-            await start_copy(cluster, machine)
+            await cluster.start_outsider(machine)
         await until(lambda: has_leader(lost))
         await trio.sleep(10.0)
     await until(lambda: all(machine.excluded for machine in lost), 10)

@@ -227,6 +227,8 @@ class Machine:
         """The errors with which this simulated machine's processes exited."""
         self.corrupted = False
         """Whether fault injection corrupted this node's metadata, so it may refuse to run."""
+        self.cloned = False
+        """Whether a copy of this machine was started, so that it may be taken for the copy."""
         self.swapped = False
         """Whether the storage disk was swapped for an empty one without `replace-disk`."""
 
@@ -257,6 +259,7 @@ class Machine:
             self.needs_rebuild
             or self.misses_disk
             or self.outdated
+            or (self.cloned and self.excluded)
             or (disk_faulty and self.failures[-1].startswith(NODE_DISK_EXITS))
         )
 

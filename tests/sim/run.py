@@ -15,7 +15,8 @@ import trio
 
 from cfs.core.errors import CfsError
 from cfs.core.root import commands
-from tests.sim import checks, clients, space, stored, truth
+from cfs.fs.store.service import POLL_S
+from tests.sim import accidents, checks, clients, space, stored, truth
 from tests.sim.clocks import DRIFT_MAX
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.engine import simulate
@@ -295,11 +296,14 @@ class Run:
             await files.close()
 
         with trio.fail_after(120):
-            if self.plan.logs or self.plan.turns or self.plan.guards or self.stalls:
+            copies = any(f.kind in accidents.NEED_NEWEST_LEVEL for f in self.schedule or ())
+            if self.plan.logs or self.plan.turns or self.plan.guards or self.stalls or copies:
                 await self.nemesis.upgrades.finish(random.Random(f"{self.seed}/level"))
                 await self.cluster.wait_healthy(HEAL_S)
             if self.plan.guards and (grace_s := self.plan.lock_grace_s) is not None:
                 await self.cluster.operate(commands.Set(name="lock_grace_s", value=grace_s))
+            if copies:
+                await trio.sleep(POLL_S + 1.0)  # the disks begin their histories
             await self.cluster.client(machine, work)
             self.nemesis.limits.tree = self.world.file_dir
             if any(fault.kind in NEED_SHORT_GRACE for fault in self.schedule or ()):
