@@ -188,18 +188,20 @@ class Examiner:
         return await self._verify(_stripe(segment, held), is_recorded=why == _Why.RECORDED)
 
     async def _verify(self, stripe: Stripe, *, is_recorded: bool) -> bool:
-        """Read and repair a stripe; return False if too few of its nodes have answered."""
+        """Read and repair a stripe; return False if a fragment is missing without a finding."""
         reply = await self._stripes.repair(stripe)
         if await self._fragments.garbage([stripe.segment]):
             return True
         found = list(reply.findings)
-        if all(finding.kind != LOSS for finding in found):
-            if reply.bytes_read < stripe.segment_length:
-                return False
-            if is_recorded:
+        is_done = any(finding.kind == LOSS for finding in found)
+        if not is_done and reply.bytes_read >= stripe.segment_length:
+            nodes = {node for node, _ in await self._fragments.locate(stripe.segment)}
+            failed = sum(f.kind == findings.FRAGMENT and not f.repaired for f in found)
+            is_done = len(nodes) + failed >= stripe.data + stripe.parity
+            if is_done and is_recorded:
                 found.append(losses.loss_of(stripe.segment, "its data is back", repaired=True))
         await self._store(found)
-        return True
+        return is_done
 
     async def _suspect(self, segment: bytes, nodes: Sequence[int]) -> None:
         """Mark nodes that lack a fragment, unless a tenant may have left it out on purpose."""

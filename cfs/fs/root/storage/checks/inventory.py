@@ -80,7 +80,8 @@ class Inventory:
         if lost := lost if were_read else await self._confirmed(lost):
             await losses.record(self._replica, lost, DETAIL)
             await self._sweep.withhold(lost)  # so that their data can be written again
-            context.findings += len(lost)
+            awaited = {segment for group in given_up if silent[group] for segment in in_use[group]}
+            context.findings += len(set(lost) - awaited)  # the others come up at every retry
             context.last_error = f"segment {lost[0].hex()} has too few fragments left"
         accepted = self._census.shortfalls().accepted if silent else frozenset()
         waiting: dict[int, str] = {}
