@@ -31,7 +31,7 @@ from cfs.core.meta.records import Holder
 READ, WRITE, OPEN = int(Lease.READ), int(Lease.WRITE), int(Lease.OPEN)
 CLOSED = sys.maxsize
 SERVED, LAPSED, UNASSERTED, ABSENT = "served", "lapsed", "unasserted", "absent"
-"""What the leader knows of a session. It has stopped waiting for an absent one."""
+"""The state of a session at the leader. It has stopped waiting for an absent one."""
 REQUESTS = "read change acquire evict drop hand_back idle"
 FAULTS = "timeout stall election upgrade"
 

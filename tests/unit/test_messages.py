@@ -11,9 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from cfs.core.root import event_texts
 from cfs.fs.root.backups import checks
 from cfs.fs.root.cluster import hold
-from cfs.fs.root.cluster.health import conditions
+from cfs.fs.root.cluster.health import conditions, slow_disks
 from cfs.fs.root.storage.segments import relinker, retained
 from cfs.fs.store import engine, stats
 
@@ -80,7 +81,7 @@ def test_the_troubleshooting_page_lists_exactly_the_status_messages():
     messages, documented = list(status_messages()), list(documented_messages())
     assert len(messages) > 40
     assert [s for s in messages if not any(pattern.search(s) for _, pattern in documented)] == []
-    for module in (checks, hold, retained):  # these assemble their messages from parts
+    for module in (checks, event_texts, hold, retained, slow_disks):  # messages made of parts
         messages += texts(ast.parse(inspect.getsource(module)))
     assert [q for q, pattern in documented if not any(pattern.search(s) for s in messages)] == []
 

@@ -118,10 +118,8 @@ def add_share(
     if not resolved.directory:
         raise Refused(f"{path} is not a directory; choose one")
     writers, readers = _admitted(allow), _admitted(allow_read)
-    if writers or readers:
-        levels.require(levels.OFFICE, fetch(directory).map.level, "an allow list")
-    if admins := _admitted(admin_names):
-        levels.require(levels.SHARE_ADMINS, fetch(directory).map.level, "--admin")
+    admins = _admitted(admin_names)
+    _check_level(directory, has_allow_list=bool(writers or readers), has_admins=bool(admins))
     if time_machine:
         if read_only:
             raise ConfigurationError("Time Machine writes to its share; omit --read-only")
@@ -138,12 +136,7 @@ def add_share(
         allow_read=readers,
         admins=admins,
     )
-    before = call_admin(directory, admin.SmbShareList()).shares
-    was_limited = any(
-        share_key(s.name) == share_key(name) and (s.allow or s.allow_read or s.admins)
-        for s in before
-    )
-    has_lists = writers or readers or admins or was_limited
+    has_lists = writers or readers or admins or _has_lists(directory, name)
     audience = f" to {_users_of(writers, readers, admins)}" if has_lists else ""
     if changed := call_admin(directory, request).changed:
         _wait_for_gateways()
@@ -162,6 +155,21 @@ def add_share(
         changed=changed,
     )
     warn_about_gateways(directory, "smb", split_path(path)[0])
+
+
+def _check_level(directory: Path, *, has_allow_list: bool, has_admins: bool) -> None:
+    if has_allow_list:
+        levels.require(levels.OFFICE, fetch(directory).map.level, "an allow list")
+    if has_admins:
+        levels.require(levels.SHARE_ADMINS, fetch(directory).map.level, "--admin")
+
+
+def _has_lists(directory: Path, name: str) -> bool:
+    """Return whether a share of this name exists, and names users or administrators."""
+    return any(
+        share_key(s.name) == share_key(name) and (s.allow or s.allow_read or s.admins)
+        for s in call_admin(directory, admin.SmbShareList()).shares
+    )
 
 
 def _limit_backups(directory: Path, path: str, ino: int, size: int) -> None:

@@ -43,7 +43,7 @@ class State(enum.Enum):
 
 
 class Action(enum.Enum):
-    """What the client must do after an event."""
+    """The action that the client must take after an event."""
 
     IGNORE = enum.auto()
     WAIT = enum.auto()
@@ -178,7 +178,7 @@ class ClientLease(msgspec.Struct, gc=False):
         return Action.SEND
 
     def surrender(self, newest: int, floor: int, *, downgrades: bool) -> Action:
-        """Give up a recalled lease whose changes are all stored: FORGET or KEEP_ATTRIBUTES.
+        """End a recalled lease whose changes are all stored: FORGET or KEEP_ATTRIBUTES.
 
         `downgrades` means that the leader will record READ in place of WRITE.
         """

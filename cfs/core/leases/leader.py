@@ -114,8 +114,8 @@ class LeaderLease(msgspec.Struct, gc=False):
     def answered(self, session: int, writer: int | None, *, writes: bool, downgrades: bool) -> bool:
         """Take a client's answer to a recall; return whether to propose the end of its WRITE lease.
 
-        `writes` and `downgrades` are what the recall said. A WRITE lease that was granted since it
-        was sent is not part of the answer.
+        `writes` and `downgrades` are the terms of the recall. A WRITE lease that was granted since
+        it was sent is not part of the answer.
         """
         if downgrades:
             self._add_reader(session)

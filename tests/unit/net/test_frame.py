@@ -44,7 +44,7 @@ def test_golden_bytes():
     [
         (meta.StatFs(shard=3), [3]),
         (meta.Held(1 << 63, 1), [1 << 63, 1]),
-        (meta.Release(inos=(5, 70_000), before=9), ["release", [5, 70_000], 9]),
+        (meta.Release(inos=(5, 70_000), before=9), ["release", [5, 70_000], 9, False]),
         ({"name": b"\xff", "text": "näs", "n": -1}, {"name": b"\xff", "text": "näs", "n": -1}),
     ],
 )

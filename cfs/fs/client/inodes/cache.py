@@ -292,7 +292,7 @@ class Cache:
             self._clear(inode)
 
     def surrender(self, inode: Inode, *, downgrades: bool) -> None:
-        """Give up a recalled lease; with `downgrades`, keep valid attributes if READ stays."""
+        """End a recalled lease; with `downgrades`, keep valid attributes if READ stays."""
         attr, xattr_names = self.attr(inode.ino), inode.xattr_names
         downgrades = downgrades and attr is not None and inode.pending is None
         keeps = self._leases.surrender(inode, downgrades=downgrades)

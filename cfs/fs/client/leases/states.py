@@ -167,7 +167,7 @@ class Leases:
             answered.set()
 
     def surrender(self, inode: Inode, *, downgrades: bool) -> bool:
-        """Give up a recalled lease; return whether the attributes stay cached under READ."""
+        """End a recalled lease; return whether the attributes stay cached under READ."""
         floor = self._replies.floor(inode.shard)
         action = inode.lease.surrender(self._replies.newest, floor, downgrades=downgrades)
         if action is Action.KEEP_ATTRIBUTES:

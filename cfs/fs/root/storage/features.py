@@ -121,20 +121,27 @@ class Storage:
             jobs=runtime.jobs,
             entropy=runtime.entropy,
         )
-        self.features = [
+        self.features = self._features(data, scrub_days, collecting)
+
+    def _features(
+        self, data: DataPath | None, scrub_days: float, collecting: Worker
+    ) -> list[Feature]:
+        runtime, replica = self._runtime, self._runtime.replica
+        features = [
             self._checks(scrub_days),
             self._losses(),
             self._placement(),
-            DiskDrains(replica, runtime.jobs, calls, self.scheduler.store_of).feature,
+            DiskDrains(replica, runtime.jobs, runtime.calls, self.scheduler.store_of).feature,
             Feature(
                 commands=CollectionCommands(replica, self.collector.wake).table,
                 workers=[Duty(collecting, self.collector.run, Scope.EITHER_SITE)],
             ),
-            Feature(tables=[KEPT], commands=retained.table, notes=self._kept_problems),
+            Feature(tables=[KEPT], commands=self._retained.table, notes=self._kept_problems),
             self.tiering.feature,
         ]
         if data is not None:
-            self.features += self._rewriting(data), self._compaction(data), self._classes(data)
+            features += self._rewriting(data), self._compaction(data), self._classes(data)
+        return features
 
     def capacity(self) -> int | None:
         """Return this site's data capacity in bytes; None until all storage nodes report.

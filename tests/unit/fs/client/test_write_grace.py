@@ -142,7 +142,7 @@ def test_idle_leases_are_returned_and_their_caches_kept(leaders: tuple[int, ...]
         await a.write(log, 0, b"open")
         epoch = a.lease_epoch((await a.walk("/work/counter")).ino)
         await trio.sleep(2.5)
-        assert not read.write_leases(world.shared.state, 9)
+        assert not any(read.leases_of(world.shared.state, c.client.session.id) for c in (a, b))
         for leader in leaders:
             world.lead(leader)
             await trio.sleep(2)

@@ -115,7 +115,7 @@ class Inodes:
 
 
 class Tree(Inodes):
-    """What the users of a mount and of a share do to the inodes, and what they may do."""
+    """The actions of the users of a mount and of a share on the inodes, and their rights."""
 
     def __init__(self, level=None):
         super().__init__(level or levels.newest())

@@ -31,8 +31,9 @@ _CHECK = "check it with dmesg and smartctl"
 def describe(node: str, disk: DiskStat) -> str:
     """Return the fact about a slow or hung disk of a storage node."""
     seconds = disk.slow_ms / 1000
-    state = f"has not answered for {seconds:.0f} s" if disk.hung else f"takes {seconds:.1f} s"
-    return f"disk {disk.name} of {node} {state}{'' if disk.hung else ' for a sync'}"
+    if disk.hung:
+        return f"disk {disk.name} of {node} has not answered for {seconds:.0f} s"
+    return f"disk {disk.name} of {node} takes {seconds:.1f} s for a sync"
 
 
 class SlowDisks:
