@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cfs.core import levels
-from cfs.core.root.settings import SETTINGS, Setting, SettingsRecord, Unit, level_of
+from cfs.core.root.settings import SETTINGS, Setting, SettingsRecord, Unit
 
 PAGE = Path("docs/settings.md")
 _BEGIN, _END = "<!-- `make man` writes this table -->\n", "<!-- to here -->\n"
@@ -29,8 +28,6 @@ def _row(name: str, setting: Setting) -> str:
     if setting.choices:
         default, limits = "`auto`", " or ".join(map(str, setting.choices))
     sentences = [f"{setting.meaning[0].upper()}{setting.meaning[1:]}.", setting.detail]
-    if (level := level_of(name)) > levels.OLDEST:
-        sentences.append(f"Needs [feature level](upgrade.md#feature-levels) {level}.")
     return f"| `{name}` | {default} | {limits} | {' '.join(filter(None, sentences))} |\n"
 
 

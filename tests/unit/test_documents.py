@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from cfs.core.root.settings import SettingsRecord
+from cfs.core import levels
+from cfs.core.root.settings import SETTINGS, SettingsRecord, level_of
 
 TOP = Path(__file__).parents[2]
 PAGES = [
@@ -20,6 +21,9 @@ DIARY = {  # the "Version" of an S3 policy is no date
     "commit": r"\b(?=[0-9a-f]*[a-f])(?=[0-9a-f]*\d)[0-9a-f]{7,40}\b",
     "issue": r"(?<![\w&(/])#\d+\b|\b(?:[Ii]ssue|[Pp]ull request|[Dd]ecision|PR) #?\d+\b",
 }
+OLD_VERSION = re.compile(r"(?i)\blevels? \d+|\b(?:this|older|earlier) releases?\b")
+ON_RELEASES = {"changelog.md", "releasing.md", "stability.md", "upgrade.md"}
+"""The user pages that may name feature levels. All others describe a new cluster."""
 SEARCH_TERMS = {
     "backup.md": ("backup", "file data"),
     "capacity.md": ("sizing", "erasure coding"),
@@ -75,6 +79,39 @@ def test_a_page_has_no_history_and_no_broken_links(page):
         installed = page.is_relative_to(TOP / "docs")
         assert not installed or destination.is_relative_to(TOP / "docs"), f"{link}: not installed"
         assert not anchor or anchor in anchors(destination), link
+
+
+def old_versions(text):
+    """Return the phrases of a page's prose that describe an older feature level or release."""
+    prose = re.sub(r"(?m)^ {4,}.*$", "", text)  # the output of commands shows the level
+    return OLD_VERSION.findall(re.sub(r"\]\([^)]*\)|[\[*]", "", prose))
+
+
+def test_only_the_pages_on_releases_describe_older_levels():
+    pages = [TOP / "README.md", *(TOP / "docs").glob("*.md")]
+    found = {p.name: old_versions(p.read_text()) for p in pages if p.name not in ON_RELEASES}
+    assert {name: phrases for name, phrases in found.items() if phrases} == {}, "use upgrade.md"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "It needs [feature level](upgrade.md#feature-levels) 7.",
+        "| trash | Below level 5, it is read whole. |",
+        "Files from **before level 6** keep their numbers.",
+        "Both sites need this release.",
+        "Older releases export fewer buckets.",
+    ],
+)
+def test_descriptions_of_older_levels_are_detected(text):
+    assert old_versions(text)
+
+
+def test_the_upgrade_page_gives_the_level_of_each_setting():
+    rows = dict(re.findall(r"(?m)^\| (\d+) \|(.*)$", (TOP / "docs/upgrade.md").read_text()))
+    later = {name: level_of(name) for name in SETTINGS if level_of(name) > levels.OLDEST}
+    assert later
+    assert [name for name, level in later.items() if f"`{name}`" not in rows[str(level)]] == []
 
 
 def index_rows(name):
