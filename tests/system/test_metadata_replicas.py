@@ -49,7 +49,7 @@ def test_five_replicas_survive_two_failures_and_go_back_to_three(tmp_path):
         warning = quorum_check(cluster)
         assert warning["result"] == "warn"
         assert warning["detail"].endswith("metadata is the weaker")
-        with under_load(cluster) as load, runbook("metadata-replicas.md", cluster) as step:
+        with under_load(cluster) as load, runbook("shards.md", cluster) as step:
             step("status")
             leader = root_leader(cluster)
             step("meta_replicas 5")

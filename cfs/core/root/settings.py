@@ -182,7 +182,7 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
             5,
             "replicas of the root group and of each shard",
             "`auto` keeps three, and five of the root group if there are five metadata nodes; see "
-            "[metadata replicas](metadata-replicas.md).",
+            "[metadata replicas](shards.md#three-or-five-replicas).",
             choices=(3, 5),
         ),
         Since(7),
