@@ -31,7 +31,7 @@ def test_a_machine_hands_over_and_is_not_rebuilt_until_its_time_is_over(tmp_path
         node(cluster, "set", "storage1", "--domain", "meta1")  # one machine
         cluster.settle(seconds=WAIT_S)
         until(lambda: cluster.leads()["meta1"], seconds=WAIT_S, what="meta1 leads a group")
-        with runbook("maintenance.md", cluster) as step:
+        with runbook("nodes.md", cluster) as step:
             step("--for 2h")
             assert not cluster.leads().get("meta1")
             for other, outcome in (("meta2", "no quorum"), ("storage2", "would be unreadable")):

@@ -49,7 +49,7 @@ class NodeSection:
     role: str = ""
     """The role from the join token, such as `meta`, `storage` or `client`."""
     host: str = ""
-    """Name or address at which others reach this node. See [how to change it](addresses.md)."""
+    """Name or address at which others reach this node. See [how to change it](nodes.md)."""
     port: int = 0
     """The port on which this node listens. Without `host` or `port`, the node keeps its own."""
     domain: str = ""
