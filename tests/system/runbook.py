@@ -52,13 +52,21 @@ def paths_of(cluster):
     }
 
 
+def examples_in(page, section=None):
+    """Return the examples of a page, or of the part below one of its second-level headings."""
+    text = (DOCS / page).read_text()
+    if section:
+        (text,) = (part for part in text.split("\n## ") if part.startswith(f"{section}\n"))
+    return EXAMPLE.findall(text)
+
+
 @contextlib.contextmanager
-def runbook(page, cluster):
-    """Yield a function that runs a documentation page's example commands, one per call.
+def runbook(page, cluster, *, section=None):
+    """Yield a function that runs the example commands of a page or a section, one per call.
 
     The `with` block must run them all.
     """
-    examples = deque(EXAMPLE.findall((DOCS / page).read_text()))
+    examples = deque(examples_in(page, section))
 
     def step(expected, *, at=cluster, exit_code=0):
         _, command, documented = examples.popleft()

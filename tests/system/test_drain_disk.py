@@ -70,7 +70,7 @@ def test_a_disk_is_drained_and_exchanged_while_nodes_die(tmp_path):
             load.crash(leader)
             wait_for_health(cluster)
             assert disks(cluster)[old]["stored"], "the drain is still in progress"
-            with runbook("drain-disk.md", cluster) as step:
+            with runbook("replace-disk.md", cluster, section="Drain a disk") as step:
                 drain(cluster, old, "--max-rate", "500K", "--detach")
                 step("drain")
                 assert f"{old}/" not in open_files(cluster), "it can be unmounted"

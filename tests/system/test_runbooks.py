@@ -103,7 +103,7 @@ def test_replace_a_disk(office):
     shutil.rmtree(disk)
     disk.mkdir()
     wait_for_problem(office, "is down")
-    with runbook("replace-disk.md", office) as step:
+    with runbook("replace-disk.md", office, section="Replace a failed disk") as step:
         step("replace-disk")
         office.up()
         office.settle(seconds=WAIT_S)

@@ -7,6 +7,7 @@ import pytest
 
 from cfs.core import levels
 from cfs.core.root.settings import SETTINGS, SettingsRecord, level_of
+from tests.system.runbook import examples_in
 
 TOP = Path(__file__).parents[2]
 PAGES = [
@@ -134,6 +135,15 @@ def test_standard_terms_are_in_the_index_and_the_headings_of_their_page(name, te
 def test_the_settings_page_lists_every_cluster_setting():
     listed = re.findall(r"^\| `(\w+)` ", (TOP / "docs/settings.md").read_text(), re.MULTILINE)
     assert sorted([*listed, "fixed_rates"]) == sorted(SettingsRecord.__struct_fields__)
+
+
+def test_the_runbooks_that_run_by_section_leave_out_no_example():
+    sources = "".join(path.read_text() for path in (TOP / "tests/system").glob("test_*.py"))
+    calls = set(re.findall(r'runbook\("([\w.-]+)", \w+, section="([^"]+)"\)', sources))
+    assert calls
+    for page in {page for page, _ in calls}:
+        run = [e for name, section in calls if name == page for e in examples_in(page, section)]
+        assert sorted(run) == sorted(examples_in(page))
 
 
 def test_code_refers_to_pages_that_exist():
