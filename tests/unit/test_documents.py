@@ -116,13 +116,14 @@ def test_the_upgrade_page_gives_the_level_of_each_setting():
 
 
 def index_rows(name):
-    """Return the rows of the README's page table that link to a page."""
-    lines = (TOP / "README.md").read_text().splitlines()
-    return "\n".join(line for line in lines if line.startswith("|") and f"(docs/{name})" in line)
+    """Return the rows of the table of contents that link to a page."""
+    lines = (TOP / "docs/contents.md").read_text().splitlines()
+    return "\n".join(line for line in lines if line.startswith("|") and f"({name})" in line)
 
 
-def test_the_readme_lists_every_page():
-    assert [page.name for page in (TOP / "docs").glob("*.md") if not index_rows(page.name)] == []
+def test_the_contents_list_every_other_page():
+    names = [page.name for page in (TOP / "docs").glob("*.md")]
+    assert [name for name in names if not index_rows(name)] == ["contents.md"]
 
 
 @pytest.mark.parametrize(("name", "terms"), SEARCH_TERMS.items(), ids=list(SEARCH_TERMS))

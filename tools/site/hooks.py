@@ -1,4 +1,4 @@
-"""The MkDocs hooks of the manual. The README's table of pages is the site's navigation."""
+"""The MkDocs hooks of the manual. The table in `docs/contents.md` is the site's navigation."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ OUTSIDE = {
     "tests/README.md": "tests.md",
 }
 """The pages outside `docs/`, and their names in the site."""
-DESIGN = "docs/design"
+CONTENTS = "contents.md"
 _LINK = re.compile(r"\[([^\]]+)\]\(([^)#:]+)(#[^)]*)?\)")
 _ITEM = re.compile(r"(\d+\.|[*-]) ")
 
@@ -43,7 +43,19 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         {"Commands": [{title: name} for title, (name, _) in commands.items()]},
         "glossary.md",
     ]
-    config.nav = [{"Overview": "index.md"}, *({title: pages} for title, pages in sections.items())]
+    design = [f"design/{page.name}" for page in sorted((TOP / "docs/design").glob("*.md"))]
+    sections["Development"] = [
+        {"Architecture": "architecture.md"},
+        {"Design pages": design},
+        *sections["Development"],
+        {"Contributing": "contributing.md"},
+        {"Tests": "tests.md"},
+    ]
+    config.nav = [
+        {"Overview": "index.md"},
+        CONTENTS,
+        *({title: pages} for title, pages in sections.items()),
+    ]
     return files
 
 
@@ -74,13 +86,12 @@ def on_post_build(config: MkDocsConfig) -> None:
 def _sections() -> dict[str, list[Any]]:
     sections: dict[str, list[Any]] = {}
     pages: list[Any] = []
-    for row in (TOP / "README.md").read_text().partition("\n## Manual\n")[2].splitlines():
+    for row in (TOP / "docs" / CONTENTS).read_text().splitlines():
         cell = row.split("|")[1].strip() if row.startswith("|") else ""
         if cell.startswith("**"):
             pages = sections[cell.strip("*")] = []
         for title, path, _ in _LINK.findall(cell):
-            design = [f"design/{page.name}" for page in sorted((TOP / DESIGN).glob("*.md"))]
-            pages.append({title[0].upper() + title[1:]: design if path == DESIGN else _name(path)})
+            pages.append({title[0].upper() + title[1:]: path})
     return sections
 
 
@@ -89,11 +100,7 @@ def _relinked(page: Path) -> str:
 
     def relink(link: re.Match[str]) -> str:
         path = os.path.relpath(page.parent / link[2], TOP)
-        name = "architecture.md#design-pages" if path == DESIGN else _name(path)
+        name = OUTSIDE.get(path) or path.removeprefix("docs/")
         return f"[{link[1]}]({name}{link[3] or ''})"
 
     return _LINK.sub(relink, page.read_text())
-
-
-def _name(path: str) -> str:
-    return OUTSIDE.get(path) or path.removeprefix("docs/")
