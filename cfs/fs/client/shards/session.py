@@ -253,7 +253,7 @@ class Session:
 
         Return (applied index, result).
         """
-        if self._pacer.is_limited:
+        if self._pacer.is_limited and not isinstance(op, meta.Release):  # counted when it is sent
             await self._pacer.wait_operation()
             self._pacer.count_operation()
             deadline = self._pacer.extend(deadline, self._limits.timeout_s)
