@@ -25,7 +25,7 @@ fi
 [ "${1:-}" = network ] && packages="fio iperf3 iproute2 iputils-ping nftables postgresql vde-switch vde-wirefilter"
 [ "${1:-}" = lintian ] && packages=lintian
 [ "${1:-}" = acceptance ] && packages="podman skopeo postgresql runc stress-ng libacl1-dev"
-[ "${1:-}" = test ] && packages="$packages chromium cpio"
+[ "${1:-}" = test ] && packages="$packages chromium cpio util-linux-extra"
 samba="samba samba-vfs-modules libnss-wrapper smbclient"
 [ "${1:-}" = test ] && packages="$packages $samba python3-samba libnfs-utils"
 [ "${1:-}" = guests ] && packages="$packages $samba samba-testsuite user-mode-linux kmod rpcbind nfs-common cifs-utils nfs-ganesha nfs-ganesha-vfs acl rsync sqlite3"
