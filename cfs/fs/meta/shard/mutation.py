@@ -39,7 +39,7 @@ from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.fs.meta.shard.readers import check_secondary
 from cfs.fs.meta.shard.reaper import reclaims
 from cfs.fs.meta.transactions.coordinator import Transactions
-from cfs.fs.meta.transactions.participant import NO_SESSION, in_doubt
+from cfs.fs.meta.transactions.participant import NO_SESSION, in_doubt, unfinished
 from cfs.fs.meta.transactions.plan import EXCHANGE
 
 ATTEMPTS_MAX = 64
@@ -268,7 +268,8 @@ class Mutations:
                     raise NotLeader(f"shard {leader.shard} moved", leader=leader.group.leader)
                 session.check_not_lapsed()  # a new WRITE lease would vouch for its stale cache
                 lock = (
-                    in_doubt(leader, _removed_directories(state, ops))
+                    unfinished(leader, acquired)
+                    or in_doubt(leader, _removed_directories(state, ops))
                     if leader.open_parts
                     else None
                 )

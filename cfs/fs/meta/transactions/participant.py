@@ -9,12 +9,13 @@ deadlock; the later one must retry.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from collections.abc import Set as AbstractSet
 
 import trio
 
 from cfs.core.api.meta import Attr
 from cfs.core.errors import Locked, PlanAgain
-from cfs.core.meta import commands, results
+from cfs.core.meta import commands, intents, results
 from cfs.core.meta.conflict import inos_of, names_of
 from cfs.fs.meta.leases.latch import ino_key, name_key
 from cfs.fs.meta.shard.leader import ShardLeader
@@ -105,6 +106,18 @@ def in_doubt(leader: ShardLeader, inos: Iterable[int], but: bytes = b"") -> Lock
         if lock is not None and lock[0] != but:
             message = f"a transaction across shards holds directory {ino}"
             return Locked(message, txid=lock[0], coordinator=lock[1])
+    return None
+
+
+def unfinished(leader: ShardLeader, inos: AbstractSet[int]) -> Locked | None:
+    """Return a `Locked` error if a prepared transaction may still change any of these inodes.
+
+    Its finish recalls nothing, so no WRITE lease on them may be granted before it.
+    """
+    for txid, changed in leader.open_parts.items():
+        if not inos.isdisjoint(changed) and (part := intents.intent(leader.group.state, txid)):
+            message = "a transaction across shards is changing the inode"
+            return Locked(message, txid=txid, coordinator=part.coordinator)
     return None
 
 

@@ -14,8 +14,8 @@ from cfs.fs.meta.shard.reaper import RESCAN_S
 from tests.unit.fs.meta.test_service import Peer, World, create, run
 
 
-def hold_finishes(world):
-    """Block the final step of cross-shard transactions in every test shard.
+def hold_finishes(world, step=commands.TxnFinish):
+    """Block the final step, or another, of cross-shard transactions in every test shard.
 
     Return the events (blocked, resume).
     """
@@ -26,7 +26,7 @@ def hold_finishes(world):
 
         async def propose(entry):
             batch = commands.decode_batch(entry)
-            if any(isinstance(c, commands.TxnFinish) for c in batch.commands):
+            if any(isinstance(c, step) for c in batch.commands):
                 blocked.set()
                 await answer.wait()
             return await original(entry)

@@ -16,6 +16,7 @@ import trio
 from cfs.core.api import meta
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
+from cfs.core.meta import commands
 from cfs.fs.meta.transactions.coordinator import Transactions, _NamespaceReader
 from cfs.fs.meta.transactions.plan import EXCHANGE, NOREPLACE, ancestry, home_of_directory, plan
 from tests.unit.fs.meta.test_outliving import hold_finishes
@@ -251,6 +252,28 @@ def test_planning_waits_for_an_entry_locked_by_a_transaction():
             assert not errors  # the move is decided, so ENOTDIR would be stale
             answer.set()
         assert errors == [errno.ENOENT]
+
+    run(test)
+
+
+@pytest.mark.parametrize("leased", ["directory", "file"])
+def test_no_write_lease_is_granted_on_what_a_transaction_will_still_change(leased):
+    async def test(world, a, b):
+        homes = await directories(world, a)
+        file, directory = await world.mutate(a, 1, 1, create(homes[1], b"f"))
+        before = {"directory": directory, "file": file}[leased]
+        blocked, answer = hold_finishes(world, commands.TxnDecide)
+
+        async def finish_later():
+            await trio.sleep(0.2)
+            answer.set()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.mutate, a, 1, 2, rename(homes[1], b"f", homes[2], b"moved"))
+            await blocked.wait()
+            nursery.start_soon(finish_later)
+            (granted,) = await world.mutate(b, 2, 1, meta.Acquire(ino=before.ino))
+        assert granted.version > before.version
 
     run(test)
 
