@@ -105,7 +105,6 @@ backup status
 backup hold BESIDE/files
 backup extract BESIDE/files BESIDE/extracted --path /tree/large
 admin release
-admin review
 admin clock
 admin repair --dry-run
 admin forget-backup
@@ -209,6 +208,7 @@ UNRECORDED = {
     "cfs admin audit",
     "cfs admin job abort",
     "cfs admin node out",
+    "cfs admin review",
     "cfs admin token revoke",
     "cfs admin upgrade abort",
     "cfs admin upgrade start",

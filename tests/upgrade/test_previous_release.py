@@ -19,12 +19,11 @@ from tests.upgrade.fleet import Fleet
 from tests.upgrade.test_upgrade import assert_whole
 
 FIRST, REST = ("meta1", "storage1", "mnt"), ("meta2", "meta3", "storage2", "storage3", "mnt2")
-NEW_COMMANDS = (
-    ("node", "maintenance", "storage1", "--for", "1s", "--detach"),
-    ("class", "create", "copies", "--disks", "any", "--profile", "1+1"),
-)
+NEW_COMMANDS = (("admin", "findings", "--accept-loss"),)
 """Commands that the previous level refuses."""
 GROWTH = (
+    ("node", "maintenance", "storage1", "--for", "1s", "--detach"),
+    ("class", "create", "copies", "--disks", "any", "--profile", "1+1"),
     ("admin", "groups", "set", 64),
     ("admin", "shards", "set", 4),
     ("admin", "set", "repair_rate", "auto"),

@@ -105,7 +105,7 @@ def assert_whole(cluster):
 def test_a_backup_by_the_old_software_can_be_restored(fleet, was, backups, old, new):
     """Tests recovery from losing all metadata nodes while other members run the old release.
 
-    These members are the storage nodes and a mount.
+    These members are the storage nodes and a mount. Such nodes cannot send their map.
     """
     cluster = fleet.cluster
     fleet.nameless.close()
@@ -121,7 +121,7 @@ def test_a_backup_by_the_old_software_can_be_restored(fleet, was, backups, old, 
     if FULL:
         new.cfs(*args, backups / "without", "--master-key", key)
         shutil.rmtree(directory)
-    new.cfs(*args, backups / "with")
+    new.cfs(*args, backups / "with", "--map-from", cluster.state / "storage1")
     cluster.cfs = new.cfs
     cluster.up("--meta", len(metas))
     for mount in list(fleet.mounts.values())[1:]:
