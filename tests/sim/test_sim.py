@@ -21,6 +21,8 @@ SAMPLE_BUGS = (
     "apply_not_deterministic",
     "pinned_while_reclaimed",
 )
+TIMEOUT_S = 3600
+"""The longest run, 500 seeds of pairs, takes about 2,200 s of CPU time."""
 
 
 def sim(*arguments):
@@ -28,7 +30,7 @@ def sim(*arguments):
     command = [sys.executable, "-m", "tests.sim", *arguments]
     environment = {**os.environ, "PYTHONHASHSEED": "0"}
     done = subprocess.run(
-        command, capture_output=True, text=True, timeout=3600, env=environment, check=False
+        command, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment, check=False
     )
     return done.returncode, done.stdout[-40_000:] + done.stderr[-4000:]
 
