@@ -70,6 +70,7 @@ class File:
     """State of an inode that is open, dirty, or write-leased."""
 
     __slots__ = (
+        "acquirers",
         "acquiring",
         "ahead_until",
         "base_size",
@@ -175,6 +176,8 @@ class File:
         The leader may have replayed that record, which would explain the next data version.
         """
         self.acquiring = FifoLock()
+        self.acquirers = 0
+        """The tasks that wait for the WRITE lease. Its grant sets the size in this very object."""
         self.error: CfsError | None = None
         self.error_count = 0
         self.fenced: tuple[int, ...] = ()
@@ -220,8 +223,8 @@ class File:
 
     @property
     def idle(self) -> bool:
-        """Whether the file is closed and has no uncommitted data."""
-        return not self.opens and not self.unclean
+        """Whether the file is closed, has no uncommitted data, and awaits no lease."""
+        return not (self.opens or self.unclean or self.acquirers)
 
     def begin(self, attr: Attr) -> None:
         """Initialize the state of a newly created file, which comes with a WRITE lease."""

@@ -156,6 +156,15 @@ class Ownership:
 
     async def acquire(self, file: File, deadline: float) -> None:
         """Acquire the WRITE lease; it may be recalled at the next await. Raises ENOENT."""
+        file.acquirers += 1
+        try:
+            await self._acquire(file, deadline)
+        finally:
+            file.acquirers -= 1
+            if not file.inode.modes & Lease.WRITE:
+                self.settle(file)
+
+    async def _acquire(self, file: File, deadline: float) -> None:
         skip_batch = file.unclean
         for program in file.writers if file.suspect else ():
             await self._session.learn_of_losses(program, deadline)  # they forfeit the data

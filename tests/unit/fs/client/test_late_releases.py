@@ -188,3 +188,24 @@ def test_a_read_does_not_join_the_layouts_of_two_versions(monkeypatch) -> None:
         assert set(await b.read(fh, 0, size)) == set(b"2")
 
     run(scenario, seeds=1)
+
+
+def test_a_file_that_becomes_idle_while_it_awaits_its_lease_keeps_its_size() -> None:
+    """A flush acquires the lease for a closed file, whose last commit may be answered meanwhile."""
+
+    async def scenario(world: World) -> None:
+        _, b, ino = await idle_file(world, levels.newest())
+        ownership = b.client.ownership
+        file = ownership.file(ino)
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(ownership.acquire, file, b.client.deadline())
+            while not file.acquiring.taken:  # noqa: ASYNC110 - a few scheduler steps
+                await trio.lowlevel.checkpoint()
+            ownership.settle(file)
+        handle = await b.open(ino, os.O_WRONLY | os.O_APPEND)
+        await b.write(handle, 3, b"new")
+        await b.write(handle, 6, b"er")
+        await b.release(handle)
+        assert await b.read_file("/f") == b"oldnewer"
+
+    run(scenario)
