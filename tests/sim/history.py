@@ -157,8 +157,8 @@ class History:
                 continue
             first = min((op.invoke, op.index) for op in gone)
             before: Op | None = None
-            for op in chain:
-                earlier = [o for o in chain if o.ret <= op.invoke and o.index < op.index]
+            for place, op in enumerate(chain):  # by completion, which orders equal times
+                earlier = [o for o in chain[:place] if o.ret <= op.invoke and o.index < op.index]
                 op.optional, op.before, before = True, earlier[-1] if earlier else None, op
                 if revoked and key[1] == "tree":
                     op.before = before = None

@@ -42,3 +42,12 @@ def test_a_change_that_failed_long_ago_excuses_nothing() -> None:
     read = scenario.read("one")
     scenario.history.lost("one")
     assert not read.dropped
+
+
+def test_changes_that_overlap_for_an_instant_survive_in_either_order() -> None:
+    scenario = Scenario()
+    first, second = scenario.begin("one", "write"), scenario.begin("one", "write")
+    for op in second, first:
+        scenario.history.end(op, ("ok", None))
+    scenario.history.lost("one")
+    assert (first.before, second.before) == (None, None)
