@@ -120,7 +120,9 @@ class File:
     def __init__(self, inode: Inode) -> None:
         self.ino = inode.ino
         self.inode = inode
-        self.opens = self.handle_count = 0  # `opens` also counts opens and truncations in progress
+        # `opens` also counts opens and truncations in progress. `acquirers` counts the tasks that
+        # wait for the WRITE lease, whose grant sets the size in this very object.
+        self.opens = self.handle_count = self.acquirers = 0
         self.local_locks_epoch = -1
         """The lease generation under which locks are granted locally; see `lock_table`."""
         self.pinned = False
@@ -176,8 +178,6 @@ class File:
         The leader may have replayed that record, which would explain the next data version.
         """
         self.acquiring = FifoLock()
-        self.acquirers = 0
-        """The tasks that wait for the WRITE lease. Its grant sets the size in this very object."""
         self.error: CfsError | None = None
         self.error_count = 0
         self.fenced: tuple[int, ...] = ()

@@ -39,6 +39,12 @@ INLINE_IDLE_MAX = 6 << 10
 
 That makes 24 MiB for `Limits.writable` files.
 """
+REGRANT_S, REGRANT_S_MAX = 0.001, 0.2
+"""The pause after a grant that could not be used, which doubles.
+
+The shard is about to recall that grant. A request sent before the recall would be outdated by it
+too, and clients that share a file could pass its lease around without ever using it.
+"""
 RETURN_PAUSE_S = 0.003
 
 
@@ -168,7 +174,7 @@ class Ownership:
         skip_batch = file.unclean
         for program in file.writers if file.suspect else ():
             await self._session.learn_of_losses(program, deadline)  # they forfeit the data
-        inode = file.inode
+        inode, requests = file.inode, 0
         while not inode.writable:
             if inode.recall is not None:
                 await inode.recall.wait()
@@ -185,6 +191,9 @@ class Ownership:
                     if await self.acquire_batch(file.ino, deadline):
                         continue
                 await self.request_write(inode, partial(self.granted, file), deadline)
+            if not inode.writable:
+                await trio.sleep(min(REGRANT_S_MAX, REGRANT_S * 2 ** min(requests, 10)))
+                requests += 1
 
     async def request_write(
         self,

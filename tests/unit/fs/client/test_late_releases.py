@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from typing import Any
 
 import pytest
@@ -199,7 +200,7 @@ def test_a_file_that_becomes_idle_while_it_awaits_its_lease_keeps_its_size() -> 
         file = ownership.file(ino)
         async with trio.open_nursery() as tasks:
             tasks.start_soon(ownership.acquire, file, b.client.deadline())
-            while not file.acquiring.taken:  # noqa: ASYNC110 - a few scheduler steps
+            while not file.acquiring.taken:
                 await trio.lowlevel.checkpoint()
             ownership.settle(file)
         handle = await b.open(ino, os.O_WRONLY | os.O_APPEND)
@@ -207,5 +208,28 @@ def test_a_file_that_becomes_idle_while_it_awaits_its_lease_keeps_its_size() -> 
         await b.write(handle, 6, b"er")
         await b.release(handle)
         assert await b.read_file("/f") == b"oldnewer"
+
+    run(scenario)
+
+
+def test_a_client_asks_again_only_after_the_recall_of_a_grant_that_it_could_not_use() -> None:
+    """Each recall outdates the requests before it, so asking again at once would never end."""
+
+    async def scenario(world: World) -> None:
+        _, b, ino = await idle_file(world, levels.newest())
+        ownership, client = b.client.ownership, b.client
+        adopt, recalled_at = ownership.granted, [float("inf")]
+
+        async def request_write(inode: Any, *_arguments: Any) -> None:
+            sent_at = trio.current_time()
+            await trio.sleep(0.1)
+            if sent_at > recalled_at[-1]:
+                await real_request(inode, partial(adopt, inode.file), client.deadline())
+            recalled_at.append(trio.current_time() + 0.01)
+
+        real_request, ownership.request_write = ownership.request_write, request_write
+        with trio.fail_after(5):
+            await ownership.acquire(ownership.file(ino), client.deadline())
+        assert client.inodes[ino].writable
 
     run(scenario)
