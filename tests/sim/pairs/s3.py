@@ -84,7 +84,8 @@ class S3:
         return reply
 
     def _signed(self, method: str, path: str, query: str, fields: dict[str, str]) -> dict[str, str]:
-        key, now = self._access.table.keys[0], time.gmtime(self._time.now_ms() / 1000)
+        key = next(key for key in self._access.table.keys if key.uid == 0)
+        now = time.gmtime(self._time.now_ms() / 1000)
         stamp, payload = time.strftime("%Y%m%dT%H%M%SZ", now), "UNSIGNED-PAYLOAD"
         fields = {**fields, "host": "s3", "x-amz-date": stamp, "x-amz-content-sha256": payload}
         names = ";".join(sorted(fields))
