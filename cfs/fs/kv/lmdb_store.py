@@ -110,7 +110,7 @@ class LmdbStore:
                 metasync=sync,
                 mode=0o600,
                 readahead=False,
-                meminit=False,
+                meminit=True,  # or unused parts of pages carry freed secrets to the disk
                 max_readers=_READERS_MAX,
                 max_dbs=0,
             )
