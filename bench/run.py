@@ -1,7 +1,8 @@
-"""Benchmarks CFS against the local disk, a FUSE pass-through, GlusterFS and MooseFS.
+"""Benchmarks CFS against the local disk, a FUSE pass-through, GlusterFS, MooseFS and etcd.
 
     python -m bench.run --state STATE --mount MOUNT [--scale 1] [--rounds 3] [--only ROW,ROW]
-                        [--peers gluster,gluster-replica,moosefs] [--clients 1] [--minutes 5]
+                        [--peers gluster,gluster-replica,moosefs,etcd] [--checkout DIRECTORY]
+                        [--clients 1] [--minutes 5]
 
 Systems run one at a time, each started for its run and stopped after it, in an order that rotates
 with every round; a probe of the machine runs before and after each. Results are medians. The
@@ -23,8 +24,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from bench import gluster, moosefs, tables
-from bench.mounts import Cfs, Local, OneMaster, PassthroughMount, SystemFailedError
+from bench import etcd, gluster, moosefs, tables
+from bench.mounts import Cfs, Checkout, Local, OneMaster, PassthroughMount, SystemFailedError
 from bench.probe import probe
 from bench.profile import FSBENCH, profile
 from bench.programs import Programs, mount_pid
@@ -45,7 +46,9 @@ def systems_of(options):
     for peer in options.peers:
         if peer == "moosefs":
             systems.append(OneMaster(options.state, own / "mnt1"))
-        systems.append(peer_system(peer, own))
+        systems.append(etcd.Etcd(own / peer) if peer == "etcd" else peer_system(peer, own))
+    if options.checkout:
+        systems.append(Checkout(options.state, own / "mnt2", options.checkout))
     return systems
 
 
@@ -67,28 +70,39 @@ def fsbench(directory, options, pid):
     return json.loads(done.stdout.strip().splitlines()[-1])
 
 
+def measure_mounts(system, directories, options):
+    """Run the rows on all mounts concurrently; return the rates, CPU times and memory."""
+    pid = mount_pid(system)
+    memory = {"idle": memory_mb(pid)} if pid else {}
+    with ThreadPoolExecutor(len(directories)) as clients:
+        runs = list(clients.map(lambda mount: fsbench(mount, options, pid), directories))
+    rates, cpu = tables.added(runs), {}
+    if options.clients == 1:
+        rows = [row for row in options.only or tables.ROWS if row in tables.PROGRAM_ROWS]
+        programs = Programs(system, directories[0], scale=options.scale, seconds=options.seconds)
+        more, cpu = programs.measure(rows)
+        rates, cpu = rates | more, runs[0]["cpu"] | cpu
+    if pid:
+        memory |= {"after the rows": memory_mb(pid), "peak resident": memory_mb(pid, "VmHWM")}
+        for name, node in system.pids().items():
+            if name.startswith(("meta", "storage")):
+                memory[f"{name}, peak resident"] = memory_mb(node, "VmHWM")
+    return rates, cpu, memory
+
+
 def run_once(system, options):
-    """Run fsbench on all clients of one system concurrently, and return the run's record."""
+    """Start one system, measure it and stop it; return the run's record."""
     own = options.state / "bench"
     try:
         directories = [system.start()]
         directories += [system.another(number) for number in range(1, options.clients)]
         os.sync()
         before = probe(own)
-        pid = mount_pid(system)
-        memory = {"idle": memory_mb(pid)} if pid else {}
-        with ThreadPoolExecutor(len(directories)) as clients:
-            runs = list(clients.map(lambda mount: fsbench(mount, options, pid), directories))
-        rates, cpu = tables.added(runs), {}
-        if options.clients == 1:
-            rows = [row for row in options.only or tables.ROWS if row in tables.PROGRAM_ROWS]
-            programs = Programs(
-                system, directories[0], scale=options.scale, seconds=options.seconds
-            )
-            more, cpu = programs.measure(rows)
-            rates, cpu = rates | more, runs[0]["cpu"] | cpu
-        if pid:
-            memory |= {"after the rows": memory_mb(pid), "peak resident": memory_mb(pid, "VmHWM")}
+        if isinstance(system, etcd.Etcd):
+            rate, times = system.measure(int(tables.DURABLE_CHANGES * options.scale))
+            rates, cpu, memory = {"durable_change": rate}, {"durable_change": times}, {}
+        else:
+            rates, cpu, memory = measure_mounts(system, directories, options)
         after = probe(own)
     finally:
         system.stop()
@@ -246,21 +260,28 @@ def parse():
     parser.add_argument("--no-baselines", action="store_true", help="omit disk and pass-through")
     parser.add_argument("--only", default="", help="comma-separated rows; prerequisites run too")
     parser.add_argument("--clients", type=int, default=1, help="number of concurrent mounts")
-    default = ",".join(p for p in PEERS if (moosefs if p == "moosefs" else gluster).installed())
-    parser.add_argument("--peers", default=default, help=f"of {', '.join(PEERS)}")
+    parser.add_argument("--peers", help=f"of {', '.join(PEERS)}, etcd; default: those installed")
+    parser.add_argument("--checkout", type=Path, help="another checkout, after its make setup")
     parser.add_argument("--profiles", type=int, default=3, help="worst rows to profile")
     parser.add_argument("--profile-scale", type=float, help="default: --scale, at most 0.5")
     parser.add_argument("--runs", type=Path, help="only format the results in this runs.json")
     parser.add_argument("--output", type=Path, default=TREE / "docs" / "performance.md")
     options = parser.parse_args()
-    options.peers = [p for p in options.peers.split(",") if p]
     rows = [r for r in options.only.split(",") if r]
+    etcd_applies = options.clients == 1 and "durable_change" in (rows or tables.ROWS)
+    if options.peers is None:
+        options.peers = [p for p in PEERS if (moosefs if p == "moosefs" else gluster).installed()]
+        options.peers += ["etcd"] * (etcd_applies and etcd.installed())
+    else:
+        options.peers = [p for p in options.peers.split(",") if p]
+    if "etcd" in options.peers and not etcd_applies:
+        parser.error("etcd has only the row durable_change, with one client; omit it from --peers")
     options.only = tables.with_needs(rows) if rows else []
     options.file_scale = options.file_scale or options.scale
     if options.clients > 1 and set(rows) & set(tables.PROGRAM_ROWS):
         parser.error("the fio and pgbench rows use one client; omit --clients")
     options.profile_scale = options.profile_scale or min(options.scale, 0.5)
-    for name, valid in ((rows, tables.ROWS), (options.peers, PEERS)):
+    for name, valid in ((rows, tables.ROWS), (options.peers, (*PEERS, "etcd"))):
         if unknown := set(name) - set(valid):
             parser.error(f"unknown: {', '.join(sorted(unknown))}; known: {', '.join(valid)}")
     return options

@@ -20,6 +20,7 @@ FSBENCH_ROWS = (
     "warm_read",
     "rand_read_4k",
     "sync_write_4k",
+    "durable_change",
     "rand_write_4k",
     "create",
     "stat_cold",
@@ -42,6 +43,8 @@ PROGRAM_ROWS = (
     "pgbench",
 )
 ROWS = (*FSBENCH_ROWS, *PROGRAM_ROWS)
+DURABLE_CHANGES = 1000
+"""The number of changes in the row `durable_change`, at scale 1."""
 BULK = {"seq_write", "seq_read", "warm_read", "cached_seq_read"}
 NEEDS = {
     "seq_read": ("seq_write",),
@@ -72,7 +75,10 @@ METADATA = {
 }
 METADATA_SHARE = 0.9
 METADATA_PEERS = {"gluster-replica": "gluster replica", "moosefs2": "MooseFS"}
-EQUALS = {"cfs": ("GlusterFS", ("gluster", "gluster-replica")), "cfs1": ("MooseFS", ("moosefs2",))}
+EQUALS = {
+    "cfs": {"GlusterFS": ("gluster", "gluster-replica"), "etcd": ("etcd",)},
+    "cfs1": {"MooseFS": ("moosefs2",)},
+}
 """For each kind of CFS cluster, the peers that survive the loss of as many metadata nodes."""
 PROBES = (
     ("fsyncs", "fsyncs/s (4 KiB)"),
@@ -208,15 +214,17 @@ def rates_table(runs_by_key, labels):
     results = {key: medians(runs) for key, runs in runs_by_key.items()}
     rows = [row for row in ROWS if any(row in rates for rates in results.values())]
     columns = {"row": [f"{row} ({'MB/s' if row in BULK else '/s'})" for row in rows]}
-    for key, (name, keys) in EQUALS.items():
+    checkouts = {labels[key]: (key,) for key in results if key.startswith("cfs-")}
+    for key, equals in EQUALS.items():
         if key not in results:
             continue
         columns[labels[key]] = [number(results[key].get(row)) for row in rows]
-        if peers := [results[peer] for peer in keys if peer in results]:
-            columns[f"of {name}"] = [
-                number(ratio(results[key].get(row), max(peer.get(row) or 0 for peer in peers)))
-                for row in rows
-            ]
+        for name, keys in (equals | (checkouts if key == "cfs" else {})).items():
+            if peers := [results[peer] for peer in keys if peer in results]:
+                columns[f"of {name}"] = [
+                    number(ratio(results[key].get(row), max(peer.get(row) or 0 for peer in peers)))
+                    for row in rows
+                ]
     return markdown(list(columns), zip(*columns.values(), strict=True))
 
 

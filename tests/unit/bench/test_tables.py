@@ -130,6 +130,20 @@ def test_the_table_of_medians_has_every_row_that_any_system_has():
     ]
 
 
+def test_etcd_and_another_checkout_are_compared_with_three_metadata_nodes():
+    runs = {
+        "cfs": [{"durable_change": 600, "create": 10}],
+        "etcd": [{"durable_change": 800}],
+        "cfs-old": [{"durable_change": 300, "create": 10}],
+    }
+    assert tables.rates_table(runs, {"cfs": "CFS", "cfs-old": "CFS old"}).splitlines() == [
+        "| row | CFS | of etcd | of CFS old |",
+        "| :--- | ---: | ---: | ---: |",
+        "| durable_change (/s) | 600 | 0.75 | 2.00 |",
+        "| create (/s) | 10.0 | - | 1.00 |",
+    ]
+
+
 def test_a_paired_ratio_is_independent_of_machine_speed() -> None:
     assert tables.paired_ratio([(9, 10), (90, 100), (45, 50)]) == pytest.approx((0.9, 0))
     assert tables.paired_ratio([(2, 1), (1, 2)]) == pytest.approx((1, math.log(2)))
