@@ -22,7 +22,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from bench.mounts import CFS
-from tests.buckets.seaweed import seaweedfs
+from tests.buckets.independent import seaweedfs
 from tests.system.cluster import cfs, run
 from tests.system.conftest import running
 

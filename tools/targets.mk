@@ -7,7 +7,7 @@ VERSION :=
 ARCHITECTURES :=
 release release-tools: ARCHITECTURES := amd64 arm64
 
-.PHONY: dist-tools release-tools actionlint seaweedfs suites old-glibc dist lintian release publish download verify ci
+.PHONY: dist-tools release-tools actionlint seaweedfs minio suites old-glibc dist lintian release publish download verify ci
 
 dist-tools: setup docs
 	@sh packaging/packages.sh dist
@@ -22,9 +22,12 @@ release-tools: dist-tools
 actionlint: setup
 	@sh packaging/conda-tool.sh actionlint 1.7.12 || [ -z "$$GITHUB_ACTIONS" ]
 
-# The independent S3 server of the acceptance tests.
+# The independent S3 servers of the acceptance tests.
 seaweedfs: setup
 	@sh packaging/conda-tool.sh weed 4.18 seaweedfs
+
+minio: setup
+	@sh packaging/conda-tool.sh minio 2025.01.20.14.49.07 minio-server
 
 # The file system test suites of the acceptance tests. Debian 12 packages neither.
 suites: setup

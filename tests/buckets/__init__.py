@@ -1,1 +1,1 @@
-"""S3 services for tests, all on loopback: a faulty one, and SeaweedFS."""
+"""S3 services for tests, all on loopback: a faulty one, SeaweedFS and MinIO."""

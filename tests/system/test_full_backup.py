@@ -16,7 +16,7 @@ import boto3
 import pytest
 
 from tests.buckets.faulty import faulty_bucket
-from tests.buckets.seaweed import seaweedfs
+from tests.buckets.independent import minio, seaweedfs
 from tests.buckets.service import Service
 from tests.system.cluster import cfs, make_accessible, run, until
 from tests.system.conftest import running
@@ -210,7 +210,7 @@ def own_gateway(directory):
 
 
 @pytest.mark.acceptance
-@pytest.mark.parametrize("server", [seaweedfs, own_gateway])
+@pytest.mark.parametrize("server", [seaweedfs, minio, own_gateway])
 def test_a_lost_cluster_is_restored_from_a_bucket_under_object_lock(tmp_path, server):
     with server(tmp_path / "s3") as service:
         s3 = boto3.client(
@@ -227,10 +227,11 @@ def test_a_lost_cluster_is_restored_from_a_bucket_under_object_lock(tmp_path, se
         )
 
         def assert_locked():
+            refusal = "WORM protected" if server is minio else "AccessDenied"
             versions = s3.list_object_versions(Bucket="locked")["Versions"]
             assert len({version["Key"] for version in versions}) == len(versions) > 5
             for version in versions:
-                with pytest.raises(s3.exceptions.ClientError, match="AccessDenied"):
+                with pytest.raises(s3.exceptions.ClientError, match=refusal):
                     s3.delete_object(
                         Bucket="locked", Key=version["Key"], VersionId=version["VersionId"]
                     )

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.buckets.faulty import faulty_bucket
-from tests.buckets.seaweed import seaweedfs
+from tests.buckets.independent import minio, seaweedfs
 from tests.buckets.service import Service
 from tests.contract import offers
 from tests.system.cluster import cfs, make_accessible, run, until
@@ -180,7 +180,7 @@ def kill_and_restart(cluster, *names):
 
 
 @pytest.mark.acceptance
-@pytest.mark.parametrize("server", [seaweedfs, own_gateway])
+@pytest.mark.parametrize("server", [seaweedfs, minio, own_gateway])
 def test_a_cluster_holds_three_times_its_disks(tmp_path, server):
     files = 3 * 3 * DISK_BYTES // FILE_BYTES // len(USERS)
 

@@ -1,4 +1,4 @@
-"""The bucket client against a server that fails, and against SeaweedFS."""
+"""The bucket client against a server that fails, and against SeaweedFS and MinIO."""
 
 from dataclasses import replace
 
@@ -11,7 +11,7 @@ from cfs.fs.bucket.failures import translate
 from cfs.fs.bucket.port import parse_url
 from cfs.fs.store.tier.downloads import Downloads
 from tests.buckets.faulty import faulty_bucket
-from tests.buckets.seaweed import seaweedfs
+from tests.buckets.independent import minio, seaweedfs
 
 QUICK = Retries(attempts=4, backoff_s=0.001)
 DATA = bytes(range(256)) * 40
@@ -48,8 +48,9 @@ def test_the_contract_holds_with_short_pages(server):
 
 
 @pytest.mark.acceptance
-def test_the_contract_holds_on_seaweedfs(tmp_path):
-    with seaweedfs(tmp_path / "weed") as service:
+@pytest.mark.parametrize("server", [seaweedfs, minio])
+def test_the_contract_holds_on_an_independent_server(tmp_path, server):
+    with server(tmp_path / "s3") as service:
         check_contract(service.client("some/prefix", checksums=True))
         with pytest.raises(Refused, match="rejects these credentials"):
             replace(service, secret="wrong").client().get("a")

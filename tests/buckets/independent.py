@@ -1,4 +1,4 @@
-"""Runs SeaweedFS, an independent S3 server, on loopback and without telemetry."""
+"""Runs the independent S3 servers SeaweedFS and MinIO, on loopback and without telemetry."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from cfs.fs.bucket.client import Retries
 from tests.buckets.service import Service
 
 WEED = Path(sys.executable).with_name("weed")
+MINIO = WEED.with_name("minio")
 START_S = 180
 
 
@@ -51,16 +52,42 @@ def seaweedfs(directory: Path) -> Iterator[Service]:
         "-s3.localSocket=s3.sock",
         *(f"-{name}={port}" for name, port in ports.items()),
     ]
-    log = directory / "weed.log"
+    with _running(command, directory, service):
+        yield service
+
+
+@contextlib.contextmanager
+def minio(directory: Path) -> Iterator[Service]:
+    """Like `seaweedfs`, with MinIO on a single drive."""
+    if not MINIO.exists():
+        pytest.skip("MinIO is missing: run make minio")
+    address = f"127.0.0.1:{free_port()}"
+    service = Service(f"http://{address}")
+    (directory / "drive" / service.bucket).mkdir(parents=True)
+    with _running(
+        [MINIO, "server", "--quiet", "--address", address, "drive"],
+        directory,
+        service,
+        MINIO_ROOT_USER=service.key_id,
+        MINIO_ROOT_PASSWORD=service.secret,
+        MINIO_BROWSER="off",
+        MINIO_UPDATE="off",
+    ):
+        yield service
+
+
+@contextlib.contextmanager
+def _running(command: list, directory: Path, service: Service, **variables: str) -> Iterator[None]:
+    log, environment = directory / "server.log", {"HOME": str(directory), **variables}
     with (
         log.open("wb") as output,
         subprocess.Popen(
-            command, cwd=directory, stdout=output, stderr=output, env={"HOME": str(directory)}
+            command, cwd=directory, stdout=output, stderr=output, env=environment
         ) as process,
     ):
         try:
             _wait_until_writable(service, process, log)
-            yield service
+            yield
         finally:
             process.kill()
 
@@ -75,8 +102,8 @@ def _wait_until_writable(service: Service, process: subprocess.Popen, log: Path)
     deadline = time.monotonic() + START_S
     while process.poll() is None and time.monotonic() < deadline:
         with contextlib.suppress(CfsError):
-            client.put("ready", bytes(4096))  # an administrator's first upload creates the bucket
+            client.put("ready", bytes(4096))  # on SeaweedFS, this also creates the bucket
             client.delete(["ready"])
             return
         time.sleep(0.2)
-    pytest.fail(f"SeaweedFS did not start:\n{log.read_text()[-3000:]}")
+    pytest.fail(f"{process.args[0]} did not start:\n{log.read_text()[-3000:]}")
