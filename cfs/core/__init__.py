@@ -8,7 +8,7 @@ errors           the exception hierarchy
 labels           the rule for names that only people read
 levels           feature levels, which let two releases run in one cluster
 recoveries       what each recovery does with each kind of stored state
-times            the rule for stored times that lie in the future
+times            units of time, and the rule for stored times that lie in the future
 formats          format versions; distinguishing newer data from corrupt data
 releases         validation of release versions and locations
 session_numbers  generation of unique session ids

@@ -1,4 +1,4 @@
-"""The rule for stored times that lie in the future, which a wrong clock leaves behind.
+"""Units of time, and the rule for stored times in the future, which a wrong clock leaves behind.
 
 Such a time says nothing about when its event happened. A schedule treats it as missing, an expiry
 keeps what it dates, and the cluster status reports it.
@@ -6,6 +6,9 @@ keeps what it dates, and the cluster status reports it.
 
 from __future__ import annotations
 
+MINUTE_S = 60
+HOUR_S = 3600
+DAY_S = 86_400
 FUTURE_MS = 60_000
 """How far a stored time may be ahead of the present, because clocks never agree exactly."""
 

@@ -11,9 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from cfs.core.root import event_texts
 from cfs.fs.root.backups import checks
-from cfs.fs.root.cluster import hold
+from cfs.fs.root.cluster import event_texts, hold
 from cfs.fs.root.cluster.health import conditions, slow_disks
 from cfs.fs.root.storage.segments import relinker, retained
 from cfs.fs.store import engine, stats

@@ -1,4 +1,7 @@
-"""The wording of cluster events.
+"""The wording of cluster events, and the events that the state machine derives from commands.
+
+A package of the control plane declares the events that it notes in its own module `event_texts`.
+A wording is never removed, because stored events keep its code.
 
 From feature level 6, an event is stored as a code and arguments, and worded only for display. So
 `text` may change at any time, but a code and the order of its arguments never do.
@@ -121,56 +124,13 @@ JOB_ENDED = _derived("job_ended", "job", "job {} {}")
 MORE_FINDINGS = _derived("more_findings", "scrub", "and {} more")
 FINDING = _derived("finding", "scrub", "{} {}: {}")
 
-# --- noted by the root leader
-
-LEADER = Wording("leader", "leader", "{} leads the root group")
-MAINTENANCE_STARTED = Wording("maintenance_started", "node", "{} is in maintenance for {}, by {}")
-MAINTENANCE_ENDED = Wording("maintenance_ended", "node", "the maintenance of {} has ended")
-GONE_BACK = Wording(
-    "gone_back", "node", "a disk of {} has gone back in time, as after a revert to a snapshot"
-)
-METADATA_GONE_BACK = Wording(
-    "metadata_gone_back", "cluster", "the metadata has gone back in time, and counts as restored"
-)
-COPY_REFUSED = Wording(
-    "copy_refused", "node", "a second process with the identity of {} was refused (address {})"
-)
-BACKUP_RESTORED = Wording("backup_restored", "backup", "{} was restored")
-RESTORE_ABORTED = Wording("restore_aborted", "backup", "the restore of {} was aborted")
-REPLICATION_BEGUN = Wording("replication_begun", "site", "replication from {} to {} begins")
-REPLICATION_LIMITED = Wording(
-    "replication_limited", "site", "{} set the rate limit of replication to {}"
-)
-REPLICATION_PAUSED = Wording("replication_paused", "site", "{} paused replication")
-REPLICATION_RESUMED = Wording("replication_resumed", "site", "{} resumed replication")
-SPACE_RELEASED = Wording(
-    "space_released", "site", "out of space: released the data of files that {} has deleted"
-)
-SITE_FORGOTTEN = Wording("site_forgotten", "site", "{} was forgotten: {} is the only site")
-FAILED_BACK = Wording("failed_back", "site", "failback: {} replicates from {} again")
-PROMOTED = Wording(
-    "promoted", "site", "failover: {} is the primary (term {}), with all changes of {}"
-)
-PROMOTED_ALONE = Wording(
-    "promoted_alone",
-    "site",
-    "failover: {} is the primary (term {}), without the last changes of {}, "
-    "which wait for cfs failback",
-)
-DIVERGED = Wording(
-    "diverged", "site", "failover: {} has taken over; the last changes of {} wait for cfs failback"
-)
-HANDED_OVER = Wording(
-    "handed_over", "site", "failover: {} has handed over to {} and is the secondary"
-)
-
-BY_CODE = {value.code: value for value in list(globals().values()) if isinstance(value, Wording)}
+DERIVED = {value.code: value for value in list(globals().values()) if isinstance(value, Wording)}
 
 
 def identify(kind: str, sentence: str) -> Event | None:
     """Return the derived event that a stored sentence stands for, if there is one."""
-    for wording in BY_CODE.values():
-        if wording.frozen and wording.kind == kind:
+    for wording in DERIVED.values():
+        if wording.kind == kind:
             pattern = "(.*?)".join(map(re.escape, wording.frozen.split("{}")))
             if match := re.fullmatch(pattern, sentence, re.DOTALL):
                 return Event(wording, match.groups())

@@ -10,7 +10,7 @@ From feature level 6 an event is stored as a code and arguments, and below it as
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any
 
 import msgspec
@@ -19,7 +19,7 @@ from cfs.core.kv import Reader, Writer, prefix_end
 from cfs.core.levels import CODED_EVENTS, Since
 from cfs.core.root import commands, findings, records, volumes
 from cfs.core.root import event_texts as texts
-from cfs.core.root.event_texts import Event
+from cfs.core.root.event_texts import Event, Wording
 from cfs.core.root.records import NodeRecord, number_key
 
 EVENT_PREFIX = b"e"
@@ -40,16 +40,16 @@ class EventRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     code: Annotated[str, Since(CODED_EVENTS)] = ""
     arguments: Annotated[tuple[str, ...], Since(CODED_EVENTS)] = ()
 
-    def identify(self) -> Event | None:
-        """Return the event, or None for free text or a code of a later release."""
+    def identify(self, wordings: Mapping[str, Wording]) -> Event | None:
+        """Return the event, or None for free text or a code that `wordings` lacks."""
         if not self.code:
             return texts.identify(self.kind, self.text)
-        wording = texts.BY_CODE.get(self.code)
+        wording = wordings.get(self.code)
         return None if wording is None else Event(wording, self.arguments)
 
-    def describe(self) -> str:
-        """Return the event in the current wording."""
-        if (event := self.identify()) is not None:
+    def describe(self, wordings: Mapping[str, Wording]) -> str:
+        """Return the event in the current wording. `wordings` has them by code."""
+        if (event := self.identify(wordings)) is not None:
             return event.text
         return self.text or f"{self.code}: {', '.join(self.arguments)}"
 
@@ -146,7 +146,7 @@ def may_have_revoked(kv: Reader, since_ms: int) -> bool:
     kept = read_events(kv, 0, KEPT_MAX)
     if not kept or (kept[0].number > 1 and kept[0].at_ms > since_ms):
         return True
-    recent = (e.identify() for e in kept if e.at_ms >= since_ms)
+    recent = (e.identify(texts.DERIVED) for e in kept if e.at_ms >= since_ms)
     return any(
         event.wording in (texts.REVOKED, texts.NODE_REMOVED) and event != texts.REVOKED(0)
         for event in recent

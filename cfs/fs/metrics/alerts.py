@@ -13,9 +13,10 @@ from collections.abc import Iterator
 
 import msgspec
 
+from cfs.core.times import DAY_S, HOUR_S, MINUTE_S
 from cfs.fs.metrics import table
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import DAY_S, HOUR_S, KINDS, MINUTE_S
+from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from cfs.fs.root.runtime.problems import Kind, Severity
 
 _HEAD = """\
@@ -51,7 +52,7 @@ def rules() -> Iterator[Rule]:
     """Yield all alert rules: for processes, for sites, then for each kind of problem."""
     yield from _PROCESS_RULES
     yield from _SITE_RULES
-    for kind in KINDS:
+    for kind in PROBLEM_KINDS:
         expression, summary = _SPECIAL.get(kind, (_problem(kind), ""))
         yield Rule(
             name=kind.alert,

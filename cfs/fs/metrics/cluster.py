@@ -20,8 +20,8 @@ from cfs.core.root.records import JobState
 from cfs.core.root.sites import SiteRole
 from cfs.fs.metrics import reports, table, volumes
 from cfs.fs.metrics.page import Page
-from cfs.fs.root.cluster.health.kinds import KINDS
 from cfs.fs.root.cluster.health.replication_lag import Replication
+from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.server import RootServer
 from cfs.net.periodic import run_periodically
@@ -99,7 +99,7 @@ def show_status(page: Page, status: Status, problems: Iterable[Problem]) -> None
     for health in HEALTH:
         page.put(table.HEALTH, int(status.health == health), health)
     counts = Counter(problem.kind.name for problem in problems)
-    for kind in KINDS:
+    for kind in PROBLEM_KINDS:
         page.put(table.PROBLEMS, counts[kind.name], kind.name)
     for node in status.nodes:
         page.put(table.NODES, 1, node.name, node.role, node.state)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 
 from cfs.core.errors import CfsError
+from cfs.core.times import DAY_S
 from cfs.fs.metrics import table
 from cfs.fs.metrics.page import Page
-from cfs.fs.root.cluster.health.kinds import DAY_S
 from cfs.fs.root.reports.service import Reports
 
 

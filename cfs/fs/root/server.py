@@ -27,6 +27,7 @@ from cfs.fs.root.namespace.volume_removal import VolumeRemoval
 from cfs.fs.root.provisioning.attachments import Attachments
 from cfs.fs.root.provisioning.grants import Grants
 from cfs.fs.root.provisioning.service import Provisioning
+from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from cfs.fs.root.reports.service import Reports
 from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.ports import Host
@@ -91,9 +92,7 @@ class RootServer:
         windows = Windows(runtime.replica, runtime.vault)
         access = Access(runtime, in_maintenance=windows.gateways)
         self.status = self._status(runtime, access, outgrown)
-        cluster = Cluster(
-            runtime, detector, self.status, windows=windows, gateways=access.gateways.status
-        )
+        cluster = self._cluster(runtime, windows, access)
         self.namespace = Namespace(runtime, self.status, connect=connect, locks=self._shard_locks)
         self.storage = Storage(
             runtime,
@@ -140,6 +139,16 @@ class RootServer:
             tier=self._tier,
             gateways=access.gateways.status,
             gateway_workers=access.gateways.workers,
+        )
+
+    def _cluster(self, runtime: Runtime, windows: Windows, access: Access) -> Cluster:
+        return Cluster(
+            runtime,
+            self.detector,
+            self.status,
+            windows=windows,
+            gateways=access.gateways.status,
+            problem_kinds=PROBLEM_KINDS,
         )
 
     def _volume_removal(self, runtime: Runtime) -> list[Feature]:

@@ -24,11 +24,11 @@ from cfs.core.errors import FsError, NotFound
 from cfs.core.kv import prefix_end
 from cfs.core.meta import acl
 from cfs.core.recoveries import STATES, State
-from cfs.core.root import commands, event_texts, records, snapshots, volumes
+from cfs.core.root import commands, records, snapshots, volumes
 from cfs.core.root.replication import read_replication
 from cfs.core.root.settings import SETTINGS, SettingsRecord, Unit, read_settings
 from cfs.fs.root.access import gateways, rights, s3, smb
-from cfs.fs.root.backups import checks
+from cfs.fs.root.backups import checks, event_texts
 from cfs.fs.root.provisioning import grants
 from cfs.fs.root.reports import stored
 from cfs.fs.root.runtime.tables import Stored

@@ -14,51 +14,17 @@ from cfs.core.api.workers import WorkerStatus
 from cfs.fs.console.performance import PerformanceSample
 from cfs.fs.console.routing import Call, Input, Routes
 from cfs.fs.display.totals import totals, with_domains
-from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from cfs.fs.root.runtime.problems import Kind, Severity
 
 routes = Routes()
-_KINDS = {kind.name: kind for kind in kinds.KINDS}
+_KINDS = {kind.name: kind for kind in PROBLEM_KINDS}
 _UNKNOWN = Kind(
     name="unknown",
-    severity=kinds.WARNING,
+    severity=Severity.WARNING,
     fact="the cluster reports a problem",
     action="run cfs status",
 )
-_WITHOUT_FILE_NAMES = frozenset(
-    {
-        kinds.SHARD_SILENT,
-        kinds.QUORUM_LOST,
-        kinds.GROUP_STUCK,
-        kinds.WRITES_WAIT,
-        kinds.DATA_UNREADABLE,
-        kinds.STORAGE_FULL,
-        kinds.META_DISK_FULL,
-        kinds.DATA_BARE,
-        kinds.DATA_THINNER,
-        kinds.METADATA_BARE,
-        kinds.CERTIFICATE_ENDING,
-        kinds.NODE_DOWN,
-        kinds.NODE_OUT,
-        kinds.MAINTENANCE,
-        kinds.KEY_NOT_APPLIED,
-        kinds.NODE_UNHEARD,
-        kinds.NODE_NOT_STARTED,
-        kinds.NODE_UNREACHABLE,
-        kinds.CLOCK_WRONG,
-        kinds.VERSIONS_DIFFER,
-        kinds.REPLICA_LATE,
-        kinds.DISK_MISSING,
-        kinds.DISK_CRITICAL,
-        kinds.DISK_FILLING,
-        kinds.FRAGMENTS_LOST,
-        kinds.READS_REFUSED,
-        kinds.NODE_EMPTY,
-        kinds.ADDRESS_UNSERVED,
-        kinds.GATEWAY_DOWN,
-    }
-)
-"""The problems whose messages a viewer sees. For all others it sees the general description."""
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
@@ -181,7 +147,7 @@ async def list_events(call: Call, _request: Input) -> admin.Events:
 
 
 def _problem(call: Call, message: str, kind: Kind) -> Problem:
-    shown = message if kind in _WITHOUT_FILE_NAMES else call.private(message) or kind.fact
+    shown = message if kind.shown_to_viewers else call.private(message) or kind.fact
     return Problem(kind=kind.name, severity=kind.severity, message=shown, remedy=kind.action)
 
 

@@ -13,4 +13,5 @@ rights      the entries of the tables, as recoveries list and merge them
 copies      keeps the tables on the storage nodes, for a metadata restore
 review      the review of the credentials that a restore brought back
 problems    the gateways' lines in `cfs status`
+kinds       the kinds of this package's problems in `cfs status`
 """

@@ -6,8 +6,8 @@ from collections.abc import Callable, Container, Sequence
 
 from cfs.core.api.gateways import AddressStatus, GatewayStatus
 from cfs.fs.display.escaping import one_line
+from cfs.fs.root.access import kinds
 from cfs.fs.root.access.volumes import ALLOW_ADVICE
-from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.problems import Problem
 
 

@@ -10,7 +10,7 @@ import trio
 from cfs.core.errors import Malformed, Refused
 from cfs.core.root.records import JobState
 from cfs.core.root.restore_review import COMMAND, KIND, Review
-from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.access import kinds
 from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.runner import Jobs

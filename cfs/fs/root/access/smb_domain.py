@@ -14,7 +14,7 @@ from cfs.core.api.gateways import GatewayStatus
 from cfs.core.api.smb_domain import Domain, check_domain
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.display.escaping import one_line
-from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.access import kinds
 from cfs.fs.root.runtime.problems import Problem
 
 

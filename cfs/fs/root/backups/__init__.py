@@ -8,4 +8,6 @@ scheduler     runs scheduled backups as jobs
 destinations  opens the destination of a schedule, and finds the jobs that use it
 verifying     runs scheduled verifications as jobs
 restores      prepares an empty cluster for a restore, and applies the backup's settings
+kinds         the kinds of this package's problems in `cfs status`
+event_texts   the wording of this package's events
 """

@@ -13,10 +13,9 @@ import msgspec
 from cfs.core.api.backup import BACKUP_LEVEL, Target
 from cfs.core.errors import CfsError
 from cfs.core.formats import Format
-from cfs.core.times import past_ms
+from cfs.core.times import DAY_S, past_ms
 from cfs.fs.bucket.port import Account
-from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import DAY_S
+from cfs.fs.root.backups import kinds
 from cfs.fs.root.cluster.health.skew import future_time
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica

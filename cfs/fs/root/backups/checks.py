@@ -14,7 +14,7 @@ from cfs.core import levels
 from cfs.core.api.backup import VERIFY_EVERY_S, ReportBackup, Target
 from cfs.core.errors import CfsError
 from cfs.core.formats import Format
-from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.backups import kinds
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable

@@ -29,7 +29,6 @@ from cfs.core.ids import DEFAULT_VOLUME, volume_of_key
 from cfs.core.meta.mirror_commands import BeginLoad, EndLoad, Unload
 from cfs.core.recoveries import BACKED_UP_SECRETS, PINS
 from cfs.core.root import commands, quotas, records, sites, volume_keys, volumes
-from cfs.core.root import event_texts as texts
 from cfs.core.root.machine import read_volume_keys
 from cfs.core.root.quotas import QuotaPhase, QuotaRecord
 from cfs.core.root.restore_review import Review
@@ -38,6 +37,7 @@ from cfs.core.root.volume_removal import REMOVED_KEY, Removed
 from cfs.fs.backup.tree import END
 from cfs.fs.root.access import rights
 from cfs.fs.root.access.review import Reviews
+from cfs.fs.root.backups import event_texts as texts
 from cfs.fs.root.backups.catalog import Catalog
 from cfs.fs.root.namespace.quotas import Quotas
 from cfs.fs.root.namespace.volume_removal import KIND as REMOVAL

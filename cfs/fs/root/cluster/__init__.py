@@ -15,4 +15,6 @@ health/   failure detection and `cfs status`
 keys/     join tokens, certificates, and the rotation of keys
 rollout/  canary upgrades
 maintenance/  planned outages of single machines
+kinds     the kinds of this package's problems in `cfs status`
+event_texts  the wording of this package's events
 """

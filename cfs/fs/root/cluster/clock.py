@@ -13,7 +13,7 @@ from cfs.core.root import audit, commands, findings, sites, snapshots
 from cfs.core.root.records import SnapshotPhase
 from cfs.core.times import is_future
 from cfs.fs.membership.trusted_clock import TrustedClock
-from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster import kinds
 from cfs.fs.root.cluster.health.skew import future_time
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from cfs.core.api.methods import RAFT_DISCARD
@@ -27,6 +27,7 @@ from cfs.fs.root.cluster.rollout.service import Rollouts
 from cfs.fs.root.cluster.settings import SettingCommands
 from cfs.fs.root.cluster.upgrade import Upgrade
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
+from cfs.fs.root.runtime.problems import Kind
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.net.handlers import handles
 from cfs.net.workers import Worker
@@ -43,6 +44,7 @@ class Cluster:
         *,
         windows: Windows,
         gateways: Callable[[], GatewayStates],
+        problem_kinds: Iterable[Kind],
     ) -> None:
         replica = runtime.replica
         self._windows = windows
@@ -51,7 +53,7 @@ class Cluster:
             node_id=runtime.member.node_id, host=runtime.host, view=runtime.view, worker=reconciler
         )
         audit, hold = AuditLog(replica), RestoreHold(replica, detector.newest_epoch)
-        self.rollouts = Rollouts(replica, runtime.jobs, status.build, audit)
+        self.rollouts = Rollouts(replica, runtime.jobs, status.build, audit, problem_kinds)
         upgrade = Upgrade(replica, status.nodes, self.rollouts.in_progress)
         self.audit = audit
         clock = ClusterClock(replica, runtime.time)

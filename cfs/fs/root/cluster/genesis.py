@@ -12,7 +12,7 @@ import trio
 from cfs.core import levels
 from cfs.core.errors import CfsError
 from cfs.core.root import commands, records
-from cfs.core.root import event_texts as texts
+from cfs.fs.root.cluster import event_texts as texts
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.net.workers import Worker
 

@@ -11,7 +11,7 @@ from cfs.core.errors import Refused
 from cfs.core.root import commands, records, restore_hold, sites
 from cfs.core.root.records import JobState
 from cfs.core.root.restore_hold import RELEASE
-from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster import kinds
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.problems import Problem

@@ -27,8 +27,9 @@ from cfs.core.api.cluster import Node
 from cfs.core.api.incarnations import CheckNode, Incarnation, IncarnationReport, gone_back
 from cfs.core.api.methods import NODE_CHECK
 from cfs.core.errors import CfsError, Malformed
-from cfs.core.root import commands, event_texts, incarnations, records
-from cfs.fs.root.cluster.health import kinds
+from cfs.core.root import commands, incarnations, records
+from cfs.core.root.event_texts import Event
+from cfs.fs.root.cluster import event_texts, kinds
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.feature import Duty, Feature
 from cfs.fs.root.runtime.problems import Problem
@@ -95,7 +96,7 @@ class Incarnations:
         """The nodes whose holders have changed, in the order of their first change."""
         self._changed = trio.Event()
         self._copies: dict[int, tuple[float, Problem]] = {}
-        self._events: dict[int, event_texts.Event] = {}
+        self._events: dict[int, Event] = {}
         self._worker = Worker("incarnations")
         self.feature = Feature(workers=[Duty(self._worker, self._run)], notes=self._problems)
 

@@ -18,9 +18,10 @@ from cfs.core import levels
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.incarnations import ID_BYTES, Stamp
 from cfs.core.api.root import Heartbeat
-from cfs.core.root import commands, event_texts, records, restore_hold
+from cfs.core.root import commands, records, restore_hold
 from cfs.core.root.rollback import COUNTER_SKIP, next_epoch
 from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.cluster import event_texts
 from cfs.fs.root.runtime.feature import Duty, Feature
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.periodic import run_periodically

@@ -17,7 +17,7 @@ from cfs.core.api.cluster import NodeState
 from cfs.core.api.root import NodeStatus
 from cfs.core.errors import Refused, Retryable
 from cfs.core.root import commands, records
-from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster import kinds
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica

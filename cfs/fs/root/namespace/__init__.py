@@ -17,4 +17,5 @@ former_classes     gives a restored directory the storage class of its original
 undo_snapshots     keeps what a snapshot restore replaces
 shard_growth       the job that adds metadata shards
 shard_commands     the commands that list and add shards
+kinds              the kinds of this package's problems in `cfs status`
 """

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from cfs.core.api.quota import UNLIMITED, VOLUME, Domain
 from cfs.core.api.volumes import Limits, Phase, Volume
 from cfs.core.root import quotas, volumes
-from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.conditions import join_names
+from cfs.fs.root.namespace import kinds
 from cfs.fs.root.namespace.quotas import Quotas
 from cfs.fs.root.namespace.volume_loads import VolumeLoads
 from cfs.fs.root.runtime.problems import Problem

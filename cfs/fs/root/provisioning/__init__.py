@@ -13,4 +13,5 @@ trail          the entries in the audit log
 changes        creates, expands and discards
 listing        lists, and reports health and free space
 service        the RPC methods, and the declaration of the feature
+kinds          the kinds of this package's problems in `cfs status`
 """

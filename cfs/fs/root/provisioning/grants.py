@@ -23,8 +23,8 @@ from cfs.core.formats import Format
 from cfs.core.ids import DEFAULT_VOLUME, ROOT_INO
 from cfs.core.root import commands, records, volumes
 from cfs.core.root.records import CertificateRecord
-from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.keys import admission
+from cfs.fs.root.provisioning import kinds
 from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.runtime import Runtime

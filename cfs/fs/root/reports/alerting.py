@@ -20,8 +20,8 @@ from cfs.core.api import admin
 from cfs.core.api.reports import WebhookState
 from cfs.core.errors import NotFound
 from cfs.core.times import past_ms
-from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.reports import webhook
+from cfs.fs.root.reports import kinds, webhook
+from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from cfs.fs.root.reports.stored import Notified, Settings
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Kind, Problem, Severity
@@ -144,7 +144,7 @@ class Alerter:
     ) -> Iterator[Alert]:
         """Yield the alerts that are firing, and those that have been resolved since `sent`."""
         now, undecided, order = trio.current_time(), self._undecided(), list(Severity)
-        for kind in kinds.KINDS:
+        for kind in PROBLEM_KINDS:
             if kind is kinds.WEBHOOK_FAILING or order.index(kind.severity) > order.index(lowest):
                 continue
             details = [str(problem) for problem in problems if problem.kind is kind]
@@ -181,7 +181,7 @@ class Alerter:
             origin=settings.webhook_url and webhook.origin(settings.webhook_url),
             severity=settings.webhook_severity,
             error=self.worker.last_error,
-            firing=tuple(kind.alert for kind in kinds.KINDS if kind.name in sent.started_ms),
+            firing=tuple(kind.alert for kind in PROBLEM_KINDS if kind.name in sent.started_ms),
         )
 
     async def _test(self, _request: admin.WebhookTest, by: str) -> WebhookState:

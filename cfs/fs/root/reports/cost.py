@@ -24,8 +24,7 @@ from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.index.service import Index
 from cfs.fs.index.tasks import Ranking
-from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.reports import pricing, space
+from cfs.fs.root.reports import kinds, pricing, space
 from cfs.fs.root.reports.stored import Settings
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem

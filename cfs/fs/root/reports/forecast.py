@@ -18,7 +18,7 @@ from cfs.core.api import admin
 from cfs.core.api.reports import REPORTS_LEVEL, DiskClassForecast, ForecastReport, Sample
 from cfs.core.errors import Refused
 from cfs.core.times import past_ms
-from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.reports import kinds
 from cfs.fs.root.reports.space import Space
 from cfs.fs.root.reports.stored import ClassHistory, History
 from cfs.fs.root.runtime.dispatcher import Table

@@ -17,6 +17,7 @@ from cfs.core.root.snapshots import ready
 from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.health.slow_disks import describe
 from cfs.fs.root.reports.contention import ContentionReports, with_openers
+from cfs.fs.root.reports.declarations import EVENT_WORDINGS
 from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.reports.usage import ClusterUsage
 from cfs.fs.root.runtime.dispatcher import Table
@@ -101,7 +102,9 @@ class Insight:
         records = events.read_events(state, after, limit)
         return admin.Events(
             events=tuple(
-                admin.EventRow(number=e.number, at_ms=e.at_ms, kind=e.kind, text=e.describe())
+                admin.EventRow(
+                    number=e.number, at_ms=e.at_ms, kind=e.kind, text=e.describe(EVENT_WORDINGS)
+                )
                 for e in records
             ),
             last=last,

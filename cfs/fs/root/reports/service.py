@@ -6,10 +6,9 @@ from collections.abc import Iterator, Sequence
 
 import trio
 
-from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.health.status import StatusBuilder
-from cfs.fs.root.reports import space
+from cfs.fs.root.reports import kinds, space
 from cfs.fs.root.reports.alerting import Alerter
 from cfs.fs.root.reports.contention import ContentionReports
 from cfs.fs.root.reports.cost import Costs

@@ -1,4 +1,9 @@
-"""The problems that features report in `cfs status`; `cluster.health.kinds` lists their kinds."""
+"""The problems that features report in `cfs status`.
+
+A `Problem` is a sentence that names the objects. Its `Kind` has the urgency and the remedy, from
+which the alert rules and their documentation are generated. The package that detects a problem
+declares the kind in its module `kinds`, which imports no service, because the console reads it too.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,9 @@ class Severity(enum.StrEnum):
     """
 
 
+CRITICAL, WARNING, INFO = Severity.CRITICAL, Severity.WARNING, Severity.INFO
+
+
 class Kind(msgspec.Struct, frozen=True, kw_only=True):
     """The name, severity, description and remedy of one kind of problem."""
 
@@ -31,6 +39,15 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
     action: str
     after_s: int = 60
     """Seconds for which a cluster problem must last before its alert fires."""
+    shown_to_clients: bool = False
+    """Whether members of the default volume see the message: it names only nodes, disks and groups.
+
+    Otherwise they see `fact`.
+    """
+    shown_to_viewers: bool = False
+    """Whether the console's role `viewer` sees the message: it never contains a file name."""
+    allows_upgrade: bool = False
+    """Whether the problem degrades the cluster without making a restart unsafe."""
 
     @property
     def alert(self) -> str:

@@ -28,4 +28,5 @@ class_merge   carries the old primary's storage classes over
 rights_merge  carries its withdrawals of NFS and SMB rights over
 work_files    purges a failback's work files from the trash
 settings      reconciles the sites' settings at failback
+event_texts   the wording of this package's events
 """

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 from cfs.core.api import admin
 from cfs.core.errors import Malformed, Refused
 from cfs.core.root import commands
-from cfs.core.root import event_texts as texts
 from cfs.core.root.event_texts import Event
 from cfs.core.root.sites import read_site
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.sites import event_texts as texts
 from cfs.fs.root.sites.follower import Follower
 
 RATE_MIN = 16 << 10

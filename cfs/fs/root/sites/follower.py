@@ -47,7 +47,6 @@ from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.place import classes
 from cfs.core.root import commands, rounds, sites
-from cfs.core.root import event_texts as texts
 from cfs.core.root.machine import read_secret
 from cfs.core.root.records import Phase, get_counters
 from cfs.core.root.replication import read_replication
@@ -57,7 +56,6 @@ from cfs.fs.data.segment_reader import SegmentReader
 from cfs.fs.meta.state.recovery_point import DELETED
 from cfs.fs.meta.state.snapshot import records_of
 from cfs.fs.root.access import nfs, s3, smb
-from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.replication_lag import rate_limit
 from cfs.fs.root.runtime.all_shards import AllShards, repeat
 from cfs.fs.root.runtime.jobs.pace import Pace
@@ -67,12 +65,14 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.runtime.tables import Stored
 from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.sites import event_texts as texts
 from cfs.fs.root.sites import space, volume_sync
 from cfs.fs.root.sites.checkpoints import Checkpoints
 from cfs.fs.root.sites.chunks import READS_MAX, Chunks, Losses, Metered, Records, Transfers, batches
 from cfs.fs.root.sites.link import Connect, Incoming, Link
 from cfs.fs.root.sites.missing import MissingData
 from cfs.fs.root.sites.state import SiteState
+from cfs.fs.root.storage.classes import kinds
 from cfs.fs.root.storage.segments.locator import Locator
 from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.periodic import run_periodically

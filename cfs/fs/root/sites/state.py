@@ -25,13 +25,13 @@ from cfs.core.errors import CfsError, Retryable
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import commands, snapshots
-from cfs.core.root import event_texts as texts
 from cfs.core.root.event_texts import Event
 from cfs.core.root.sites import ABSENT, SITE_KEY, PromotionPhase, SiteRecord, SiteRole, read_site
 from cfs.fs.root.cluster.health import replication_lag
 from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.sites import event_texts as texts
 
 _LOG = structlog.get_logger()
 

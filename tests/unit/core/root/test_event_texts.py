@@ -11,6 +11,7 @@ from cfs.core.errors import FsError
 from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, events, records
 from cfs.core.root import event_texts as texts
+from cfs.fs.root.reports.declarations import EVENT_WORDINGS
 
 FROZEN = [
     (
@@ -76,15 +77,17 @@ def stored(level, command=None, event=None):
 def test_a_derived_event_is_stored_as_released_and_reads_the_same_at_every_level(command, sentence):
     (old_state, old), (new_state, new) = stored(5, command), stored(6, command)
     assert (old.text, old.code, new.text) == (sentence, "", "")
-    assert old.describe() == new.describe()
+    assert old.describe(EVENT_WORDINGS) == new.describe(EVENT_WORDINGS)
     revokes = isinstance(command, commands.RevokeCertificates | commands.RemoveNode)
     assert events.may_have_revoked(old_state, 0) == events.may_have_revoked(new_state, 0) == revokes
 
 
-@pytest.mark.parametrize("wording", texts.BY_CODE.values(), ids=lambda wording: wording.code)
+@pytest.mark.parametrize("wording", EVENT_WORDINGS.values(), ids=lambda wording: wording.code)
 def test_every_event_is_shown_in_the_current_wording(wording):
     event = wording(*range(11, 11 + wording.text.count("{}")))
-    assert {stored(level, event=event)[1].describe() for level in (5, 6)} == {event.text}
+    assert {stored(level, event=event)[1].describe(EVENT_WORDINGS) for level in (5, 6)} == {
+        event.text
+    }
 
 
 def test_the_stored_bytes_are_unchanged():
@@ -98,7 +101,7 @@ def test_the_stored_bytes_are_unchanged():
 
 def test_a_code_of_a_later_release_is_shown_as_it_is():
     later = texts.Wording("moon_rose", "sky", "the {} moon rose")("full")
-    assert stored(6, event=later)[1].describe() == "moon_rose: full"
+    assert stored(6, event=later)[1].describe(EVENT_WORDINGS) == "moon_rose: full"
 
 
 def test_a_stored_denial_is_reworded_only_for_display():

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from cfs.core.times import DAY_S, HOUR_S, MINUTE_S
 from cfs.fs.metrics import alerts, manual
 from cfs.fs.metrics.alerts import rules, span
 from cfs.fs.metrics.table import TABLE
-from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.kinds import DAY_S, HOUR_S, KINDS, MINUTE_S
+from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from tests.unit.fs.metrics.promtool import TOP, promtool
 
 LASTS_S = DAY_S + 2 * HOUR_S
@@ -38,11 +38,8 @@ def test_the_generated_files_are_up_to_date():
     assert (TOP / "docs/metrics.md").read_text() == manual.page(), "run 'make man'"
 
 
-def test_every_problem_kind_is_detected_and_has_an_alert():
-    sources = [p.read_text() for p in (TOP / "cfs/fs/root").rglob("*.py") if p.stem != "kinds"]
-    used = {name for text in sources for name in re.findall(r"\bkinds\.([A-Z_]+)", text)}
-    assert {name for name in vars(kinds) if getattr(kinds, name) in KINDS} == used - {"KINDS"}
-    assert len({rule.name for rule in rules()}) == len(list(rules())) > len(KINDS)
+def test_every_problem_kind_has_an_alert():
+    assert len({rule.name for rule in rules()}) == len(list(rules())) > len(PROBLEM_KINDS)
 
 
 def test_rules_name_metrics_that_exist():

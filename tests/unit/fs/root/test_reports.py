@@ -18,6 +18,7 @@ from cfs.core.levels import Newer
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.reports import files, forecast, pricing, stored, webhook
 from cfs.fs.root.reports.alerting import Alerter
+from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from cfs.fs.root.reports.forecast import DAY_MS, HOUR_MS
 from cfs.fs.root.reports.pricing import TB
 from cfs.fs.root.reports.space import Space
@@ -177,7 +178,7 @@ def test_alerts_fire_once_and_survive_failed_deliveries_and_new_leaders(monkeypa
         assert await new_leader(200, kind) == firing
         assert await new_leader(200, undecided=[kind]) == []
         assert await new_leader(200) == [("CfsJobFailed", "resolved")]
-        assert await new_leader(4000, *(k for k in kinds.KINDS if k.severity == "info")) == []
+        assert await new_leader(4000, *(k for k in PROBLEM_KINDS if k.severity == "info")) == []
         replica.leads, replica.group.leader = False, None
         assert await new_leader(200) == [("CfsNoLeader", "firing")]
 

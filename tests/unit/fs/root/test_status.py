@@ -42,14 +42,15 @@ from cfs.core.root.records import (
     TrashRecord,
 )
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.cluster.rollout.service import Rollouts
+from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.storage.tier import kinds
 from tests.unit.fs.root.fakes import NOW_NS, FakeHost
 
 METAS = {1: "m1", 2: "m2", 3: "m3"}
@@ -547,7 +548,7 @@ def test_an_upgrade_tolerates_only_problems_that_leave_restarts_safe(allowed, fa
     async def plan() -> None:
         status, _ = await world.observe()
         rollouts = Rollouts(
-            replica, SimpleNamespace(active=lambda _: ()), world.builder.build, None
+            replica, SimpleNamespace(active=lambda _: ()), world.builder.build, None, PROBLEM_KINDS
         )
         assert status.health == "degraded"
         await rollouts.table[admin.UpgradePlan](request, "admin")

@@ -5,7 +5,7 @@ watcher          changes the states of nodes accordingly
 status           builds the cluster status from the modules below
 audiences        reduces the status for members of one volume
 conditions       detects problems and describes each in one sentence
-kinds            the kinds of problems, from which alerts are generated
+kinds            the kinds of this package's problems in `cfs status`
 survival         how many more node failures the cluster can survive
 shortfalls       the lost, damaged and weakly encoded data that is known
 census           both of these as they are now, for jobs and commands

@@ -13,50 +13,14 @@ from msgspec.structs import replace
 
 from cfs.core.api.gateways import GatewayStatus
 from cfs.core.api.root import FreeSpace, NodeStatus, Status
-from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.problems import Problem
 
-OF_NODES = frozenset(
-    {
-        kinds.SHARD_SILENT,
-        kinds.QUORUM_LOST,
-        kinds.GROUP_STUCK,
-        kinds.WRITES_WAIT,
-        kinds.DATA_UNREADABLE,
-        kinds.STORAGE_FULL,
-        kinds.META_DISK_FULL,
-        kinds.DATA_BARE,
-        kinds.DATA_THINNER,
-        kinds.METADATA_BARE,
-        kinds.NODE_DOWN,
-        kinds.NODE_OUT,
-        kinds.NODE_UNHEARD,
-        kinds.NODE_NOT_STARTED,
-        kinds.NODE_UNREACHABLE,
-        kinds.CLOCK_WRONG,
-        kinds.REPLICAS_FEW,
-        kinds.REPLICAS_BUILDING,
-        kinds.REPLICA_DOUBTFUL,
-        kinds.REPLICA_LATE,
-        kinds.METAS_FEW,
-        kinds.DISK_COMPLAINT,
-        kinds.DISK_MISSING,
-        kinds.DISK_CRITICAL,
-        kinds.DISK_FILLING,
-        kinds.PROFILE_UNFILLED,
-        kinds.NODE_EMPTY,
-    }
-)
-"""The kinds of problems whose sentences name only nodes, disks and groups."""
 _ASK = "an administrator's cfs status has the details"
 
 
 def for_default_volume(status: Status, problems: Iterable[Problem]) -> Status:
     """Return the status without the names of volumes, or of their paths and members."""
-    shown = {
-        (str(problem) if problem.kind in OF_NODES else f"{problem.kind.fact}; {_ASK}"): problem.kind
-        for problem in problems
-    }
+    shown = {_for_clients(problem): problem.kind for problem in problems}
     return replace(
         status,
         nodes=tuple(map(_without_clients, status.nodes)),
@@ -94,6 +58,10 @@ def space_for_tenant(space: FreeSpace) -> FreeSpace:
     """Return the space without the inodes, and too coarse to show the size of another's write."""
     classes = tuple(replace(each, free=_coarse(each.free)) for each in space.classes)
     return replace(space, free=_coarse(space.free), inodes=0, classes=classes)
+
+
+def _for_clients(problem: Problem) -> str:
+    return str(problem) if problem.kind.shown_to_clients else f"{problem.kind.fact}; {_ASK}"
 
 
 def _coarse(free: int) -> int:

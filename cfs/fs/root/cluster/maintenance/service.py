@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from cfs.core.api import admin
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
-from cfs.core.root import event_texts
-from cfs.fs.root.cluster.health import conditions, kinds, survival
+from cfs.fs.root.cluster import event_texts, kinds
+from cfs.fs.root.cluster.health import conditions, survival
 from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
 from cfs.fs.root.cluster.health.status import GatewayStates, StatusBuilder
 from cfs.fs.root.cluster.maintenance.machines import (

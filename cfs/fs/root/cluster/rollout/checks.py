@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from cfs.core.api.root import NodeStatus, RequestTotals
-from cfs.fs.root.cluster.health import kinds
 
 REQUESTS_MIN = 20
 """The fewest requests of an RPC method from which an upgrade judges its latency and errors."""
@@ -22,23 +21,6 @@ Below it, a few slow syncs would multiply the mean.
 
 Requests = Mapping[str, RequestTotals]
 """One node's request totals by RPC method."""
-TOLERABLE = frozenset(
-    kind.name
-    for kind in (
-        kinds.CERTIFICATE_ENDING,
-        kinds.DAMAGE_OPEN,
-        kinds.FAILBACK_DUE,
-        kinds.QUOTAS_UNWATCHED,
-        kinds.SITE_FULL,
-        kinds.SITE_INCOMPLETE,
-        kinds.SITE_LATE,
-        kinds.SNAPSHOTS_LATE,
-        kinds.TIER_FAILING,
-        kinds.TIER_STALLED,
-        kinds.TRASH_UNTOLD,
-    )
-)
-"""The kinds of problems that degrade a cluster without making a restart unsafe."""
 
 
 def requests_since(before: Iterable[NodeStatus], now: Iterable[NodeStatus]) -> dict[int, Requests]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -35,6 +35,7 @@ from cfs.fs.root.cluster.rollout.progress import (
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.jobs import JobContext, JobKind
 from cfs.fs.root.runtime.jobs.runner import Jobs
+from cfs.fs.root.runtime.problems import Kind
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.handlers import handles
 from cfs.net.rpc import Context, Handler
@@ -59,11 +60,13 @@ class Rollouts:
         jobs: Jobs,
         status: Callable[[Collection[str]], Awaitable[Status]],
         log: AuditLog,
+        problem_kinds: Iterable[Kind],
     ) -> None:
         self._replica = replica
         self._jobs = jobs
         self._status = status
         self._log = log
+        self._tolerable = {kind.name for kind in problem_kinds if kind.allows_upgrade}
         self._agents = Agents()
         self._avoided: tuple[int, ...] = ()
         self._avoided_at = -math.inf
@@ -135,7 +138,7 @@ class Rollouts:
         status = await self._status(())
         tolerated: tuple[str, ...] = ()
         if status.health != "ok":
-            tolerated = tuple(sorted(checks.TOLERABLE.intersection(status.problem_kinds)))
+            tolerated = tuple(sorted(self._tolerable.intersection(status.problem_kinds)))
             if (await self._status(tolerated)).health != "ok":
                 raise Refused(f"the cluster is {status.health}: fix what cfs status lists first")
             if not spec.allow_degraded:

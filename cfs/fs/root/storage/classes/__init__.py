@@ -5,4 +5,5 @@ commands   creates and changes classes, and assigns them to directories
 labels     records the classes of the storage nodes' disks
 tree       walks directories, and gives every inode the class of its directory
 sorter     moves the chunks that are in another class than their files
+kinds      the kinds of this package's problems in `cfs status`
 """

@@ -31,7 +31,6 @@ from cfs.core.root import commands, records
 from cfs.core.root.rates import Rate, default_rate
 from cfs.core.root.records import JobState
 from cfs.core.root.settings import read_settings
-from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.detector import Detector, used_of
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
@@ -39,7 +38,7 @@ from cfs.fs.root.runtime.jobs.pace import ClusterPace
 from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.runtime import Runtime
-from cfs.fs.root.storage.classes import tree
+from cfs.fs.root.storage.classes import kinds, tree
 from cfs.fs.root.storage.classes.commands import ASSIGN_JOB, REMOVE_JOB, ClassCommands
 from cfs.fs.root.storage.classes.labels import Labeller
 from cfs.fs.root.storage.classes.sorter import Outcome, Pacing, Sorter

@@ -13,4 +13,5 @@ rewriter       re-encodes segments with the current erasure profile
 reencryptor    re-encrypts data with a new volume key and retires the old keys
 retained       keeps the chunks that the newest metadata backup needs after a rewrite
 relinker       locates, after a restore, the chunks that have moved since the backup
+kinds          the kinds of this package's problems in `cfs status`
 """

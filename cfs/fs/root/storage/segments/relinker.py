@@ -69,12 +69,12 @@ from cfs.fs.data.fragments import Segment
 from cfs.fs.data.segment_reader import HEAD_BYTES
 from cfs.fs.membership.directory import BEFORE_RESTORE
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import CONCURRENT_QUERIES, Shards
 from cfs.fs.root.storage.checks import losses
+from cfs.fs.root.storage.segments import kinds
 from cfs.fs.root.storage.segments.relocator import DataPath, Relocator
 from cfs.net.ports import Calls
 from cfs.net.retry import retry

@@ -24,12 +24,12 @@ from cfs.core.errors import CfsError, Unavailable
 from cfs.core.formats import Format
 from cfs.core.kv import Writer
 from cfs.core.root import records
-from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
+from cfs.fs.root.storage.segments import kinds
 
 SEGMENTS_MAX = 4096
 """The most segments that are kept by name: up to 16 GiB of data, and a table of 80 KiB."""

@@ -11,4 +11,5 @@ moves     evicts and recalls batches of segments
 trees     finds the segments of directory trees
 nodes     calls the storage nodes and merges their listings
 settings  the stored configuration
+kinds     the kinds of this package's problems in `cfs status`
 """

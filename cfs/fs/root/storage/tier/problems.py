@@ -7,9 +7,10 @@ from collections.abc import Mapping
 from cfs.core.api.tier import TierConfig, TierStat, TierState
 from cfs.core.kv import Reader
 from cfs.core.root import findings
-from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.conditions import join_names
+from cfs.fs.root.cluster.health.kinds import DAMAGE_OPEN
 from cfs.fs.root.runtime.problems import Problem
+from cfs.fs.root.storage.tier import kinds
 from cfs.fs.root.storage.tier.moves import WHERE
 
 
@@ -38,7 +39,7 @@ def lost_objects(state: Reader, config: TierConfig) -> tuple[Problem, ...]:
         f"{config.target.url} has lost or damaged {lost} objects: restore them or their files "
         "(cfs admin findings --files), then run cfs admin scrub --deep"
     )
-    return (Problem(kinds.DAMAGE_OPEN, message),) if lost else ()
+    return (Problem(DAMAGE_OPEN, message),) if lost else ()
 
 
 def stalled(config: TierConfig, *, removing: bool, pins_fit: bool) -> tuple[Problem, ...]:
