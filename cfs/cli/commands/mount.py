@@ -42,7 +42,7 @@ from cfs.fs.gateway.fuse.kernel.revival import KeeperLink
 from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
 from cfs.fs.gateway.fuse.seal import seal
 from cfs.fs.gateway.unstored import PROBE_S, UnstoredServer
-from cfs.fs.metrics import clients
+from cfs.fs.metrics import mount as mount_metrics
 from cfs.fs.node import last_session, processes
 from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.client_node import ClientNode
@@ -307,7 +307,7 @@ def _serve(
         node = ClientNode(directory, cache=view.cache)
         node.process.metrics = metrics
         await node.observe(
-            nursery, functools.partial(clients.mount, meter=meter),
+            nursery, functools.partial(mount_metrics.show, meter=meter),
             timeout_s=HANDOVER_S if inherits else 0,
         )  # fmt: skip
         reader = node.process.member.role == Role.READER

@@ -1,16 +1,27 @@
 """Monitoring: Prometheus metrics, alert rules and health checks.
 
-table       the name, type, unit, labels and meaning of every metric
-page        the Prometheus text format
-process     metrics common to all processes
-nodes       metrics and health of metadata and storage nodes
-clients     metrics and health of mounts and gateways
-cluster     cluster-wide metrics, exported by the root leader
-reports     metrics of the file index, costs and the forecast
-volumes     metrics of each volume
-panels      the contents of the Grafana dashboards
-grafana     renders the dashboards as JSON
-alerts      an alert rule for each kind of problem
-nfs         the metrics of a gateway's NFS service
-manual      generates `docs/metrics.md`
+metric        the name, type, unit, labels and meaning of a metric
+page          the Prometheus text format
+
+Each of these declares its metrics and exports their values:
+
+process       all processes
+nodes         metadata and storage nodes, and their health
+clients       mounts and gateways, and their health
+disk_cache    their disk cache
+mount         FUSE requests
+s3            S3 requests
+nfs           NFS requests
+cluster       the whole cluster, as the root leader sees it
+reports       the file index, costs and the forecast
+volumes       each volume
+sites         site replication
+
+These build on the declarations:
+
+declarations  gathers all metrics
+panels        the contents of the Grafana dashboards
+grafana       renders the dashboards as JSON
+alerts        an alert rule for each kind of problem
+manual        generates `docs/metrics.md`
 """

@@ -14,7 +14,14 @@ from collections.abc import Iterator
 import msgspec
 
 from cfs.core.times import DAY_S, HOUR_S, MINUTE_S
-from cfs.fs.metrics import table
+from cfs.fs.metrics import (
+    clients,
+    cluster,
+    nfs,
+    nodes,
+    s3,
+    sites,
+)
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from cfs.fs.root.runtime.problems import Kind, Severity
@@ -79,14 +86,13 @@ def span(seconds: int) -> str:
 
 
 def _problem(kind: Kind) -> str:
-    return _held(f'max by ({_GROUP}) ({table.PROBLEMS.name}{{kind="{kind.name}"}})') + " > 0"
+    return _held(f'max by ({_GROUP}) ({cluster.PROBLEMS.name}{{kind="{kind.name}"}})') + " > 0"
 
 
 def _held(value: str) -> str:
     """Wrap a PromQL expression so that it keeps its last value while there is no leader."""
-    return (
-        f"({value} or last_over_time(({value})[{_HOLD}]) unless on ({_GROUP}) {table.HEALTH.name})"
-    )
+    last = f"last_over_time(({value})[{_HOLD}])"
+    return f"({value} or {last} unless on ({_GROUP}) {cluster.HEALTH.name})"
 
 
 def _as_yaml(rule: Rule) -> str:
@@ -105,14 +111,14 @@ def _as_yaml(rule: Rule) -> str:
 _SPECIAL = {
     kinds.NODE_DOWN: (
         _held(  # a node that is back has to count as 0, or its last value would be 1
-            f'max by ({_GROUP}, name, role) ({table.NODES.name}{{state="down"}} or '
-            f"0 * {table.NODES.name})"
+            f'max by ({_GROUP}, name, role) ({cluster.NODES.name}{{state="down"}} or '
+            f"0 * {cluster.NODES.name})"
         )
         + " > 0",
         "{{ $labels.role }} node {{ $labels.name }} is down",
     ),
     kinds.READS_REFUSED: (
-        f"increase({table.READS_REFUSED.name}[1h]) > 0",
+        f"increase({nodes.READS_REFUSED.name}[1h]) > 0",
         (
             "a disk of {{ $labels.instance }} returned corrupt data; reads were served by "
             "other nodes"
@@ -125,7 +131,7 @@ _SITE_RULES = (
         name="CfsSiteLagHigh",
         severity=Severity.CRITICAL,
         after_s=MINUTE_S,
-        expression=_held(f"max by ({_GROUP}) ({table.SITE_LAG.name})") + f" > {HOUR_S}",
+        expression=_held(f"max by ({_GROUP}) ({sites.LAG.name})") + f" > {HOUR_S}",
         fact="the secondary site is more than an hour behind",
         action="check cfs site status for the cause",
     ),
@@ -134,8 +140,8 @@ _SITE_RULES = (
         severity=Severity.WARNING,
         after_s=0,
         expression=(
-            f"max by ({_GROUP}) (max_over_time({table.SITE_TERM.name}[1h])) > "
-            f"min by ({_GROUP}) (min_over_time({table.SITE_TERM.name}[1h]))"
+            f"max by ({_GROUP}) (max_over_time({sites.TERM.name}[1h])) > "
+            f"min by ({_GROUP}) (min_over_time({sites.TERM.name}[1h]))"
         ),
         fact="the sites changed roles within the last hour",
         action="cfs admin events shows the failover",
@@ -157,7 +163,7 @@ _PROCESS_RULES = (
         after_s=MINUTE_S,
         expression=(  # fires per scraped cluster, or once if nothing is scraped
             'count by (cluster) (up{job=~"cfs.*"}) unless on (cluster) '
-            f'count by (cluster) ({table.HEALTH.name}) or absent(up{{job=~"cfs.*"}})'
+            f'count by (cluster) ({cluster.HEALTH.name}) or absent(up{{job=~"cfs.*"}})'
         ),
         fact="the cluster has no root leader, or the leader is not being scraped",
         action="start the metadata nodes",
@@ -166,7 +172,7 @@ _PROCESS_RULES = (
         name="CfsFilesWait",
         severity=Severity.CRITICAL,
         after_s=MINUTE_S,
-        expression=f"{table.SILENT.name} > 15",
+        expression=f"{clients.SILENT.name} > 15",
         fact="file operations on a mount or gateway are stalled: the cluster is not responding",
         summary="file operations on {{ $labels.instance }} are stalled, waiting for the cluster",
         action="check the network between the client and the metadata and storage nodes",
@@ -175,7 +181,7 @@ _PROCESS_RULES = (
         name="CfsChangesLost",
         severity=Severity.CRITICAL,
         after_s=0,
-        expression=f"{table.LOST.name} > 0",
+        expression=f"{clients.LOST.name} > 0",
         fact="a mount or gateway lost unsynced writes after a long disconnection",
         summary="{{ $labels.instance }} lost unsynced writes after a long disconnection",
         action="find the affected files in its log; cfs umount and cfs mount clear the alert",
@@ -184,7 +190,7 @@ _PROCESS_RULES = (
         name="CfsNfsErrors",
         severity=Severity.WARNING,
         after_s=0,
-        expression=f'increase({table.NFS_ERRORS.name}{{error="EIO"}}[15m]) > 0',
+        expression=f'increase({nfs.ERRORS.name}{{error="EIO"}}[15m]) > 0',
         fact="an NFS gateway is returning I/O errors",
         summary="{{ $labels.instance }} is failing NFS requests with I/O errors",
         action="search its log for nfs_request_failed",
@@ -193,7 +199,7 @@ _PROCESS_RULES = (
         name="CfsS3Errors",
         severity=Severity.WARNING,
         after_s=0,
-        expression=f'increase({table.S3_ERRORS.name}{{status=~"5..",status!="501"}}[15m]) > 0',
+        expression=f'increase({s3.ERRORS.name}{{status=~"5..",status!="501"}}[15m]) > 0',
         fact="an S3 gateway is returning server errors",
         summary="{{ $labels.instance }} is failing S3 requests with status {{ $labels.status }}",
         action="search its log for s3_request_failed and http_answer_failed",

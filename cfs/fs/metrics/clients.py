@@ -5,12 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cfs.fs.client.files import Files
-from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.uploader import Uploader
-from cfs.fs.gateway.fuse.kernel.metering import Meter
-from cfs.fs.gateway.s3.metering import Meter as S3Meter
-from cfs.fs.metrics import table
+from cfs.fs.metrics.metric import COUNTER, GAUGE, ExportedBy, Metric
 from cfs.fs.metrics.page import Page
 from cfs.fs.metrics.process import STARTING
 from cfs.net.native import encrypted_bytes
@@ -28,18 +25,109 @@ Bypassing a hung node takes 5 to 10 s.
 BUSY_S = 1.0
 """Minimum wait for storage nodes that counts as a stall."""
 
+SILENT = Metric(
+    name="cfs_client_silent_seconds",
+    type=GAUGE,
+    unit="seconds",
+    exported_by=ExportedBy.CLIENT,
+    meaning="how long file operations have been stalled on metadata or storage nodes, or 0",
+)
+DIRTY = Metric(
+    name="cfs_client_dirty_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.CLIENT,
+    meaning="data written by programs and not stored yet",
+)
+LOST = Metric(
+    name="cfs_client_lost_files",
+    type=GAUGE,
+    exported_by=ExportedBy.CLIENT,
+    meaning="files and directories that lost changes during a long disconnection",
+)
+CACHED = Metric(
+    name="cfs_client_cached_inodes",
+    type=GAUGE,
+    exported_by=ExportedBy.CLIENT,
+    meaning="inodes in the client's attribute cache",
+)
+CACHE_HITS = Metric(
+    name="cfs_client_cache_hits_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
+    meaning="chunks read from the cache",
+)
+CACHE_MISSES = Metric(
+    name="cfs_client_cache_misses_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
+    meaning="chunks read from storage nodes or the disk cache",
+)
+FETCHED = Metric(
+    name="cfs_client_fetched_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CLIENT,
+    meaning="data fetched from storage nodes",
+)
+ENGINE_FETCHED = Metric(
+    name="cfs_client_engine_fetched_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CLIENT,
+    meaning="the part of the fetched bytes that the native engine read",
+)
+ENGINE_ENCRYPTED = Metric(
+    name="cfs_client_engine_encrypted_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CLIENT,
+    meaning="written data that the native engine compressed and encrypted",
+)
+ENGINE_FAILURES = Metric(
+    name="cfs_client_engine_failures_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
+    meaning="fetches that failed in the native engine and were left to Python",
+)
+ENGINE_FSYNCS = Metric(
+    name="cfs_client_engine_fsyncs_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
+    meaning="small fsyncs that the native engine made durable",
+)
+DEGRADED = Metric(
+    name="cfs_client_degraded_reads_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
+    meaning="reads that bypassed a missing, slow or damaged fragment",
+)
+CORRUPT = Metric(
+    name="cfs_client_corrupt_fragments_total",
+    type=COUNTER,
+    exported_by=ExportedBy.CLIENT,
+    meaning="fragments that arrived corrupt and were reconstructed",
+)
+UPLOADED = Metric(
+    name="cfs_client_stored_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CLIENT,
+    meaning="data sent to storage nodes, after deduplication and compression, before coding",
+)
+
 
 def client(page: Page, files: Files, others: Sequence[Files] = ()) -> None:
     """Add the combined metrics of a process's clients to the page."""
     everyone = files, *others
-    page.put(table.SILENT, max(max(_metadata_wait_s(f), _storage_wait_s(f)) for f in everyone))
-    page.put(table.ENGINE_ENCRYPTED, encrypted_bytes())
+    page.put(SILENT, max(max(_metadata_wait_s(f), _storage_wait_s(f)) for f in everyone))
+    page.put(ENGINE_ENCRYPTED, encrypted_bytes())
     counts = [_counts(one) for one in everyone]
     for metric in counts[0]:
         page.put(metric, sum(count[metric] for count in counts))
 
 
-def _counts(files: Files) -> dict[table.Metric, int]:
+def _counts(files: Files) -> dict[Metric, int]:
     parts = files.client
     fetcher, uploader = parts.fetches, parts.uploads
     assert isinstance(fetcher, Fetcher)
@@ -48,51 +136,19 @@ def _counts(files: Files) -> dict[table.Metric, int]:
     if native is not None:
         native.collect()
     return {
-        table.DIRTY: parts.buffer.used,
-        table.LOST: len(parts.ownership.losses),
-        table.CACHED: len(parts.inodes),
-        table.CACHE_HITS: fetcher.cache_hits,
-        table.CACHE_MISSES: fetcher.cache_misses,
-        table.FETCHED: fetcher.counters.bytes_read,
-        table.ENGINE_FETCHED: native.fetched_bytes if native else 0,
-        table.ENGINE_FAILURES: native.failures if native else 0,
-        table.ENGINE_FSYNCS: parts.writeback.native_records,
-        table.DEGRADED: fetcher.counters.degraded,
-        table.CORRUPT: fetcher.counters.corrupt_fragments,
-        table.UPLOADED: uploader.sender.counters.sealed_bytes,
+        DIRTY: parts.buffer.used,
+        LOST: len(parts.ownership.losses),
+        CACHED: len(parts.inodes),
+        CACHE_HITS: fetcher.cache_hits,
+        CACHE_MISSES: fetcher.cache_misses,
+        FETCHED: fetcher.counters.bytes_read,
+        ENGINE_FETCHED: native.fetched_bytes if native else 0,
+        ENGINE_FAILURES: native.failures if native else 0,
+        ENGINE_FSYNCS: parts.writeback.native_records,
+        DEGRADED: fetcher.counters.degraded,
+        CORRUPT: fetcher.counters.corrupt_fragments,
+        UPLOADED: uploader.sender.counters.sealed_bytes,
     }
-
-
-def disk_cache(page: Page, cache: DiskCache) -> None:
-    """Add the metrics of a process's disk cache to the page."""
-    page.put(table.DISK_CACHE_HIT, cache.counters.hit_bytes)
-    page.put(table.DISK_CACHE_MISS, cache.counters.miss_bytes)
-    page.put(table.DISK_CACHE_WRITTEN, cache.counters.written_bytes)
-    page.put(table.DISK_CACHE_DROPPED, cache.counters.dropped_bytes)
-    page.put(table.DISK_CACHE_EVICTED, cache.directory.evicted_bytes)
-    page.put(table.DISK_CACHE_CORRUPT, cache.counters.corrupt)
-    page.put(table.DISK_CACHE_ERRORS, cache.counters.errors)
-    page.put(table.DISK_CACHE_USED, cache.directory.used_bytes)
-    page.put(table.DISK_CACHE_LIMIT, cache.directory.bytes_max)
-
-
-def mount(page: Page, meter: Meter) -> None:
-    """Add a mount's FUSE request metrics to the Prometheus output."""
-    for operation, latencies in meter.operations.items():
-        if any(latencies.counts):
-            page.put(table.OPERATIONS, latencies, operation)
-    for error, count in meter.errors.items():
-        page.put(table.ERRORS, count, error)
-    page.put(table.READ, meter.read_bytes)
-    page.put(table.WRITTEN, meter.written_bytes)
-
-
-def s3(page: Page, meter: S3Meter) -> None:
-    """Add an S3 gateway's request metrics to the page."""
-    for method, latencies in meter.operations.items():
-        page.put(table.S3_REQUESTS, latencies, method)
-    for status, count in ({500: 0, 503: 0} | meter.errors).items():  # rate() needs the zero
-        page.put(table.S3_ERRORS, count, str(status))
 
 
 def health_error(files: Files | None, others: Sequence[Files] = ()) -> str:

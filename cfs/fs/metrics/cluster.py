@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import structlog
 
@@ -17,19 +18,122 @@ from cfs.core.api.root import Status
 from cfs.core.errors import CfsError
 from cfs.core.root.jobs import read_jobs
 from cfs.core.root.records import JobState
-from cfs.core.root.sites import SiteRole
-from cfs.fs.metrics import reports, table, volumes
+from cfs.fs.metrics import reports, sites, volumes
+from cfs.fs.metrics.metric import GAUGE, ExportedBy, Metric
 from cfs.fs.metrics.page import Page
-from cfs.fs.root.cluster.health.replication_lag import Replication
 from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from cfs.fs.root.runtime.problems import Problem
-from cfs.fs.root.server import RootServer
 from cfs.net.periodic import run_periodically
+
+if TYPE_CHECKING:
+    from cfs.fs.root.server import RootServer
 
 _LOG = structlog.get_logger()
 
 POLL_S = 5.0
-HEALTH = ("ok", "degraded", "down")
+HEALTH_STATES = ("ok", "degraded", "down")
+
+HEALTH = Metric(
+    name="cfs_cluster_health",
+    type=GAUGE,
+    labels=("health",),
+    exported_by=ExportedBy.LEADER,
+    meaning="1 for the current cluster health (`ok`, `degraded` or `down`), 0 for the others",
+)
+PROBLEMS = Metric(
+    name="cfs_cluster_problems",
+    type=GAUGE,
+    labels=("kind",),
+    exported_by=ExportedBy.LEADER,
+    meaning="number of problems that `cfs status` reports; see [Alerts](#alerts)",
+)
+NODES = Metric(
+    name="cfs_cluster_node",
+    type=GAUGE,
+    labels=("name", "role", "state"),
+    exported_by=ExportedBy.LEADER,
+    meaning="always 1; a node's state is `joining`, `in`, `draining`, `down` or `out`",
+)
+GATEWAY_UP = Metric(
+    name="cfs_gateway_up",
+    type=GAUGE,
+    labels=("name",),
+    exported_by=ExportedBy.LEADER,
+    meaning="1 if a gateway sends heartbeats, 0 if it is down",
+)
+GATEWAY_CLIENTS = Metric(
+    name="cfs_gateway_clients",
+    type=GAUGE,
+    labels=("name", "protocol"),
+    exported_by=ExportedBy.LEADER,
+    meaning="client addresses connected to a gateway",
+)
+GATEWAY_ADDRESSES = Metric(
+    name="cfs_gateway_addresses",
+    type=GAUGE,
+    labels=("name",),
+    exported_by=ExportedBy.LEADER,
+    meaning="service addresses that a gateway serves",
+)
+SURVIVES = Metric(
+    name="cfs_cluster_survivable_losses",
+    type=GAUGE,
+    labels=("role",),
+    exported_by=ExportedBy.LEADER,
+    meaning=(
+        "number of further node failures that the cluster is sure to survive; if negative, "
+        "some data may be unreadable"
+    ),
+)
+TIER_EVICTED = Metric(
+    name="cfs_tier_evicted_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.LEADER,
+    meaning="size of the segments that are only in the tier's bucket",
+)
+TIER_BUCKET = Metric(
+    name="cfs_tier_bucket_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.LEADER,
+    meaning="size of the tier's objects, including those of recalled segments",
+)
+LOGICAL = Metric(
+    name="cfs_cluster_logical_bytes",
+    type=GAUGE,
+    unit="bytes",
+    exported_by=ExportedBy.LEADER,
+    meaning="size of all files",
+)
+INODES = Metric(
+    name="cfs_cluster_inodes",
+    type=GAUGE,
+    exported_by=ExportedBy.LEADER,
+    meaning="files, directories and links",
+)
+JOBS = Metric(
+    name="cfs_cluster_jobs",
+    type=GAUGE,
+    labels=("state",),
+    exported_by=ExportedBy.LEADER,
+    meaning="unfinished background jobs; see `cfs admin jobs`",
+)
+WORKERS = Metric(
+    name="cfs_cluster_worker_failing",
+    type=GAUGE,
+    labels=("worker",),
+    exported_by=ExportedBy.LEADER,
+    meaning="1 if a background worker's last attempt failed",
+)
+BACKUP_TIME = Metric(
+    name="cfs_backup_last_success_timestamp_seconds",
+    type=GAUGE,
+    unit="seconds",
+    exported_by=ExportedBy.LEADER,
+    labels=("destination", "endpoint"),
+    meaning="Unix time of the last good full backup; 0 if there is none",
+)
 
 
 class ClusterMetrics:
@@ -71,48 +175,36 @@ class ClusterMetrics:
         volumes.show(page, root_server.namespace)
         states = Counter(job.state for job in read_jobs(root_server.replica.state))
         for state in (JobState.RUNNING, JobState.PAUSED, JobState.FAILED):
-            page.put(table.JOBS, states[state], state)
+            page.put(JOBS, states[state], state)
         for worker in root_server.workers.statuses():
-            page.put(table.WORKERS, int(bool(worker.last_error)), worker.name)
+            page.put(WORKERS, int(bool(worker.last_error)), worker.name)
         with suppress(CfsError):  # the status reports it
             for backup in root_server.backups.catalog.read().destinations:
                 target = backup.target
-                page.put(
-                    table.BACKUP_TIME, backup.taken_ms // 1000, target.location, target.endpoint
-                )
+                page.put(BACKUP_TIME, backup.taken_ms // 1000, target.location, target.endpoint)
         if (replication := root_server.status.replication()) is not None:
-            show_replication(page, replication, root_server.status.observed.received_bytes)
-
-
-def show_replication(page: Page, state: Replication, received_bytes: int) -> None:
-    """Add the site replication metrics to the Prometheus output."""
-    for role in SiteRole:
-        page.put(table.SITE_ROLE, int(state.site.role == role), role)
-    page.put(table.SITE_TERM, state.site.term)
-    if state.lag_s is not None:
-        page.put(table.SITE_LAG, state.lag_s)
-    page.put(table.SITE_RECEIVED, received_bytes)
+            sites.show(page, replication, root_server.status.observed.received_bytes)
 
 
 def show_status(page: Page, status: Status, problems: Iterable[Problem]) -> None:
     """Add the health, problem, node and usage metrics of a cluster status to a scrape."""
-    for health in HEALTH:
-        page.put(table.HEALTH, int(status.health == health), health)
+    for health in HEALTH_STATES:
+        page.put(HEALTH, int(status.health == health), health)
     counts = Counter(problem.kind.name for problem in problems)
     for kind in PROBLEM_KINDS:
-        page.put(table.PROBLEMS, counts[kind.name], kind.name)
+        page.put(PROBLEMS, counts[kind.name], kind.name)
     for node in status.nodes:
-        page.put(table.NODES, 1, node.name, node.role, node.state)
+        page.put(NODES, 1, node.name, node.role, node.state)
     for role, losses in ((Role.STORAGE, status.survives), (Role.META, status.meta_survives)):
         if losses is not None:
-            page.put(table.SURVIVES, losses, role)
+            page.put(SURVIVES, losses, role)
     served = Counter(address.gateway for address in status.addresses)
     for gateway in status.gateways:
-        page.put(table.GATEWAY_UP, int(gateway.state != "down"), gateway.name)
-        page.put(table.GATEWAY_ADDRESSES, served[gateway.name], gateway.name)
+        page.put(GATEWAY_UP, int(gateway.state != "down"), gateway.name)
+        page.put(GATEWAY_ADDRESSES, served[gateway.name], gateway.name)
         for service in gateway.services:
-            page.put(table.GATEWAY_CLIENTS, len(service.clients), gateway.name, service.protocol)
-    page.put(table.TIER_EVICTED, status.tier.tiered_bytes if status.tier else 0)
-    page.put(table.TIER_BUCKET, status.tier.bucket_bytes if status.tier else 0)
-    page.put(table.LOGICAL, status.logical_bytes)
-    page.put(table.INODES, status.inodes)
+            page.put(GATEWAY_CLIENTS, len(service.clients), gateway.name, service.protocol)
+    page.put(TIER_EVICTED, status.tier.tiered_bytes if status.tier else 0)
+    page.put(TIER_BUCKET, status.tier.bucket_bytes if status.tier else 0)
+    page.put(LOGICAL, status.logical_bytes)
+    page.put(INODES, status.inodes)

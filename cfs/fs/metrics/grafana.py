@@ -6,7 +6,9 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from cfs.fs.metrics import table
+from cfs.fs.metrics import (
+    process,
+)
 from cfs.fs.metrics.panels import DASHBOARDS, Panel, Rows
 
 GRID_WIDTH = 24
@@ -20,7 +22,7 @@ _VARIABLES = (
         "label": "Cluster",
         "type": "query",
         "datasource": _SOURCE,
-        "query": f"label_values({table.BUILD.name}, cluster)",
+        "query": f"label_values({process.BUILD.name}, cluster)",
         "refresh": 2,
         "includeAll": True,
         "allValue": ".*",  # also matches targets without the label

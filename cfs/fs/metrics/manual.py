@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cfs.fs.metrics.alerts import rules, span
-from cfs.fs.metrics.table import TABLE, ExportedBy, Metric, Type
+from cfs.fs.metrics.declarations import METRICS
+from cfs.fs.metrics.metric import ExportedBy, Metric, Type
 from cfs.fs.root.runtime.problems import Severity
 from cfs.net.histogram import BOUNDS_S
 
@@ -114,7 +115,7 @@ def _alerts() -> Iterator[str]:
 def _metrics() -> Iterator[str]:
     for exported_by in ExportedBy:
         yield f"\n### Exported by {exported_by}\n\n"
-        yield from (_row(metric) for metric in TABLE if metric.exported_by == exported_by)
+        yield from (_row(metric) for metric in METRICS if metric.exported_by == exported_by)
 
 
 def _row(metric: Metric) -> str:

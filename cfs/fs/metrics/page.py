@@ -9,13 +9,13 @@ Format 0.0.4, which every version of Prometheus reads.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate
 
 import msgspec
 
 from cfs.core.api.volumes import VOLUMES_MAX
-from cfs.fs.metrics.table import TABLE, Metric, Type
+from cfs.fs.metrics.metric import Metric, Type
 from cfs.net.histogram import BOUNDS_S, Histogram
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -32,24 +32,22 @@ class Page:
     """The samples of one scrape; a later sample replaces one with the same metric and labels."""
 
     def __init__(self) -> None:
-        self._samples: dict[str, dict[tuple[str, ...], float | Histogram]] = {}
-        self._included: dict[str, list[str]] = {}
+        self._samples: dict[Metric, dict[tuple[str, ...], float | Histogram]] = {}
+        self._included: dict[Metric, list[str]] = {}
 
     def put(self, metric: Metric, value: float | Histogram, *labels: str) -> None:
         """Add a metric sample, with the label values in the order that the metric declares."""
         assert len(labels) == len(metric.labels), f"{metric.name} has the labels {metric.labels}"
         assert isinstance(value, Histogram) == (metric.type == Type.HISTOGRAM), metric.name
-        samples = self._samples.setdefault(metric.name, {})
+        samples = self._samples.setdefault(metric, {})
         if len(samples) < (VOLUMES_MAX if metric.labels == ("volume",) else VALUES_MAX):
             samples[labels] = value
 
     def text(self) -> str:
-        """Return the samples in the Prometheus text format, in the order of the metric table."""
+        """Return the samples in the Prometheus text format, grouped by metric."""
         lines: list[str] = []
-        for metric in TABLE:
-            samples = self._lines(metric, {}) + self._included.get(metric.name, [])
-            if not samples:
-                continue
+        for metric in self._samples | self._included:
+            samples = self._lines(metric, {}) + self._included.get(metric, [])
             meaning = metric.meaning.replace("\\", r"\\")
             lines += [f"# HELP {metric.name} {meaning}", f"# TYPE {metric.name} {metric.type}"]
             lines += samples
@@ -57,16 +55,18 @@ class Page:
 
     def export(self, **labels: str) -> bytes:
         """Encode the samples, with further labels, for the page of another process."""
-        return msgspec.msgpack.encode({m.name: self._lines(m, labels) for m in TABLE})
+        return msgspec.msgpack.encode({m.name: self._lines(m, labels) for m in self._samples})
 
-    def include(self, exported: bytes) -> None:
-        """Add the samples that another process has exported."""
-        for name, lines in msgspec.msgpack.decode(exported, type=dict[str, list[str]]).items():
-            self._included.setdefault(name, []).extend(lines)
+    def include(self, exported: bytes, known: Iterable[Metric]) -> None:
+        """Add the samples of `known` metrics that another process has exported."""
+        by_name = msgspec.msgpack.decode(exported, type=dict[str, list[str]])
+        for metric in known:
+            if lines := by_name.get(metric.name):
+                self._included.setdefault(metric, []).extend(lines)
 
     def _lines(self, metric: Metric, extra: dict[str, str]) -> list[str]:
         lines: list[str] = []
-        for labels, value in self._samples.get(metric.name, {}).items():
+        for labels, value in self._samples.get(metric, {}).items():
             pairs = _pairs((*metric.labels, *extra), (*labels, *extra.values()))
             if isinstance(value, Histogram):
                 lines += _histogram(metric.name, pairs, value)

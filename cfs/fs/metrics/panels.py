@@ -1,11 +1,22 @@
-"""The contents of the Grafana dashboards. Queries, units and descriptions derive from `table`."""
+"""The contents of the Grafana dashboards. Queries and units derive from the metrics."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from cfs.fs.metrics import table
-from cfs.fs.metrics.table import Metric, Type
+from cfs.fs.metrics import (
+    clients,
+    cluster,
+    mount,
+    nfs,
+    nodes,
+    process,
+    reports,
+    s3,
+    sites,
+    volumes,
+)
+from cfs.fs.metrics.metric import ExportedBy, Metric, Type
 from cfs.fs.root.reports.pricing import MONTH_DAYS
 
 _GAUGE_UNITS = {"": "short", "bytes": "bytes", "seconds": "s"}
@@ -34,7 +45,7 @@ def _series(metric: Metric, suffix: str = "") -> str:
 def _sum(metric: Metric, *by: str, suffix: str = "") -> str:
     assert set(by) <= {*metric.labels, "instance", "le"}, metric.name
     series = _series(metric, suffix)
-    if metric.exported_by == table.ExportedBy.LEADER:  # two leaders overlap after an election
+    if metric.exported_by == ExportedBy.LEADER:  # two leaders overlap after an election
         series = f"max without (instance) ({series})"
     return f"sum by ({', '.join(('cluster', *by))}) ({series})"
 
@@ -79,100 +90,104 @@ _ZERO_IS_BAD = ((None, "red"), (0, "orange"), (1, "green"))
 Rows = dict[str, tuple[Panel, ...]]
 _INFRASTRUCTURE: Rows = {
     "Overview": (
-        _stat("Problems", table.PROBLEMS)._replace(colours=_ZERO_IS_GOOD),
-        _stat("Nodes", table.NODES, "state"),
-        _stat("Survivable failures", table.SURVIVES, "role")._replace(colours=_ZERO_IS_BAD),
-        _stat("Files and directories", table.INODES),
+        _stat("Problems", cluster.PROBLEMS)._replace(colours=_ZERO_IS_GOOD),
+        _stat("Nodes", cluster.NODES, "state"),
+        _stat("Survivable failures", cluster.SURVIVES, "role")._replace(colours=_ZERO_IS_BAD),
+        _stat("Files and directories", cluster.INODES),
     ),
     "Health": (
-        _chart("Health", table.HEALTH, "health"),
-        _chart("Problems by kind", table.PROBLEMS, "kind", then=" > 0"),
-        _chart("Nodes by state", table.NODES, "role", "state"),
+        _chart("Health", cluster.HEALTH, "health"),
+        _chart("Problems by kind", cluster.PROBLEMS, "kind", then=" > 0"),
+        _chart("Nodes by state", cluster.NODES, "role", "state"),
     ),
     "Processes": (
-        _chart("CPU", table.CPU, "instance"),
-        _chart("Memory", table.MEMORY, "instance"),
-        _ratio("Open files, of the limit", table.OPEN_FILES, (table.OPEN_FILES_MAX,), "instance"),
+        _chart("CPU", process.CPU, "instance"),
+        _chart("Memory", process.MEMORY, "instance"),
+        _ratio(
+            "Open files, of the limit", process.OPEN_FILES, (process.OPEN_FILES_MAX,), "instance"
+        ),
     ),
     "Disks": (
-        _ratio("Free space", table.DISK_FREE, (table.DISK_SIZE,), "instance", "disk"),
-        _chart("Stored data", table.STORED, "instance"),
-        _chart("Usable disks", table.DISK_USABLE, "instance"),
-        _chart("Write queue", table.QUEUED, "instance"),
-        _chart("Corrupt reads", table.READS_REFUSED, "instance"),
-        _chart("Damage found by scrub", table.SCRUB_DAMAGED, "instance"),
+        _ratio("Free space", nodes.DISK_FREE, (nodes.DISK_SIZE,), "instance", "disk"),
+        _chart("Stored data", nodes.STORED, "instance"),
+        _chart("Usable disks", nodes.DISK_USABLE, "instance"),
+        _chart("Write queue", nodes.QUEUED, "instance"),
+        _chart("Corrupt reads", nodes.READS_REFUSED, "instance"),
+        _chart("Damage found by scrub", nodes.SCRUB_DAMAGED, "instance"),
     ),
     "Metadata": (
-        _chart("Raft replicas", table.REPLICAS, "instance", "role", then=" > 0"),
-        _chart("Unapplied entries", table.BEHIND, "instance"),
-        _chart("Metadata size", table.STATE, "instance"),
+        _chart("Raft replicas", nodes.REPLICAS, "instance", "role", then=" > 0"),
+        _chart("Unapplied entries", nodes.BEHIND, "instance"),
+        _chart("Metadata size", nodes.STATE, "instance"),
     ),
     "Volumes (the ten highest)": (
-        _highest(_ratio("Quota used", table.VOLUME_USED, (table.VOLUME_QUOTA,), "volume")),
-        _highest(_chart("Size of the files", table.VOLUME_USED, "volume")),
-        _highest(_chart("Raw space", table.VOLUME_STORED, "volume")),
-        _highest(_chart("Requests of tenants", table.VOLUME_OPERATIONS, "volume")),
-        _highest(_chart("Traffic of tenants", table.VOLUME_TRAFFIC, "volume")),
-        _highest(_chart("Requests turned away", table.VOLUME_THROTTLED, "volume")),
+        _highest(_ratio("Quota used", volumes.USED, (volumes.QUOTA,), "volume")),
+        _highest(_chart("Size of the files", volumes.USED, "volume")),
+        _highest(_chart("Raw space", volumes.STORED, "volume")),
+        _highest(_chart("Requests of tenants", volumes.OPERATIONS, "volume")),
+        _highest(_chart("Traffic of tenants", volumes.TRAFFIC, "volume")),
+        _highest(_chart("Requests turned away", volumes.THROTTLED, "volume")),
     ),
     "Background work": (
-        _chart("Jobs", table.JOBS, "state"),
-        _chart("Failing workers", table.WORKERS, "worker"),
-        _chart("File index lag", table.INDEX_AGE),
+        _chart("Jobs", cluster.JOBS, "state"),
+        _chart("Failing workers", cluster.WORKERS, "worker"),
+        _chart("File index lag", reports.INDEX_AGE),
     ),
     "Site replication": (
-        _chart("Replication lag", table.SITE_LAG),
-        _chart("Replication traffic", table.SITE_RECEIVED),
-        _chart("Site role", table.SITE_ROLE, "role", then=" > 0"),
+        _chart("Replication lag", sites.LAG),
+        _chart("Replication traffic", sites.RECEIVED),
+        _chart("Site role", sites.ROLE, "role", then=" > 0"),
     ),
 }
 _PERFORMANCE: Rows = {
     "Mounts": (
-        _chart("Read throughput", table.READ, "instance"),
-        _chart("Write throughput", table.WRITTEN, "instance"),
-        _chart("Errors", table.ERRORS, "error"),
-        *_latency("Operations", table.OPERATIONS, "operation"),
+        _chart("Read throughput", mount.READ, "instance"),
+        _chart("Write throughput", mount.WRITTEN, "instance"),
+        _chart("Errors", mount.ERRORS, "error"),
+        *_latency("Operations", mount.OPERATIONS, "operation"),
     ),
     "Caches and data path": (
-        _ratio("Cache hits", table.CACHE_HITS, (table.CACHE_HITS, table.CACHE_MISSES), "instance"),
-        _chart("Read from storage nodes", table.FETCHED, "instance"),
-        _chart("Written to storage nodes", table.UPLOADED, "instance"),
-        _chart("Dirty data", table.DIRTY, "instance"),
-        _chart("Degraded reads", table.DEGRADED, "instance"),
-        _chart("Stalls", table.SILENT, "instance"),
+        _ratio(
+            "Cache hits", clients.CACHE_HITS, (clients.CACHE_HITS, clients.CACHE_MISSES), "instance"
+        ),
+        _chart("Read from storage nodes", clients.FETCHED, "instance"),
+        _chart("Written to storage nodes", clients.UPLOADED, "instance"),
+        _chart("Dirty data", clients.DIRTY, "instance"),
+        _chart("Degraded reads", clients.DEGRADED, "instance"),
+        _chart("Stalls", clients.SILENT, "instance"),
     ),
     "Nodes": (
-        *_latency("RPCs", table.REQUESTS, "method"),
-        *_latency("Log syncs", table.LOG_WRITES, "instance"),
-        *_latency("Disk writes", table.DISK_WRITES, "instance", "disk"),
+        *_latency("RPCs", process.REQUESTS, "method"),
+        *_latency("Log syncs", nodes.LOG_WRITES, "instance"),
+        *_latency("Disk writes", nodes.DISK_WRITES, "instance", "disk"),
     ),
     "Gateways": (
-        _chart("Gateways up", table.GATEWAY_UP, "name"),
-        _chart("Gateway clients", table.GATEWAY_CLIENTS, "name", "protocol"),
-        _chart("S3 errors", table.S3_ERRORS, "status"),
-        *_latency("S3 requests", table.S3_REQUESTS, "method"),
-        *_latency("NFS requests", table.NFS_REQUESTS, "procedure"),
-        _chart("NFS read throughput", table.NFS_READ, "instance"),
-        _chart("NFS write throughput", table.NFS_WRITTEN, "instance"),
-        _chart("NFS errors", table.NFS_ERRORS, "error"),
+        _chart("Gateways up", cluster.GATEWAY_UP, "name"),
+        _chart("Gateway clients", cluster.GATEWAY_CLIENTS, "name", "protocol"),
+        _chart("S3 errors", s3.ERRORS, "status"),
+        *_latency("S3 requests", s3.REQUESTS, "method"),
+        *_latency("NFS requests", nfs.REQUESTS, "procedure"),
+        _chart("NFS read throughput", nfs.READ, "instance"),
+        _chart("NFS write throughput", nfs.WRITTEN, "instance"),
+        _chart("NFS errors", nfs.ERRORS, "error"),
     ),
 }
 _COST: Rows = {
     "Overview (needs cfs admin prices set)": (
-        _stat("Per day", table.COST, "currency", then=f" / {MONTH_DAYS:.4f}"),
-        _stat("Per month", table.COST, "currency"),
-        _stat("Per TB-month", table.UNIT_COST, "basis", "currency"),
-        _stat("Saved per month", table.SAVINGS, "currency"),
+        _stat("Per day", reports.COST, "currency", then=f" / {MONTH_DAYS:.4f}"),
+        _stat("Per month", reports.COST, "currency"),
+        _stat("Per TB-month", reports.UNIT_COST, "basis", "currency"),
+        _stat("Saved per month", reports.SAVINGS, "currency"),
     ),
     "Cost": (
-        _chart("Monthly cost", table.COST, "component", "currency"),
-        _chart("Monthly savings", table.SAVINGS, "method", "currency"),
-        _ratio("Budgets used", table.BUDGET_COST, (table.BUDGET_LIMIT,), "budget"),
+        _chart("Monthly cost", reports.COST, "component", "currency"),
+        _chart("Monthly savings", reports.SAVINGS, "method", "currency"),
+        _ratio("Budgets used", reports.BUDGET_COST, (reports.BUDGET_LIMIT,), "budget"),
     ),
     "Capacity": (
-        _chart("Size of all files", table.LOGICAL),
-        _chart("Raw space used", table.STORED),
-        _chart("Time until full", table.UNTIL_FULL),
+        _chart("Size of all files", cluster.LOGICAL),
+        _chart("Raw space used", nodes.STORED),
+        _chart("Time until full", reports.UNTIL_FULL),
     ),
 }
 DASHBOARDS = {"infrastructure": _INFRASTRUCTURE, "performance": _PERFORMANCE, "cost": _COST}

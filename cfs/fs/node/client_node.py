@@ -40,6 +40,7 @@ from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.gateway import supervisor
 from cfs.fs.metrics import clients
+from cfs.fs.metrics import disk_cache as cache_metrics
 from cfs.fs.metrics.page import Page
 from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.ports import Ports
@@ -141,7 +142,7 @@ class ClientNode:
             if self.has_files:
                 clients.client(page, self.files, self._others)
             if self._disk is not None:
-                clients.disk_cache(page, self._disk)
+                cache_metrics.show(page, self._disk)
             for collector in (show, *self.collectors):
                 collector(page)
 

@@ -33,7 +33,7 @@ from cfs.fs.gateway.s3.metering import Meter
 from cfs.fs.gateway.s3.protocol.hosts import Hosts
 from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.service import Service, listen_address
-from cfs.fs.metrics import clients
+from cfs.fs.metrics import s3 as s3_metrics
 from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.client_node import ClientNode
 from cfs.fs.node.process import Process
@@ -167,7 +167,7 @@ class _S3Service:
             task_status.started()
 
         node, endpoint, meter = self._node, self._endpoint, Meter()
-        node.collectors.append(partial(clients.s3, meter=meter))
+        node.collectors.append(partial(s3_metrics.show, meter=meter))
         listen = partial(HttpService.run, host=endpoint.host, port=endpoint.port)
         await serve_s3(
             node.process,
@@ -248,7 +248,7 @@ async def serve_embedded(node: ClientNode, sock: socket.socket, stopped: trio.Ev
     async with trio.open_nursery() as nursery:
         files = await node.add_client(nursery)
         meter, listen = Meter(), partial(HttpService.serve, sockets=[sock])
-        node.collectors.append(partial(clients.s3, meter=meter))
+        node.collectors.append(partial(s3_metrics.show, meter=meter))
         await serve_s3(node.process, files, listen, stopped, meter=meter, stop_s=1.0)
         await files.close()
         nursery.cancel_scope.cancel()

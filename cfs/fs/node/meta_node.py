@@ -50,6 +50,7 @@ from cfs.fs.meta.state.state import State
 from cfs.fs.meta.transactions.leaders import Leaders
 from cfs.fs.metrics import nodes
 from cfs.fs.metrics.cluster import ClusterMetrics
+from cfs.fs.metrics.declarations import METRICS
 from cfs.fs.metrics.page import Page
 from cfs.fs.node import time_note
 from cfs.fs.node.audited_methods import report_denial, with_audit
@@ -313,7 +314,7 @@ class MetaNode:
 
     def _show(self, page: Page) -> None:
         for exported in self._shard_processes.metrics():
-            page.include(exported)
+            page.include(exported, METRICS)
         heartbeat = self._heartbeat.last
         if heartbeat is not None:
             writes, packed = self.host.writer.writes, self.packer.packed_chunks

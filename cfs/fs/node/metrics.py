@@ -16,7 +16,6 @@ import trio
 
 from cfs.core.errors import Unavailable
 from cfs.fs.metrics import process as common
-from cfs.fs.metrics import table
 from cfs.fs.metrics.page import CONTENT_TYPE, Page
 from cfs.fs.node.process import Process
 from cfs.fs.node.processes import ProcessError
@@ -73,8 +72,7 @@ class MonitoringHandler:
             epoch=process.view.epoch,
         )
         common.network(page, process.counters.snapshot(), process.usage)
-        for worker in process.workers.statuses():
-            page.put(table.WORKER_FAILING, worker.failing_s, worker.name)
+        common.workers(page, process.workers.statuses())
         self._show(page)
         return page
 

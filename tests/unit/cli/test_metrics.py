@@ -11,7 +11,7 @@ import trio
 
 from cfs.cli.commands.up import free_port
 from cfs.cli.up_metrics import CONFIGURATION, RULES, Addresses
-from cfs.fs.metrics.table import DIRTY
+from cfs.fs.metrics.clients import DIRTY
 from cfs.fs.node import metrics
 from cfs.fs.node.processes import ProcessError
 from cfs.net.counters import Counters

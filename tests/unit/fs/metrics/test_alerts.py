@@ -9,7 +9,7 @@ import pytest
 from cfs.core.times import DAY_S, HOUR_S, MINUTE_S
 from cfs.fs.metrics import alerts, manual
 from cfs.fs.metrics.alerts import rules, span
-from cfs.fs.metrics.table import TABLE
+from cfs.fs.metrics.declarations import METRICS
 from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from tests.unit.fs.metrics.promtool import TOP, promtool
 
@@ -43,7 +43,7 @@ def test_every_problem_kind_has_an_alert():
 
 
 def test_rules_name_metrics_that_exist():
-    names = {metric.name for metric in TABLE} | {"up"}
+    names = {metric.name for metric in METRICS} | {"up"}
     for rule in rules():
         assert set(re.findall(r"\b(cfs_\w+|up)\b", rule.expression)) <= names, rule.name
 

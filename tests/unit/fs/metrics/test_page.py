@@ -6,14 +6,16 @@ from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.methods import METHODS
 from cfs.core.api.root import NodeStatus, Status
 from cfs.fs.metrics.cluster import show_status
+from cfs.fs.metrics.declarations import METRICS
+from cfs.fs.metrics.metric import Type
+from cfs.fs.metrics.mount import ERRORS, OPERATIONS
 from cfs.fs.metrics.page import VALUES_MAX, Page
 from cfs.fs.metrics.process import EVENTS_MAX, network, resources
-from cfs.fs.metrics.table import ERRORS, OPERATIONS, TABLE, Type
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.runtime.problems import Problem
 from cfs.net.histogram import Histogram
 from cfs.net.usage import Usage
-from tests.unit.fs.metrics.promtool import promtool
+from tests.unit.fs.metrics.promtool import TOP, promtool
 
 NODES = 200
 
@@ -68,9 +70,26 @@ def leaders_page():
     return page
 
 
+def test_every_declared_metric_is_gathered():
+    source = "".join(path.read_text() for path in (TOP / "cfs/fs").rglob("*.py"))
+    declared = re.findall(r'\bMetric\(\s*name="(\w+)"', source)
+    assert sorted(declared) == sorted(metric.name for metric in METRICS)
+
+
+def test_the_samples_of_another_process_share_one_header():
+    main, other = Page(), Page()
+    main.put(ERRORS, 1, "EIO")
+    other.put(ERRORS, 2, "EIO")
+    other.put(OPERATIONS, Histogram(), "read")
+    main.include(other.export(process="1"), METRICS)
+    text = main.text()
+    assert re.findall(r"# TYPE (\w+)", text) == [ERRORS.name, OPERATIONS.name]
+    assert f'{{error="EIO"}} 1\n{ERRORS.name}{{error="EIO",process="1"}} 2\n' in text
+
+
 def test_names_end_in_their_units():
-    assert len({metric.name for metric in TABLE}) == len(TABLE)
-    for metric in TABLE:
+    assert len({metric.name for metric in METRICS}) == len(METRICS)
+    for metric in METRICS:
         assert re.fullmatch(r"(cfs|process)_[a-z0-9_]+", metric.name)
         bare = metric.name.removesuffix("_total")
         assert (metric.type == Type.COUNTER) == metric.name.endswith("_total"), metric.name
@@ -81,12 +100,12 @@ def test_names_end_in_their_units():
 def test_prometheus_reads_every_metric():
     page = leaders_page()
     shown = page.text()
-    for metric in TABLE:
+    for metric in METRICS:
         if f"# TYPE {metric.name} " not in shown:
             value = Histogram() if metric.type == Type.HISTOGRAM else 2
             page.put(metric, value, *('a "b"\\\n\u00e4' for _ in metric.labels))
     text = page.text()
-    assert all(f"# TYPE {metric.name} " in text for metric in TABLE)
+    assert all(f"# TYPE {metric.name} " in text for metric in METRICS)
     assert promtool("check", "metrics", text=text) == ""
 
 

@@ -9,7 +9,7 @@ from cfs.core.kv import MemoryStore
 from cfs.core.root import records
 from cfs.core.root.replication import SetReplication, set_replication
 from cfs.core.root.sites import SITE_KEY, SiteRecord, SiteRole
-from cfs.fs.metrics.cluster import show_replication
+from cfs.fs.metrics import sites as site_metrics
 from cfs.fs.metrics.page import Page
 from cfs.fs.root.cluster.health import kinds, replication_lag
 from cfs.fs.root.cluster.health.replication_lag import Observed
@@ -105,7 +105,7 @@ def test_the_lower_rate_limit_applies(own, other, limit):
 def test_the_lag_is_a_metric_from_the_first_recovery_point_on():
     def text(**fields):
         page = Page()
-        show_replication(page, assess(**fields), 12)
+        site_metrics.show(page, assess(**fields), 12)
         return page.text()
 
     assert "\ncfs_site_lag_seconds 60.0\n" in text(**FRESH)
