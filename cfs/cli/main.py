@@ -31,52 +31,44 @@ GC_THRESHOLDS = 200_000, 20, 50
 
 Long-running processes set their own.
 """
-GROUPS = (
-    "gateway",
-    "nfs",
-    "smb",
-    "tier",
-    "class",
-    "volume",
-    "cluster",
-    "node",
-    "serve",
-    "debug",
-    "key",
-    "admin",
-    "snapshot",
-    "trash",
-    "quota",
-    "s3",
-    "site",
-    "backup",
-)
-"""The command groups; each is a module with its own Typer `app`."""
-MODULES = {"class": "classes"}
-"""The modules of the groups whose name Python reserves."""
 COMMANDS = {
-    "undelete": "trash",
-    "clone": "clone",
-    "mount": "mount",
-    "umount": "umount",
-    "remount": "remount",
-    "sync": "sync",
-    "status": "status",
-    "explain": "explain",
-    "up": "up",
-    "down": "down",
-    "install-system-files": "system_files",
-    "failover": "site",
-    "failback": "site",
-    "bench": "bench",
-    "mount-helper": "mount_helper",
-    "console": "console",
-    "warmup": "warmup",
+    "admin": "admin:app",
+    "backup": "backup:app",
+    "bench": "bench:bench",
+    "class": "classes:app",
+    "clone": "clone:clone",
+    "cluster": "cluster:app",
+    "console": "console:console",
+    "debug": "debug:app",
+    "down": "down:down",
+    "explain": "explain:explain",
+    "failback": "site:failback",
+    "failover": "site:failover",
+    "gateway": "gateway:app",
+    "install-system-files": "system_files:install_system_files",
+    "key": "key:app",
+    "mount": "mount:mount",
+    "mount-helper": "mount_helper:mount_helper",
+    "nfs": "nfs:app",
+    "node": "node:app",
+    "quota": "quota:app",
+    "remount": "remount:remount",
+    "s3": "s3:app",
+    "serve": "serve:app",
+    "site": "site:app",
+    "smb": "smb:app",
+    "snapshot": "snapshot:app",
+    "status": "status:status",
+    "sync": "sync:sync",
+    "tier": "tier:app",
+    "trash": "trash:app",
+    "umount": "umount:umount",
+    "undelete": "trash:undelete",
+    "up": "up:up",
+    "volume": "volume:app",
+    "warmup": "warmup:warmup",
 }
-"""The Python module that implements each top-level `cfs` command.
-
-The function has the command's name, with `_` for `-`.
-"""
+"""The module in `commands` of each top-level command, and its function or Typer group."""
 
 
 def tree(word: str = "") -> typer.Typer:
@@ -90,22 +82,13 @@ def tree(word: str = "") -> typer.Typer:
         context_settings=completion.SETTINGS,
     )
     app.callback()(_top)
-    single = word in COMMANDS or word in GROUPS
-    for name in GROUPS:
-        if name == word or not single:
-            group = importlib.import_module(f"cfs.cli.commands.{MODULES.get(name, name)}")
-            app.add_typer(group.app, name=name)
-    if word == "volume" or not single:
-        importlib.import_module("cfs.cli.commands.volume_remove")  # adds itself to `volume`
-    if word == "node" or not single:
-        importlib.import_module("cfs.cli.commands.admin_node")  # adds itself to `node`
-        importlib.import_module("cfs.cli.commands.lost")  # adds itself to `node`
-    if word == "site" or not single:
-        importlib.import_module("cfs.cli.commands.site_replication")  # adds itself to `site`
-    for name, module in COMMANDS.items():
-        if name == word or not single:
-            loaded = importlib.import_module(f"cfs.cli.commands.{module}")
-            app.command(name)(getattr(loaded, name.replace("-", "_")))
+    for name in [word] if word in COMMANDS else COMMANDS:
+        module, attribute = COMMANDS[name].split(":")
+        command = getattr(importlib.import_module(f"cfs.cli.commands.{module}"), attribute)
+        if isinstance(command, typer.Typer):
+            app.add_typer(command, name=name)
+        else:
+            app.command(name)(command)
     add_examples(app)
     return app
 

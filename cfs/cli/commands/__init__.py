@@ -24,10 +24,11 @@ key               key split, combine, rotate, replace-master
 links             admin links
 lost              node lost, tokens
 maintenance       node maintenance
+members           node token, join, list, revoke, readmit, recover-admin
 mount             mount
 mount_helper      mount-helper
 nfs               nfs
-node              node token, join, list, revoke, readmit, recover-admin
+node              node
 own               node own
 placement_groups  admin groups
 preflight         admin preflight
@@ -49,7 +50,6 @@ serve_csi         serve csi
 serve_csi_node    serve csi-node, csi-mounts
 shards            admin shards
 site              site, failover, failback
-site_replication  site pause, resume, throttle
 smb               smb
 smb_domain        smb domain
 snapshot          snapshot create, list, delete, schedule, diff, restore
@@ -63,7 +63,6 @@ umount            umount
 up                up
 upgrade           admin upgrade
 volume            volume
-volume_remove     volume remove
 warmup            warmup
 webhook           admin webhook
 """

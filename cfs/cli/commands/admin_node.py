@@ -21,7 +21,7 @@ from cfs.cli.commands.jobs import (
     show_started,
     start_and_follow,
 )
-from cfs.cli.commands.node import app, enrol_here, make_token
+from cfs.cli.commands.members import enrol_here, make_token
 from cfs.cli.commands.status import fetch
 from cfs.cli.member_names import NODES, member_named
 from cfs.cli.output.placement import WIDTH, Domain, describe_tolerance, show_plan
@@ -49,7 +49,6 @@ LOOPBACK = "127.0.0.1"
 Name = Annotated[str, typer.Argument(help="A node as `cfs node list` shows it, or its machine.")]
 
 
-@app.command()
 @aliases.command()
 def add(
     name: Annotated[str, typer.Argument(help="Unique name of the new node.")],
@@ -121,7 +120,6 @@ def add(
     report("joined", message, as_json=as_json, name=name, role=role, directory=node_dir)
 
 
-@app.command()
 @aliases.command()
 def drain(
     name: Name,
@@ -166,7 +164,6 @@ def drain(
         typer.echo(f"{name} is empty; remove it with: cfs node remove {name} --dir {directory}")
 
 
-@app.command()
 @aliases.command()
 def out(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """Rebuild a failed node's data now.
@@ -180,7 +177,6 @@ def out(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> None
     report("out", message, as_json=as_json, name=name)
 
 
-@app.command()
 @aliases.command()
 def remove(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
     """Remove a drained or failed node from the cluster.
@@ -196,7 +192,6 @@ def remove(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> N
     report("removed", message, as_json=as_json, name=name)
 
 
-@app.command("set")
 @aliases.command("set")
 def set_node(
     name: Name,
@@ -231,7 +226,6 @@ def set_node(
         typer.echo(f"{name} is updated")
 
 
-@app.command()
 def processes(
     name: Name,
     count: Annotated[int, typer.Argument(help="Number of processes, initially 1.")],
@@ -255,7 +249,6 @@ def processes(
     report("set", message, as_json=as_json, name=name, processes=addresses)
 
 
-@app.command("usage")
 @aliases.command("list")
 def list_nodes(
     directory: Directory = ADMIN,
@@ -287,7 +280,6 @@ def list_nodes(
             console.print(prefix + line)
 
 
-@app.command()
 def disks(*, directory: Directory = ADMIN, as_json: Json = False) -> None:
     """List the disks of all storage nodes with their classes."""
     rows = disk_rows(fetch(directory))

@@ -18,7 +18,7 @@ import typer
 
 from cfs.cli.calls import call_admin
 from cfs.cli.commands.key import describe_rotation
-from cfs.cli.commands.node import app, role_of
+from cfs.cli.commands.members import role_of
 from cfs.cli.commands.status import fetch
 from cfs.cli.location import OneAdministrator
 from cfs.cli.member_names import machine_of, member_named
@@ -65,7 +65,6 @@ def advice(name: str, role: Role, reach: Reach) -> list[str]:
     return [text.format(name=name, volume=option) for text in (*_FIRST.get(role, ()), *remedies)]
 
 
-@app.command()
 def lost(
     name: Annotated[
         str, typer.Argument(help="A member as `cfs node list` shows it, or its machine.")
@@ -196,7 +195,6 @@ def _revoke_api_tokens(directory: Path) -> int:
     raise Refused("new API tokens keep appearing; stop the consoles, and run this command again")
 
 
-@app.command()
 def tokens(
     directory: OneAdministrator,
     revoke: Annotated[str, typer.Option(help="Revoke the token with this id, or `all`.")] = "",

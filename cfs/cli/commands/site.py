@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -17,10 +18,12 @@ from cfs.cli.output.screen import Console
 from cfs.core.api import admin
 from cfs.core.api.site import FAILOVER_TIMEOUT_S
 from cfs.fs.display.escaping import one_line
-from cfs.fs.node.quantity import optional_rate
+from cfs.fs.node.quantity import optional_rate, parse_rate
 from cfs.net.clocks import format_duration
 
 INVITATION_S = 3600
+PAUSE_S = 60.0
+"""Timeout for pausing site replication, which first finishes applying the current update."""
 WIDTH = 100
 ROLE_LABELS = {"writes": "primary", "follows": "secondary", "aside": "diverged, needs cfs failback"}
 
@@ -292,8 +295,42 @@ def discard(
     )
 
 
+@app.command()
+def pause(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+    """Pause replication; the secondary keeps its current recovery point.
+
+    This works at either site, and only the same site can resume it. A failover ends the pause.
+    """
+    _control_replication(directory, admin.SiteReplication(paused=True), as_json=as_json)
+
+
+@app.command()
+def resume(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa: FBT002
+    """Resume replication that was paused at this site."""
+    _control_replication(directory, admin.SiteReplication(paused=False), as_json=as_json)
+
+
+@app.command()
+def throttle(
+    rate: Annotated[str, typer.Argument(help="Bytes per second, such as 20M, or none.")],
+    directory: Directory = ADMIN,
+    as_json: Json = False,  # noqa: FBT002
+) -> None:
+    """Limit the bandwidth of replication.
+
+    Each site has a limit of its own, and the lower one applies, also to a running transfer.
+    """
+    _control_replication(directory, admin.SiteReplication(rate=parse_rate(rate)), as_json=as_json)
+
+
 def _as_listed(paths: list[str]) -> tuple[str, ...]:
     """Spell paths as listings do, with escapes for the bytes that are not UTF-8."""
     if "" in paths:
         raise typer.BadParameter("a path is empty: give / to name everything")
     return tuple(os.fsencode(path).decode(errors="backslashreplace") for path in paths)
+
+
+def _control_replication(directory: Path, request: admin.SiteReplication, *, as_json: bool) -> None:
+    state = call_admin(directory, request, timeout_s=PAUSE_S)
+    message = one_line(state.summary) or f"the limit applies once {state.name} has a second site"
+    typer.echo(json.dumps(admin.plain(state), indent=2) if as_json else message)

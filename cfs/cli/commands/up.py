@@ -21,7 +21,7 @@ import trio
 import typer
 
 from cfs.cli import embedded_s3, up_foreground, up_gateway, up_key
-from cfs.cli.commands import cluster, mount, node
+from cfs.cli.commands import cluster, members, mount
 from cfs.cli.commands.down import down
 from cfs.cli.commands.status import fetch, show
 from cfs.cli.commands.umount import is_gone
@@ -478,9 +478,9 @@ def _create(
 
 def _join(state: Path, role: str, name: str) -> None:
     everywhere = role == "client" and fetch(state / "admin").map.level >= levels.VOLUMES
-    token = node.make_token(state / "admin", role, all_volumes=everywhere)
+    token = members.make_token(state / "admin", role, all_volumes=everywhere)
     listens = role in {"meta", "storage"}
-    node.enrol_here(
+    members.enrol_here(
         directory=state / name,
         token=token,
         name=name,

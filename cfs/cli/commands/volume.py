@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
@@ -12,15 +13,15 @@ import typer
 from cfs.cli.calls import call_admin
 from cfs.cli.commands import jobs
 from cfs.cli.commands.classes import ASSIGN_S
-from cfs.cli.commands.jobs import ADMIN, Directory
+from cfs.cli.commands.jobs import ADMIN, Detach, Directory
 from cfs.cli.commands.quota import parse_limit
 from cfs.cli.commands.status import fetch
 from cfs.cli.output.report import Events, Json, report
 from cfs.cli.output.rows import print_table
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
-from cfs.core.api.volumes import path_of
-from cfs.core.errors import NotFound
+from cfs.core.api.volumes import DEFAULT_NAME, Phase, check_name, path_of
+from cfs.core.errors import NotFound, Refused
 from cfs.core.place.classes import DEFAULT
 from cfs.fs.node.quantity import ConfigurationError, parse_count, parse_rate, parse_size
 
@@ -136,6 +137,37 @@ def list_volumes(*, directory: Directory = ADMIN, as_json: Json = False) -> None
     print_table(columns, [cells], right={3, 4, 5, 7})
 
 
+@app.command()
+def remove(
+    name: Name,
+    *,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    detach: Detach = False,
+    directory: Directory = ADMIN,
+    as_json: Events = False,
+) -> None:
+    """Remove a volume permanently: revoke its tenants, destroy its keys and delete its files.
+
+    Its data becomes unreadable in all snapshots and at the second site. Only earlier backups can
+    bring it back. If the command is interrupted, run it again.
+    """
+    number = 0
+    if check_name(name) != DEFAULT_NAME:
+        (volume,) = call_admin(directory, admin.VolumeList(name=name)).volumes
+        number = _confirmed(volume, yes=yes)
+    job = call_admin(directory, admin.VolumeRemove(name=name, number=number)).id
+
+    def summary(done: admin.Job) -> str:
+        if refusal := done.result.get("refused"):
+            raise Refused(refusal)
+        return f"removed the volume {name}; only earlier backups still have its keys"
+
+    if detach:
+        jobs.show_started(directory, job, as_json=as_json, detach=True)
+    else:
+        summary(jobs.follow(directory, job, as_json=as_json, summary=summary))
+
+
 def _limits(
     name: str, quota: str, inodes: str, stored: str, operations: str, bandwidth: str
 ) -> admin.VolumeSet:
@@ -187,3 +219,17 @@ def _describe(row: admin.VolumeRow) -> str:
 def _rates(row: admin.VolumeRow) -> list[str]:
     limits = [f"{row.operations_per_s:,} operations/s"] if row.operations_per_s else []
     return limits + ([f"{size(row.bytes_per_s)}/s"] if row.bytes_per_s else [])
+
+
+def _confirmed(volume: admin.VolumeRow, *, yes: bool) -> int:
+    """Return the number of the volume once its removal is confirmed. Raises Refused."""
+    effect = (
+        f"destroys the volume {volume.name} (inodes: {volume.inodes:,}; data: "
+        f"{size(volume.bytes)}; clients: {volume.clients}) with its snapshots"
+    )
+    is_asked = not yes and volume.state != Phase.REMOVING
+    if is_asked and not (
+        sys.stdin.isatty() and typer.confirm(f"This {effect}. Continue?", err=True)
+    ):
+        raise Refused(f"this {effect}, and was not started: confirm it with --yes")
+    return volume.number

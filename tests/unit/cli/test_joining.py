@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from cfs.cli import joining, units
-from cfs.cli.commands import node
+from cfs.cli.commands import members
 from cfs.cli.joining import JoinOptions, enrol_machine, read_token
 from cfs.core.api.admin import Readmit
 from cfs.core.errors import CfsError, Refused
@@ -61,8 +61,8 @@ def test_an_interrupted_join_resumes(tmp_path, monkeypatch):
                 await trio.to_thread.run_sync(enrol_machine, tokens, home, wanted)
 
     trio.run(main)
-    members = [NodeDirectory(home / role).membership() for role in ROLES]
-    assert [(m.role, m.name, m.port, m.domain) for m in members] == [
+    joined = [NodeDirectory(home / role).membership() for role in ROLES]
+    assert [(m.role, m.name, m.port, m.domain) for m in joined] == [
         ("meta", "b", 7201, "b"),
         ("storage", "b-disk", 7301, "b"),
         ("client", "b-client", 0, "b-client"),
@@ -122,18 +122,18 @@ def test_units_start_only_nodes_in_the_standard_directories():
 
 def test_the_directory_of_the_units_may_be_named_for_one_role_too(monkeypatch):
     done = []
-    monkeypatch.setattr(node, "decode_tokens", lambda _: (SimpleNamespace(role="client"),))
+    monkeypatch.setattr(members, "decode_tokens", lambda _: (SimpleNamespace(role="client"),))
     monkeypatch.setattr(
         joining, "enrol_machine", lambda _, directory, *__, **___: done.append(directory)
     )
     monkeypatch.setattr(units, "start", lambda names, **_: done.append(names))
-    node.join(units.BASE_DIRECTORY, name="d", token="cfs1.abc", start=True)
+    members.join(units.BASE_DIRECTORY, name="d", token="cfs1.abc", start=True)
     assert done == [units.BASE_DIRECTORY, ["cfs-mount"]]
 
 
 def test_a_member_is_readmitted(monkeypatch, capsys):
     requests = []
-    monkeypatch.setattr(node, "call_admin", lambda _directory, *what: requests.append(what))
-    node.readmit(Path("/admin"), name="b", role="client", as_json=True)
+    monkeypatch.setattr(members, "call_admin", lambda _directory, *what: requests.append(what))
+    members.readmit(Path("/admin"), name="b", role="client", as_json=True)
     assert requests == [(Readmit(name="b", role="client"),)]
     offers.check_answers("cfs node readmit", capsys.readouterr().out)

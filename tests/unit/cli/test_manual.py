@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from cfs.cli import completion, reference
 from cfs.cli.examples import LINES, examples_of
-from cfs.cli.main import GROUPS, tree
+from cfs.cli.main import tree
 from cfs.cli.manual import _walk, pages
 from cfs.cli.sections import SECTIONS
 from cfs.cli.spellings import FORMER
@@ -51,7 +51,7 @@ def commands(command, *words):
 def test_messages_name_commands_that_exist():
     existing = commands(top_command())
     groups = {words[:count] for words in existing for count in range(1, len(words))}
-    wrong, heads = [], f"(?:{'|'.join(GROUPS)})"
+    wrong, heads = [], f"(?:{'|'.join(group.name for group in tree().registered_groups)})"
     for path in sorted((TOP / "cfs").rglob("*.py")):
         for mention in re.findall(
             rf"(?:(?:\brun|\bwith|\bor|\band|`) ?cfs |\bcfs (?={heads} [a-z]))((?:[a-z0-9-]+ ?)+)",
