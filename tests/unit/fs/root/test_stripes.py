@@ -220,7 +220,7 @@ class Tree:
 
 def test_a_tree_is_verified_by_segment_and_without_its_removed_entries() -> None:
     cluster = Cluster({1: 0, 2: 0, 3: 0})
-    cluster.stripes._shards = cast("Any", Tree())
+    cluster.stripes._tree._shards = cast("Any", Tree())
 
     async def main() -> list[Step]:
         return [step async for step in cluster.stripes.of_tree(1, repair=False)]

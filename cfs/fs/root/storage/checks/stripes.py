@@ -13,10 +13,7 @@ garbage collector.
 from __future__ import annotations
 
 import errno
-import stat
 from collections.abc import AsyncIterator
-from functools import partial
-from typing import Any
 
 import msgspec
 import trio
@@ -27,7 +24,6 @@ from cfs.core.api.methods import (
     META_GETATTR,
     META_INTERNAL,
     META_LAYOUT,
-    META_READDIR,
     STORE_ENTRIES,
     STORE_FORGET,
     STORE_LIST,
@@ -39,15 +35,15 @@ from cfs.core.api.methods import (
 )
 from cfs.core.api.scrub import Chunk, Finding, Stripe
 from cfs.core.errors import suppress_errno
-from cfs.core.ids import Ino, ShardId, group_of, shard_of
+from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import queries
 from cfs.core.place.classes import group_of_segment
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.jobs.pace import NodePace
 from cfs.fs.root.runtime.sweep import Shards, Sweep
 from cfs.fs.root.storage.checks.losses import loss_of
+from cfs.fs.root.storage.tree_reader import TreeReader
 from cfs.net.ports import Calls
-from cfs.net.retry import pages
 from cfs.net.tasks import open_tasks, run_all
 
 PAGE = 500
@@ -106,6 +102,7 @@ class Stripes:
         self._calls = calls
         self._shards = shards
         self._sweep = sweep
+        self._tree = TreeReader(shards, timeout_s=CALL_TIMEOUT_S)
 
     async def step(self, after: bytes, *, repair: bool, pace: NodePace | None = None) -> Step:
         """Verify the next batch of data segments after the cursor `after`.
@@ -232,38 +229,21 @@ class Stripes:
         """
         segments: dict[bytes, _Segment] = {}
         extents = 0
-        async for file in self._walk(ino):
-            with suppress_errno(*_REMOVED):
-                extents += await self._add_file(file, segments)
-            if len(segments) >= TREE_SEGMENTS or extents >= EXTENTS_MAX:
-                yield segments
-                segments, extents = {}, 0
+        top = await self._tree.call(META_GETATTR, ino)
+        async for files in self._tree.files(ino, top.attr.mode):
+            for file in files:
+                with suppress_errno(*_REMOVED):
+                    extents += await self._add_file(file, segments)
+                if len(segments) >= TREE_SEGMENTS or extents >= EXTENTS_MAX:
+                    yield segments
+                    segments, extents = {}, 0
         yield segments
-
-    async def _walk(self, top: int) -> AsyncIterator[int]:
-        """Yield the regular files at or below an inode."""
-
-        async def entries(directory: int, cookie: int) -> meta.ReadDirReply:
-            return await self._meta(directory, META_READDIR, cookie=cookie, limit=256, lease=False)
-
-        mode = (await self._meta(top, META_GETATTR)).attr.mode
-        if stat.S_ISREG(mode):
-            yield top
-        pending = [top] if stat.S_ISDIR(mode) else []
-        while pending:
-            with suppress_errno(*_REMOVED):
-                async for page in pages(partial(entries, pending.pop()), 0, _next_cookie):
-                    for entry in page.entries:
-                        if entry.kind == stat.S_IFDIR:
-                            pending.append(entry.ino)
-                        elif entry.kind == stat.S_IFREG:
-                            yield entry.ino
 
     async def _add_file(self, ino: int, segments: dict[bytes, _Segment]) -> int:
         """Add a file's chunks to `segments`, and return the number of its extents."""
         at, size, count = 0, 1 << 62, 0
         while at < size:
-            reply = await self._meta(ino, META_LAYOUT, offset=at, length=LAYOUT_BYTES)
+            reply = await self._tree.call(META_LAYOUT, ino, offset=at, length=LAYOUT_BYTES)
             for extent in reply.extents:
                 if extent.kind is not meta.ExtentKind.CHUNK:
                     continue
@@ -403,11 +383,6 @@ class Stripes:
         answer: bytes = reply.result
         return answer
 
-    async def _meta(self, ino: int, method: Method[Any, ReplyT], **fields: Any) -> ReplyT:
-        shard = shard_of(Ino(ino))
-        request = method.request(shard=shard, session=0, ino=ino, **fields)
-        return await self._shards.call(group_of(shard), method, request, timeout_s=CALL_TIMEOUT_S)
-
 
 def _page(nodes: list[int]) -> int:
     return min(PAGE, max(REFERRED_PAGE, LISTED_MAX // len(nodes)))
@@ -436,7 +411,3 @@ def _count(segment: bytes, shard: int, counted: int, actual: int) -> Finding:
     detail = f"shard {shard} counts {counted} extents of this segment but has {actual}"
     key = f"count {segment.hex()} {shard}"
     return Finding(kind="extent", key=key, where=f"shard {shard}", detail=detail, segment=segment)
-
-
-def _next_cookie(page: meta.ReadDirReply) -> int | None:
-    return None if page.end or not page.entries else page.entries[-1].cookie

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import errno
-import stat
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import aclosing
 from hashlib import blake2b
-from typing import Any
 
 from cfs.core.api import meta
-from cfs.core.api.methods import META_GETATTR, META_LAYOUT, META_READDIR, Method, ReplyT
-from cfs.core.errors import FsError
-from cfs.core.ids import Ino, group_of, shard_of
+from cfs.core.api.methods import META_GETATTR, META_LAYOUT
 from cfs.fs.root.runtime.sweep import Shards
+from cfs.fs.root.storage.tree_reader import TreeReader
 from cfs.net.tasks import run_all
 
 CALL_TIMEOUT_S = 15.0
-ENTRIES = 256
 FILES_AT_ONCE = 4
 BATCH = 256
 LAYOUT_BYTES = 1 << 44
@@ -51,40 +47,26 @@ class SegmentFilter:
 class TreeWalk:
     """Passes the segments of trees to `visit` in batches; a shared segment may come repeatedly.
 
-    One page of entries per directory level is in memory. Files that vanish are skipped.
+    Files that vanish are skipped.
     """
 
     def __init__(self, shards: Shards, visit: Callable[[list[bytes]], Awaitable[None]]) -> None:
-        self._shards = shards
+        self._tree = TreeReader(shards, timeout_s=CALL_TIMEOUT_S)
         self._visit = visit
         self._batch: dict[bytes, None] = {}
 
     async def run(self, inos: Iterable[int]) -> None:
         """Walk files or directory trees."""
         for ino in inos:
-            reply = await self._call(META_GETATTR, ino)
-            if reply is not None and stat.S_ISDIR(reply.attr.mode):
-                await self._tree(ino)
-            elif reply is not None and stat.S_ISREG(reply.attr.mode):
-                await self._file(ino)
+            if top := await self._tree.find(META_GETATTR, ino):
+                async with aclosing(self._tree.files(ino, top.attr.mode)) as pages:
+                    async for files in pages:
+                        await run_all(self._file, files, at_once=FILES_AT_ONCE)
         await self._flush()
-
-    async def _tree(self, top: int) -> None:
-        pending = [(top, 0)]
-        while pending:
-            ino, cookie = pending.pop()
-            page = await self._call(META_READDIR, ino, cookie=cookie, limit=ENTRIES, lease=False)
-            if page is None or not page.entries:
-                continue
-            if not page.end:
-                pending.append((ino, page.entries[-1].cookie))
-            pending += [(entry.ino, 0) for entry in page.entries if entry.kind == stat.S_IFDIR]
-            files = [entry.ino for entry in page.entries if entry.kind == stat.S_IFREG]
-            await run_all(self._file, files, at_once=FILES_AT_ONCE)
 
     async def _file(self, ino: int) -> None:
         at = 0
-        while reply := await self._call(META_LAYOUT, ino, offset=at, length=LAYOUT_BYTES - at):
+        while reply := await self._tree.find(META_LAYOUT, ino, offset=at, length=LAYOUT_BYTES - at):
             for extent in reply.extents:
                 if extent.kind is meta.ExtentKind.CHUNK:
                     self._batch[extent.segment] = None
@@ -98,15 +80,3 @@ class TreeWalk:
         batch, self._batch = list(self._batch), {}
         if batch:
             await self._visit(batch)
-
-    async def _call(self, method: Method[Any, ReplyT], ino: int, **fields: Any) -> ReplyT | None:
-        shard = shard_of(Ino(ino))
-        request = method.request(shard=shard, session=0, ino=ino, **fields)
-        try:
-            return await self._shards.call(
-                group_of(shard), method, request, timeout_s=CALL_TIMEOUT_S
-            )
-        except FsError as error:
-            if error.errno not in (errno.ENOENT, errno.ESTALE):
-                raise
-            return None
