@@ -55,6 +55,13 @@ def contents_of(attr: Attr) -> tuple[object, ...]:
     return stat.S_IFMT(attr.mode), attr.size, attr.mtime_ns, attr.target, attr.rdev
 
 
+async def carry_etag(files: Files, xattrs: dict[bytes, bytes], original: Attr, copy: int) -> None:
+    """Update an original's `xattrs` so that their S3 ETag is valid for its completed copy."""
+    if (metadata := xattrs.get(S3_METADATA_XATTR)) is not None:
+        await files.client.commit(copy)
+        xattrs[S3_METADATA_XATTR] = rebind_etag(metadata, original, await files.getattr(copy))
+
+
 def _rights(attr: Attr) -> tuple[object, ...]:
     return attr.mode, attr.uid, attr.gid, attr.acl
 
@@ -165,11 +172,7 @@ class EntryCopier:
         if keeps_acl:
             before.pop(acl.ACCESS, None)
             after.pop(acl.ACCESS, None)
-        if S3_METADATA_XATTR in before:
-            await files.client.commit(ino)
-            before[S3_METADATA_XATTR] = rebind_etag(
-                before[S3_METADATA_XATTR], wanted, await files.getattr(ino)
-            )
+        await carry_etag(files, before, wanted, ino)
         for name in after.keys() - before.keys():
             await self._try(files.removexattr(ino, name, caller=caller))
         for name in sorted(before, key=lambda name: name == acl.ACCESS):

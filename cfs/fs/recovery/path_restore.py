@@ -27,7 +27,7 @@ from cfs.core.meta.records import Inode
 from cfs.fs.backup.contents import Contents, Restored
 from cfs.fs.backup.store import gather
 from cfs.fs.client import bucket_settings
-from cfs.fs.client.annexes import S3_METADATA_XATTR, rebind_etag
+from cfs.fs.client.entry_copier import carry_etag
 from cfs.fs.client.files import Files
 from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.client.trash import PURGE
@@ -227,10 +227,7 @@ class PathRestore:
     async def _finish(self, ino: int, inode: Inode, copy: int) -> None:
         files = self._files
         xattrs = await self._contents.xattrs(ino, inode)
-        if (metadata := xattrs.get(S3_METADATA_XATTR)) is not None:
-            await files.client.commit(copy)
-            copied = await files.getattr(copy)
-            xattrs[S3_METADATA_XATTR] = rebind_etag(metadata, inode.attr(ino), copied)
+        await carry_etag(files, xattrs, inode.attr(ino), copy)
         if stat.S_ISDIR(inode.mode):
             xattrs = bucket_settings.recreated(xattrs)
         permissions = Permissions(stat.S_IMODE(inode.mode), inode.uid, inode.gid, xattrs)

@@ -16,8 +16,7 @@ from cfs.core.api.protection import Protection
 from cfs.core.errors import Corrupt, FsError
 from cfs.core.formats import UNREADABLE
 from cfs.core.meta.entries import RESERVED
-from cfs.fs.client.annexes import S3_METADATA_XATTR, rebind_etag
-from cfs.fs.client.entry_copier import EntryCopier
+from cfs.fs.client.entry_copier import EntryCopier, carry_etag
 from cfs.fs.client.files import Files
 from cfs.fs.root.sites.differences import (
     ANNEX_PART,
@@ -86,11 +85,7 @@ async def finish(source: Tree, wanted: Attr, target: Files, ino: int) -> None:
 async def permissions_for(source: Tree, wanted: Attr, target: Files, ino: int) -> Permissions:
     """Return a file's permissions and xattrs for its copy, keeping the S3 ETag valid."""
     permissions = await source.permissions(wanted)
-    if S3_METADATA_XATTR in permissions.xattrs:
-        await target.client.commit(ino)
-        permissions.xattrs[S3_METADATA_XATTR] = rebind_etag(
-            permissions.xattrs[S3_METADATA_XATTR], wanted, await target.getattr(ino)
-        )
+    await carry_etag(target, permissions.xattrs, wanted, ino)
     return permissions
 
 
