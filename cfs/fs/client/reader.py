@@ -20,6 +20,7 @@ from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.snapshot_view import SnapshotFile
 from cfs.fs.client.snapshots import Snapshots
+from cfs.net.retry import retry
 
 FETCH_PAUSE_S = 0.2
 """Delay between read attempts while too few storage nodes are available."""
@@ -141,13 +142,12 @@ class Reader:
             return b""
         deadline = self.client.deadline()
         with self.client.read_waits.waiting():
-            while True:
-                try:
-                    return await self.client.fetches.read(tiles, offset, length)
-                except Retryable:
-                    if trio.current_time() >= deadline:
-                        raise
-                await trio.sleep(FETCH_PAUSE_S)
+            return await retry(
+                lambda: self.client.fetches.read(tiles, offset, length),
+                pause_s=FETCH_PAUSE_S,
+                deadline=deadline,
+                when=lambda error: isinstance(error, Retryable),
+            )
 
     # --- layouts
 

@@ -31,6 +31,7 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime import sweep
 from cfs.fs.root.runtime.jobs.pace import Pace
 from cfs.net.ports import Calls
+from cfs.net.retry import any_error, retry
 from cfs.net.tasks import run_all
 from cfs.net.workers import Worker, listed
 
@@ -125,15 +126,12 @@ class OrphanSearch:
             worker.state = "idle"
 
     async def _next_window(self, windows: ReferenceWindows) -> FindOrphans:
-        while True:
-            try:
-                window = await windows.next()
-            except CfsError as error:
-                self._worker.last_error = str(error)
-                await trio.sleep(RETRY_S)
-            else:
-                self._worker.last_error = ""
-                return window
+        def report(error: CfsError) -> None:
+            self._worker.last_error = str(error)
+
+        window = await retry(windows.next, pause_s=RETRY_S, when=any_error, on_error=report)
+        self._worker.last_error = ""
+        return window
 
     async def _search_node(self, window: FindOrphans, calls: Pace, node: int) -> None:
         while True:
