@@ -8,6 +8,7 @@ routes        follows keys through directories with the user's credentials
 folders       marks empty directories as objects or prefixes
 areas         hidden directories for unusual keys, versions and uploads
 relocation    moves files between hidden areas
+legacy_areas  the directory `.s3`, which is the only area below feature level 4
 migration     the worker that moves each bucket's `.s3` into annexes
 tree          finds, places and removes the files of keys
 metadata      object metadata, in an extended attribute

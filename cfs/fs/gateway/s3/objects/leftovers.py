@@ -48,7 +48,7 @@ async def find(
     leftover.
     """
     leftovers: list[Leftover] = []
-    legacy = await tree.areas.legacy(bucket)
+    legacy = await tree.areas.legacy.find(bucket)
     directories = [_Directory(bucket.ino, bucket.principal.caller, is_ours=True)]
     while directories:
         parent, caller, is_ours = directories.pop()

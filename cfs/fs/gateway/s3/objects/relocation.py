@@ -2,7 +2,7 @@
 
 Two things leave a file in the wrong area. A key that was blocked by another object (`a/b` by the
 file `a`) can become a visible file once the blocker is deleted. And a bucket written below level 4
-has its state in `.s3`, which is *migrated* into annexes.
+has its state in `.s3`, which `migration` moves into annexes.
 
 Each step is one rename, and readers search every area on a key's path. So any number of gateways
 may do this at once, and any of them may die at any step.
@@ -16,22 +16,16 @@ import stat
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
-import structlog
-
 from cfs.core.api.meta import Attr, Caller
-from cfs.core.errors import CfsError, FsError, suppress_errno
+from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta import access
 from cfs.fs.client.names import RENAME_NOREPLACE
 from cfs.fs.gateway.s3.objects import keys
-from cfs.fs.gateway.s3.objects.areas import Area
 from cfs.fs.gateway.s3.objects.order import Order
+from cfs.fs.gateway.s3.objects.routes import Area
 from cfs.fs.gateway.s3.objects.tree import Bucket, DirEntry, Principal, Route, Tree
-from cfs.net.tasks import run_all
 
-CONCURRENCY = 16
-_RACED = (errno.ENOENT, errno.EEXIST, errno.ESTALE)
-
-_LOG = structlog.get_logger()
+RACED = (errno.ENOENT, errno.EEXIST, errno.ESTALE)
 
 
 class Relocation:
@@ -60,9 +54,9 @@ class Relocation:
             return
         if await self._tree.child(route.guard.ino, name) is not None:
             return
-        async for rest in self._relative_keys(annex, keys.KEYS, name):
+        async for rest in self.relative_keys(annex, keys.KEYS, name):
             if rest == name or rest.startswith(name + b"/"):
-                with suppress_errno(*_RACED, errno.EACCES, errno.EPERM, errno.EDQUOT, errno.EXDEV):
+                with suppress_errno(*RACED, errno.EACCES, errno.EPERM, errno.EDQUOT, errno.EXDEV):
                     await self._make_visible(bucket, base + rest, annex, rest)
 
     async def _make_visible(self, bucket: Bucket, key: bytes, area: Area, rest: bytes) -> None:
@@ -82,69 +76,11 @@ class Relocation:
         await self._files.rename(*source, location.parent, location.name, RENAME_NOREPLACE)
         await self._areas.clear(area, [keys.KEYS, *keys.encode_hidden(rest)[:-1]])
         if route.dentries and route.guard.ino != area.dentry.parent:
-            await self._move(area, keys.NONCURRENT, rest, bucket, route)
-
-    # --- `.s3`
-
-    async def migrate(self, bucket: Bucket) -> bool:
-        """Migrate a bucket's S3 gateway state from one `.s3` directory to per-directory storage.
-
-        Returns True if `.s3` is gone.
-
-        `bucket` is open to root. A `.s3` that a user owns is moved with that user's credentials.
-        """
-        legacy = await self._areas.legacy(bucket)
-        if legacy is None:
-            return True
-        await self._areas.close(legacy)
-        if not self._files.annexes.available:
-            return False
-        if uid := legacy.attr.uid:
-            owner = Principal(uid, legacy.attr.gid, Caller(uid, legacy.attr.gid))
-            bucket, legacy = replace(bucket, principal=owner), legacy._replace(principal=owner)
-        await self._migrate_uploads(bucket, legacy)
-        for section in (keys.NONCURRENT, keys.KEYS):
-            batch: list[bytes] = []
-            async for key in self._relative_keys(legacy, section, b""):
-                batch.append(key)
-                if len(batch) == CONCURRENCY:
-                    await self._migrate_keys(bucket, legacy, section, batch)
-            await self._migrate_keys(bucket, legacy, section, batch)
-            await self._areas.clear(legacy, [section])
-        await self._files.sync_names()
-        return await self._areas.legacy(bucket) is None
-
-    async def _migrate_keys(
-        self, bucket: Bucket, legacy: Area, section: bytes, batch: list[bytes]
-    ) -> None:
-        async def move(key: bytes) -> None:
-            try:
-                route = await self._tree.check_writable(bucket, key)
-                await self._move(legacy, section, key, bucket, route)
-            except CfsError as error:  # the key stays readable, and the next pass tries again
-                _LOG.warning("s3_key_not_migrated", bucket=bucket.name, error=str(error))
-
-        await run_all(move, batch, at_once=CONCURRENCY)
-        batch.clear()
-
-    async def _migrate_uploads(self, bucket: Bucket, legacy: Area) -> None:
-        source = await self._areas.directory(legacy, [keys.UPLOADS])
-        with suppress_errno(errno.ENOENT):
-            for name, ino, is_directory in await self._tree.entries(source) if source else ():
-                if source and is_directory:
-                    access.may_add(await self._files.getattr(bucket.ino), bucket.principal.caller)
-                    annex = await self._areas.make(bucket, bucket.ino)
-                    target = await self._areas.enter(annex, [keys.UPLOADS])
-                    with suppress_errno(*_RACED):
-                        attr = await self._files.getattr(ino)
-                        await self._rename(
-                            legacy, DirEntry(source, name), attr, DirEntry(target, name)
-                        )
-        await self._areas.clear(legacy, [keys.UPLOADS])
+            await self.move(area, keys.NONCURRENT, rest, bucket, route)
 
     # --- moving between areas
 
-    async def _move(
+    async def move(
         self, area: Area, section: bytes, rest: bytes, bucket: Bucket, route: Route
     ) -> None:
         """Move an S3 object or its versions to the hidden state directory nearest to its path.
@@ -165,10 +101,10 @@ class Relocation:
             *names, last = keys.encode_hidden(route.rest(depth))
             target = DirEntry(await self._areas.enter(annex, [section, *names]), last)
             if source != target:
-                await self._rename(area, source, attr, target)
+                await self.rename(area, source, attr, target)
         await self._areas.clear(area, [section, *keys.encode_hidden(rest)])
 
-    async def _rename(self, area: Area, source: DirEntry, attr: Attr, target: DirEntry) -> None:
+    async def rename(self, area: Area, source: DirEntry, attr: Attr, target: DirEntry) -> None:
         """Move a file or directory. It replaces a file, and is merged with a directory."""
         parent = await self._files.getattr(source.parent)
         access.may_remove(parent, attr, area.principal.caller)
@@ -180,7 +116,7 @@ class Relocation:
             existing = await self._files.lookup(*target)
             for name, ino, _ in await self._tree.entries(attr.ino):
                 inner = await self._files.getattr(ino)
-                await self._rename(
+                await self.rename(
                     area, DirEntry(attr.ino, name), inner, DirEntry(existing.ino, name)
                 )
             await self._tree.try_rmdir(source, area.principal)
@@ -205,7 +141,7 @@ class Relocation:
             parent, last, caller=area.principal.caller
         )
 
-    async def _relative_keys(
+    async def relative_keys(
         self, area: Area, section: bytes, prefix: bytes
     ) -> AsyncIterator[bytes]:
         """Yield the S3 keys with a given prefix that a hidden gateway directory stores.

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
+from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta import access, acl, protection
@@ -24,6 +25,7 @@ from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.net.ports import Entropy, WallClock
 from cfs.net.system import SystemClock, SystemEntropy
 
+AREA_MODE = 0o700
 _T = TypeVar("_T")
 
 UMASK = 0o022
@@ -112,6 +114,23 @@ class Route(NamedTuple):
                 return
             if outer.mode & stat.S_ISVTX:
                 access.may_remove(outer, attr, caller)
+
+
+class Area(NamedTuple):
+    """A hidden directory for S3 keys that are not valid paths, old versions and uploads."""
+
+    dentry: DirEntry
+    attr: Attr
+    principal: Principal
+    """The user identity with which the S3 gateway accesses its hidden state directory."""
+
+    @property
+    def is_annex(self) -> bool:
+        """Whether this S3 state directory serves one directory, rather than a whole bucket.
+
+        The latter is a bucket's legacy `.s3`.
+        """
+        return self.dentry.name == ANNEX
 
 
 class Routes:

@@ -30,9 +30,9 @@ from cfs.core.formats import UNREADABLE
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects import keys, leftovers
-from cfs.fs.gateway.s3.objects.areas import Area
 from cfs.fs.gateway.s3.objects.metadata import PARTS_MAX, ObjectMetadata, is_word, read_metadata
 from cfs.fs.gateway.s3.objects.reading import Span, copy_span
+from cfs.fs.gateway.s3.objects.routes import Area
 from cfs.fs.gateway.s3.objects.tree import (
     Bucket,
     Destination,

@@ -24,8 +24,8 @@ from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError, suppress_errno
 from cfs.core.meta import access
 from cfs.fs.gateway.s3.objects import folders, keys
-from cfs.fs.gateway.s3.objects.areas import Area
 from cfs.fs.gateway.s3.objects.order import Order, Window
+from cfs.fs.gateway.s3.objects.routes import Area
 from cfs.fs.gateway.s3.objects.tree import Bucket, Tree
 from cfs.net.tasks import run_all
 
