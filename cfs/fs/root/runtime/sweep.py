@@ -7,25 +7,20 @@ every pass), and fragments on storage nodes that no shard refers to (left by wri
 between upload and commit). Fragments younger than `AGE_MIN_S` are skipped, because their commit may
 be in flight. That heuristic only saves work; safety comes from condemnation.
 
-From feature level 5, `orphan_search` finds the second kind. Below it, storage nodes are listed here
-page by page, and each page is read only once. So its segments are kept until the shards have been
-queried, and the unreferenced ones until the collector has taken them.
+`orphan_search` finds the second kind, or `legacy_orphans` below feature level 5.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from itertools import islice
 from typing import Protocol
 
 import structlog
 
-from cfs.core.api import store
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.methods import (
     META_INTERNAL,
     STORE_FORGET,
-    STORE_LIST,
     Internal,
     Method,
     ReplyT,
@@ -44,11 +39,6 @@ _LOG = structlog.get_logger()
 
 AGE_MIN_S = 300
 PAGE = 1000
-LISTED_MAX = 16_384
-"""The number of data segments checked for references in one garbage collection pass.
-
-That takes about 20 ms in each shard, and 2 MiB of memory here.
-"""
 CALL_TIMEOUT_S = 5.0
 FORGET_S = 5.0
 CONCURRENT_QUERIES = 2
@@ -75,20 +65,12 @@ class Shards(Protocol):
 
 
 class Sweep:
-    """Gathers garbage candidates, keeping a cursor for each storage node."""
+    """Gathers garbage candidates, keeping a cursor for each shard."""
 
     def __init__(self, *, view: ClusterView, shards: Shards, calls: Calls) -> None:
         self._view = view
         self._shards = shards
         self._calls = calls
-        self._cursors: dict[int, tuple[bytes, int]] = {}
-        self._round: dict[int, None] = {}
-        """The storage nodes whose fragments the current garbage scan has not finished listing.
-
-        No node is started again before these are listed to the end.
-        """
-        self._listed: dict[bytes, None] = {}
-        self._unreferred: dict[bytes, None] = {}
         self._noted_after: dict[int, bytes] = {}
 
     async def noted(self, limit: int) -> list[bytes]:
@@ -112,42 +94,6 @@ class Sweep:
                 self._noted_after[shard] = answer[-1] if len(answer) == share else b""
             shards = [shard for shard in shards if self._noted_after[shard]]
         return list(candidates)
-
-    @property
-    def midway(self) -> bool:
-        """Whether a scan of the storage nodes for unreferenced segments is in progress."""
-        return bool(self._round or self._listed or self._unreferred)
-
-    async def orphans(self, limit: int) -> list[bytes]:
-        """Continue scanning the storage nodes; return up to `limit` unreferenced data segments."""
-        if len(self._unreferred) < limit:
-            await self._list()
-            while self._listed:
-                batch = list(islice(self._listed, queries.SEGMENTS_MAX))
-                self._unreferred.update(dict.fromkeys(await self.unreferred(batch)))
-                for segment in batch:  # only after the query, which may fail
-                    del self._listed[segment]
-        result = list(islice(self._unreferred, limit))
-        for segment in result:
-            del self._unreferred[segment]
-        return result
-
-    async def _list(self) -> None:
-        """List more data segments from the storage nodes, round-robin, for garbage collection.
-
-        At most `LISTED_MAX` are held in all.
-        """
-        serving = [
-            n.node_id
-            for n in self._view.map.nodes
-            if n.role == Role.STORAGE and n.state == NodeState.IN
-        ]
-        self._round = {n: None for n in self._round if n in serving} or dict.fromkeys(serving)
-        while self._round and len(self._listed) < LISTED_MAX:
-            node = next(iter(self._round))
-            del self._round[node]
-            if await self._page(node):
-                self._round[node] = None
 
     async def unreferred(self, segments: list[bytes]) -> list[bytes]:
         """Return the given segments that no shard refers to."""
@@ -179,27 +125,6 @@ class Sweep:
             for node in self._view.map.nodes:
                 if node.role == Role.STORAGE and node.state in (NodeState.IN, NodeState.DRAINING):
                     nursery.start_soon(forget, node.node_id)
-
-    async def _page(self, node: int) -> bool:
-        """List a storage node's next batch of fragments for garbage collection.
-
-        Returns whether to continue with this node.
-        """
-        after, after_index = self._cursors.get(node, (b"", 0))
-        request = store.ListFragments(
-            after=after, after_index=after_index, limit=PAGE, age_min_s=AGE_MIN_S
-        )
-        try:
-            reply, _ = await self._calls.call(node, STORE_LIST, request, timeout_s=CALL_TIMEOUT_S)
-        except CfsError:
-            return False  # the next round resumes at this cursor
-        self._listed.update(dict.fromkeys(f.segment for f in reply.fragments))
-        if reply.end or not reply.fragments:
-            self._cursors.pop(node, None)
-            return False
-        last = reply.fragments[-1]
-        self._cursors[node] = (last.segment, last.index)
-        return True
 
     async def _query_shards(
         self, query_of: Mapping[int, queries.Candidates | queries.Unreferred]

@@ -14,7 +14,8 @@ from cfs.core.api.methods import InternalReply
 from cfs.core.api.store import FragmentInfo, ListFragments, ListFragmentsReply
 from cfs.core.errors import Unavailable
 from cfs.core.meta import queries
-from cfs.fs.root.runtime.sweep import LISTED_MAX, Sweep
+from cfs.fs.root.runtime.sweep import Sweep
+from cfs.fs.root.storage.segments.legacy_orphans import LISTED_MAX, LegacyOrphanScan
 
 LIMIT = 512
 SEGMENTS = 12_000
@@ -43,6 +44,7 @@ class Cluster:
         ]
         view = SimpleNamespace(map=SimpleNamespace(nodes=members, shard_count=2))
         self.sweep = Sweep(view=cast("Any", view), shards=cast("Any", Shards(self)), calls=self)
+        self.scan = LegacyOrphanScan(view=cast("Any", view), calls=self, references=self.sweep)
 
     async def call(self, node: int, _method: str, request: Any, **_how: Any) -> Any:
         await trio.lowlevel.checkpoint()
@@ -85,10 +87,10 @@ class Shards:
 async def one_round(cluster: Cluster, limit: int = LIMIT) -> int:
     """Scan for orphaned fragments until every node is fully listed; return the number of calls."""
     for calls in range(1, 100):
-        orphans = await cluster.sweep.orphans(limit)
+        orphans = await cluster.scan.orphans(limit)
         assert len(orphans) <= limit
         cluster.free(orphans)
-        if not cluster.sweep.midway:
+        if not cluster.scan.midway:
             return calls
     raise AssertionError("the sweep does not come to an end")
 

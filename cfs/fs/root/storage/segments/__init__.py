@@ -14,4 +14,5 @@ reencryptor    re-encrypts data with a new volume key and retires the old keys
 retained       keeps the chunks that the newest metadata backup needs after a rewrite
 relinker       locates, after a restore, the chunks that have moved since the backup
 kinds          the kinds of this package's problems in `cfs status`
+legacy_orphans  finds orphaned fragments below feature level 5
 """

@@ -48,6 +48,7 @@ from cfs.core.root.records import Phase, RoundRecord
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import CONCURRENT_QUERIES, Shards, Sweep
+from cfs.fs.root.storage.segments.legacy_orphans import LegacyOrphanScan
 from cfs.fs.root.storage.segments.orphan_search import OrphanSearch
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
@@ -126,6 +127,7 @@ class Collector:
         self._shards = shards
         self._calls = calls
         self._sweep = sweep
+        self._legacy_scan = LegacyOrphanScan(view=view, calls=calls, references=sweep)
         self._orphans = orphans
         self._worker = worker
         self._period_s = period_s
@@ -174,7 +176,7 @@ class Collector:
             try:
                 freed = self._freed
                 is_late = trio.current_time() >= sweep_at  # in case every pass frees something
-                is_midway = self._sweep.midway and not self._nodes_search
+                is_midway = self._legacy_scan.midway and not self._nodes_search
                 due = woken or is_late or passes % SWEEP_EVERY == 0 or is_midway
                 await self.collect(sweep=due)
                 if due:
@@ -236,7 +238,7 @@ class Collector:
     def _begin_pass(self) -> int:
         """Return the number of segments that the next pass may collect."""
         absent = not all(self._reachable(n) or self._is_gone(n) for n in self._storage_nodes())
-        if absent and self._view.map.level < DISTRIBUTED_JOBS:
+        if absent and not self._nodes_search:
             return SEGMENTS_PER_ROUND  # rounds stay open for that node, and their number is limited
         size = int(SEGMENTS_PER_ROUND * growth(self._replica.state))
         self._round_size = min(size, commands.ROUND_SEGMENTS_MAX)
@@ -281,7 +283,7 @@ class Collector:
 
     async def _find_orphans(self, limit: int, *, sweep: bool) -> list[bytes]:
         if not self._nodes_search:
-            return await self._sweep.orphans(limit) if sweep else []
+            return await self._legacy_scan.orphans(limit) if sweep else []
         if sweep:
             self._orphans.request(urgent=False)
         return self._orphans.take(limit)
@@ -414,7 +416,7 @@ class Collector:
 
     def _may_owe(self) -> bool:
         """Return whether all open rounds may stay open until their nodes return."""
-        if self._view.map.level < DISTRIBUTED_JOBS:
+        if not self._nodes_search:
             return True
         sizes = (len(record.segments) for record in rounds.read_rounds(self._replica.state))
         return sum(max(size, SEGMENTS_PER_ROUND) for size in sizes) <= OWED_MAX
