@@ -38,7 +38,6 @@ SegmentId = NewType("SegmentId", bytes)
 ChunkId = NewType("ChunkId", bytes)
 PlacementGroupId = NewType("PlacementGroupId", int)
 
-SITE_BITS = 4
 SHARD_BITS = 12
 SERIAL_BITS = 47
 SHARD_COUNT_MAX = 1 << SHARD_BITS

@@ -7,7 +7,6 @@ watching    the --watch loop
 overview    the layout of the cluster status
 classes     storage classes
 data_paths  which processes use the native engine
-transports  how many connections use RDMA
 placement   rebalance plans and failure domains
 backups     backup listings and destinations
 gateways    gateways, service addresses and exports

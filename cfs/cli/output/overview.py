@@ -10,6 +10,7 @@ Text from the cluster (names, notes, errors) is escaped by `cfs.cli.output.scree
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 
@@ -19,7 +20,7 @@ from rich.console import ConsoleOptions, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from cfs.cli.output import classes, data_paths, gateways, tier, transports
+from cfs.cli.output import classes, data_paths, gateways, tier
 from cfs.cli.output.screen import Console, styled
 from cfs.cli.output.totals import size
 from cfs.core import levels
@@ -103,7 +104,7 @@ class Overview:
         )
         yield from (Text(classes.summary(each)) for each in status.classes)
         yield from map(Text, data_paths.lines(status))
-        yield from map(Text, transports.lines(status))
+        yield from map(Text, _rdma_lines(status))
         if status.tier is not None:
             yield Text(tier.summary(status.tier))
         yield from (Text(gateways.summary(status, gateway)) for gateway in status.gateways)
@@ -268,3 +269,21 @@ def _table(rows: Iterable[Mapping[str, str]], columns: Sequence[str]) -> Table:
 
 def _styled(column: str, value: str) -> Text:
     return Text(value, style=_COLOURS.get(value, "red") if column == "state" else "")
+
+
+def _rdma_lines(status: Status) -> Iterator[str]:
+    """Yield how many connections use RDMA, unless no node is configured for it."""
+    live = [n.heartbeat.connections for n in status.nodes if n.heartbeat and n.state != "down"]
+    offering = [counts for counts in live if counts is not None]
+    if not offering:
+        return
+    totals: Counter[str] = Counter()
+    for counts in offering:
+        totals.update(counts)
+    parts = [f"{count} {transport}" for transport, count in sorted(totals.items())]
+    if not all(offering):
+        parts.append("some unknown")
+    yield one_line(
+        f"RDMA: on {len(offering)} of {len(live)} nodes; their connections: {', '.join(parts)} "
+        "(cfs admin links)"
+    )

@@ -10,14 +10,12 @@ The functions are pure: they take fragment listings and return the required acti
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import msgspec
 
 from cfs.core.api.moving import Fetch, Held
 from cfs.core.api.store import FragmentInfo
-
-Holders = Mapping[int, Held]
 
 
 class Copies(msgspec.Struct, kw_only=True, gc=False):

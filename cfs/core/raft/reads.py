@@ -26,11 +26,6 @@ class Reads:
         self._count = 0
 
     @property
-    def count(self) -> int:
-        """The number of pending linearizable reads."""
-        return self._count
-
-    @property
     def has_new(self) -> bool:
         """Whether any linearizable reads have not been assigned a Raft read index yet."""
         return bool(self._new)

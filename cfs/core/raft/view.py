@@ -139,8 +139,3 @@ class View:
     def saves_pending(self) -> int:
         """The number of Raft log writes that were requested and are not yet durable."""
         return self._replica.saves_pending
-
-    @property
-    def reads_pending(self) -> int:
-        """The number of linearizable reads that are not answered yet."""
-        return self._leadership.reads.count if self._leadership is not None else 0

@@ -14,7 +14,6 @@ manual_site  serves the manual
 openapi      generates the OpenAPI description from the routes
 cluster      the connection to the cluster
 performance  recent throughput and latency
-trash        lists and restores deleted files without a mount
 trash_reader reads the part of the trash that a request needs
 static/      the page: plain ES modules, with no build step
 """

@@ -9,6 +9,8 @@ from __future__ import annotations
 import errno
 import json
 import os
+from collections import defaultdict
+from collections.abc import Collection
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any
@@ -18,7 +20,6 @@ from cfs.core.meta.entries import RESERVED
 from cfs.core.meta.keys import name_hash
 from cfs.fs.client.files import Files
 from cfs.fs.client.trash import CHILDREN, ENTRIES, INDEX, trash_ino
-from cfs.fs.console.trash import DeletedTrees
 from cfs.fs.trash.entries import Entry, parse_entry
 from cfs.fs.trash.search import BUDGET_MIN, QUERY_COST
 from cfs.fs.trash.undelete import ONLY_BY_NAME
@@ -39,6 +40,34 @@ async def read_latest(files: Files, root: int, count: int, text: str) -> Deleted
     await search.add_path(text)
     await search.add_latest(ENTRIES_MAX if text else count)
     return await search.result()
+
+
+class DeletedTrees:
+    """Entries of the trash, linked to their deleted parents."""
+
+    def __init__(self, entries: Collection[Entry], *, complete: bool = True, cut: str = "") -> None:
+        self.complete = complete
+        """Whether all the trees that were asked for are present."""
+        self.cut = cut
+        """The path of a tree that was too large to read in full, if any."""
+        self._by_ino = {entry.ino: entry for entry in entries}
+        self._children: defaultdict[int, dict[str, Entry]] = defaultdict(dict)
+        self.tops: dict[str, Entry] = {}
+        """The newest entry of each path whose directory still exists."""
+        for entry in sorted(entries, key=lambda entry: entry.removed_ns):
+            if entry.path.rpartition("/")[2].startswith(ONLY_BY_NAME):
+                continue
+            if entry.parent in self._by_ino:
+                self._children[entry.parent][entry.path] = entry
+            elif entry.path.startswith("/"):
+                self.tops[entry.path] = entry
+
+    def tree(self, top: Entry) -> list[Entry]:
+        """Return an entry and the newest version of everything below it, parents first."""
+        entries = [top]
+        for entry in entries:  # it ends: each entry has one parent, and a top has none in the trash
+            entries.extend(self._children.get(entry.ino, {}).values())
+        return entries
 
 
 class _Search:

@@ -11,7 +11,6 @@ Assembly
     gateway_node   a gateway process, and its S3 service
     nfs_service    the NFS service of a gateway
     smb_service    the SMB service of a gateway
-    buckets        a storage node's access to S3 services
     links          the RDMA setting, and the transport that each connection uses
     capabilities   drops the capabilities that a gateway does not need
     unapplied      finds the configuration keys that have no effect

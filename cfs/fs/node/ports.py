@@ -7,11 +7,14 @@ The role modules reach the machine only through `Ports`, so they run unchanged u
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, TypeVar, TypeVarTuple
+
+import trio
 
 from cfs.core.kv import ViewableStore
+from cfs.fs.bucket.port import Account, Bucket
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.disk.whole import RealStateFile, StateFile
@@ -20,7 +23,6 @@ from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.heartbeat import rss_anon_bytes
 from cfs.fs.meta.log.log_owner import STATE_NAME, require_own_state
 from cfs.fs.node.address import NodeTransport
-from cfs.fs.node.buckets import SystemBuckets
 from cfs.fs.node.configuration import FILE_NAME, Configuration, load
 from cfs.fs.node.links import uses_rdma
 from cfs.fs.store.layout import DiskHandle, DiskPath, path_of
@@ -31,6 +33,11 @@ from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 
 if TYPE_CHECKING:  # commands need not import the storage node
     from cfs.fs.store.tier.link import Buckets
+
+BUCKET_THREADS = 48
+
+_T = TypeVar("_T")
+_Args = TypeVarTuple("_Args")
 
 
 class Network(Transport, Protocol):
@@ -86,6 +93,26 @@ class Ports(Protocol):
     def memory_bytes(self) -> int:
         """Return the size of this process's anonymous memory in bytes."""
         ...
+
+
+class SystemBuckets:
+    """Implements `cfs.fs.store.tier.link.Buckets`."""
+
+    def __init__(self) -> None:
+        self._limiter = trio.CapacityLimiter(BUCKET_THREADS)
+
+    def open(self, bucket: str, prefix: str, account: Account) -> Bucket:
+        """Return a client with few retries, because readers and jobs have their own."""
+        from cfs.fs.bucket.client import Retries, S3Bucket  # noqa: PLC0415 - 5 MB, rarely needed
+
+        retries = Retries(attempts=5, total_s=10.0, request_s=30.0)
+        return S3Bucket(bucket, prefix, account, retries=retries)
+
+    async def run(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
+        """Run a request in a thread. Cancellation does not wait for a stalled bucket."""
+        return await trio.to_thread.run_sync(
+            function, *args, abandon_on_cancel=True, limiter=self._limiter
+        )
 
 
 class SystemPorts:

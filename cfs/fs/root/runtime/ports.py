@@ -6,7 +6,7 @@ so that tests can supply small fakes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Protocol
 
 from cfs.core.kv import Reader
@@ -146,7 +146,3 @@ class Host(Protocol):
     async def remove(self, group: int) -> None:
         """Delete a Raft replica and its state."""
         ...
-
-
-Now = Callable[[], float]
-"""Monotonic seconds (`trio.current_time`)."""
