@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from cfs.core.api.meta import Extent, ExtentKind
+from cfs.core.api.store import ChunkRef
 
 _HOLE = ExtentKind.HOLE
 
@@ -45,6 +46,26 @@ def cut(extent: Extent, start: int, stop: int) -> Extent:
         stored=extent.stored,
         inline_id=extent.inline_id,
         frames=extent.frames,
+    )
+
+
+def with_chunk(tile: Extent, ref: ChunkRef) -> Extent:
+    """Return an extent that covers the same bytes of a file, but reads them from `ref`."""
+    return Extent(
+        offset=tile.offset,
+        length=tile.length,
+        kind=ExtentKind.CHUNK,
+        chunk_id=ref.chunk_id,
+        raw=ref.raw,
+        skip=tile.skip,
+        key_version=ref.key_version,
+        segment=ref.segment,
+        data=ref.data,
+        parity=ref.parity,
+        segment_length=ref.segment_length,
+        at=ref.at,
+        stored=ref.stored,
+        frames=ref.frames,
     )
 
 

@@ -10,13 +10,14 @@ from __future__ import annotations
 import errno
 import functools
 
-from cfs.core.api.meta import Extent, ExtentKind
+from cfs.core.api.meta import Extent
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import FsError
 from cfs.core.ids import CHUNK_ID_BYTES, SEGMENT_ID_BYTES
 from cfs.core.meta import collection, keys, pages
 from cfs.core.meta.commands import Pack
 from cfs.core.meta.draft import Draft
+from cfs.core.meta.extents import with_chunk
 from cfs.core.meta.records import MARK
 from cfs.core.meta.results import Packed
 
@@ -52,22 +53,7 @@ def _changed(inline_id: int, ref: ChunkRef, tile: Extent) -> Extent:
 def _packed(tile: Extent, ref: ChunkRef) -> Extent:
     if tile.raw != ref.raw or tile.chunk_id != ref.chunk_id:
         raise FsError(errno.EINVAL, f"inline chunk {tile.inline_id} is not the chunk packed for it")
-    return Extent(
-        offset=tile.offset,
-        length=tile.length,
-        kind=ExtentKind.CHUNK,
-        chunk_id=ref.chunk_id,
-        raw=ref.raw,
-        skip=tile.skip,
-        key_version=ref.key_version,
-        segment=ref.segment,
-        data=ref.data,
-        parity=ref.parity,
-        segment_length=ref.segment_length,
-        at=ref.at,
-        stored=ref.stored,
-        frames=ref.frames,
-    )
+    return with_chunk(tile, ref)
 
 
 def _check(ref: ChunkRef) -> None:

@@ -24,6 +24,7 @@ from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import collection, key_floors, keys, local_snapshots, pages
 from cfs.core.meta.commands import Reencrypt, RetireKeys
 from cfs.core.meta.draft import Draft
+from cfs.core.meta.extents import with_chunk
 from cfs.core.meta.records import INLINE, since_of
 from cfs.core.meta.results import Done, Reencrypted
 
@@ -115,22 +116,7 @@ def reencrypt(draft: Draft, command: Reencrypt) -> Reencrypted:
             return tile
         if volume_of_key(ref.key_version) != volume_of_key(tile.key_version):
             return tile
-        return Extent(
-            offset=tile.offset,
-            length=tile.length,
-            kind=ExtentKind.CHUNK,
-            chunk_id=ref.chunk_id,
-            raw=ref.raw,
-            skip=tile.skip,
-            key_version=ref.key_version,
-            segment=ref.segment,
-            data=ref.data,
-            parity=ref.parity,
-            segment_length=ref.segment_length,
-            at=ref.at,
-            stored=ref.stored,
-            frames=ref.frames,
-        )
+        return with_chunk(tile, ref)
 
     replaced = 0
     for key in command.pages:
