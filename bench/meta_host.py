@@ -17,7 +17,7 @@ from pathlib import Path
 
 import trio
 
-from cfs.core.raft.settings import Settings
+from cfs.core.raft.settings import RaftSettings
 from cfs.fs.disk.real import RealDirectory
 from tests.unit.fs.meta.host_cluster import running
 
@@ -45,7 +45,7 @@ def measure_disk(path: Path) -> None:
 
 
 async def measure(path: Path) -> None:
-    async with running(path, disk=RealDirectory, settings=Settings()) as (cluster, _):
+    async with running(path, disk=RealDirectory, settings=RaftSettings()) as (cluster, _):
         leader = await cluster.leader()
         for parallel, count in ((1, 300), (64, 6000), (256, 12000)):
             times: list[float] = []

@@ -9,7 +9,7 @@ import typer
 from cfs.fs.node.quantity import parse_address
 
 
-def _checked(text: str) -> str:
+def _validate_address(text: str) -> str:
     """Validate the listen address before anything starts. Raises ConfigurationError."""
     if text:
         parse_address(text)
@@ -20,7 +20,7 @@ Metrics = Annotated[
     str,
     typer.Option(
         "--metrics",
-        callback=_checked,
+        callback=_validate_address,
         help="Serve /metrics and /health at HOST:PORT. Default: from cfs.toml.",
     ),
 ]

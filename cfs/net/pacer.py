@@ -37,7 +37,7 @@ They cannot ignore it altogether, because their replies carry small files.
 _EPSILON_S = 1e-6
 
 
-class Pace:
+class TokenBucket:
     """A token bucket that serves its waiters in order. A `rate` of 0 is unlimited."""
 
     def __init__(self) -> None:
@@ -110,7 +110,7 @@ class Pacer:
         self.is_limited = False
         self.on_change: list[Callable[[float, float], None]] = []
         """Callbacks for each change of `rates`."""
-        self._operations, self._bytes = Pace(), Pace()
+        self._operations, self._bytes = TokenBucket(), TokenBucket()
         self._standing = Standing()
         self._prepaid = 0
         self._hurried = 0

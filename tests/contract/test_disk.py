@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cfs.core.errors import Refused
-from cfs.core.raft.message import Entry, EntryKind
+from cfs.core.raft.message import EntryKind, LogEntry
 from cfs.fs.disk.memory import BLOCK, MemoryDirectory
 from cfs.fs.disk.port import Directory, File
 from cfs.fs.disk.real import IOV_MAX, RealDirectory, RealFile
@@ -325,7 +325,9 @@ def test_a_failed_sync_is_reported_once_and_leaves_unwritten_data_in_the_cache(f
 
 def test_a_log_acknowledges_nothing_on_top_of_a_failed_sync(failing):
     def entries(first: int, count: int, size: int) -> Record:
-        batch = (Entry(i, 1, EntryKind.COMMAND, bytes(size)) for i in range(first, first + count))
+        batch = (
+            LogEntry(i, 1, EntryKind.COMMAND, bytes(size)) for i in range(first, first + count)
+        )
         return Record(Kind.ENTRIES, 1, tuple(batch))
 
     def last(log: Wal) -> int:

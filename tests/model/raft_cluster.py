@@ -21,9 +21,9 @@ from dataclasses import dataclass, field
 
 from cfs.core.raft import message as m
 from cfs.core.raft.machine import Machine
-from cfs.core.raft.settings import Settings
+from cfs.core.raft.settings import RaftSettings
 
-SETTINGS = Settings(
+SETTINGS = RaftSettings(
     heartbeat_ms=50,
     election_ms_min=200,
     election_ms_max=400,
@@ -46,10 +46,10 @@ class Disk:
 
     base: m.SnapshotMeta
     state: m.HardState = field(default_factory=m.HardState)
-    entries: list[m.Entry] = field(default_factory=list)
+    entries: list[m.LogEntry] = field(default_factory=list)
     applied: int = 0
     digest: int = 0
-    before: deque[tuple[m.HardState, list[m.Entry]]] = field(
+    before: deque[tuple[m.HardState, list[m.LogEntry]]] = field(
         default_factory=lambda: deque(maxlen=4)
     )
     """A Raft replica's state before each recent disk write, kept to simulate a torn log.
@@ -310,7 +310,7 @@ class Cluster:
         voters: tuple[int, ...],
         *,
         spare: tuple[int, ...] = (),
-        settings: Settings = SETTINGS,
+        settings: RaftSettings = SETTINGS,
         jitter: bool = True,
         drift: float = 0.05,
     ) -> None:
@@ -330,10 +330,10 @@ class Cluster:
         self._order = 0
         self._token = 0
         self.leaders: dict[int, tuple[int, int]] = {}
-        self.contents: dict[tuple[int, int], tuple[m.Entry, int]] = {}
+        self.contents: dict[tuple[int, int], tuple[m.LogEntry, int]] = {}
         self.committed: dict[int, tuple[int, int]] = {}
         self.commit_max = 0
-        self.applied: dict[int, m.Entry] = {}
+        self.applied: dict[int, m.LogEntry] = {}
         self.digests: dict[int, int] = {0: 0}
         self.reads: dict[int, int] = {}
         self.reads_done = self.reads_failed = self.snapshots = 0
@@ -474,7 +474,7 @@ class Cluster:
             over = node.true_time(machine.others_over_ms)
             latest = max((n.lease_seen for n in self.nodes.values() if n is not node), default=-1)
             # one clock measured how long the other's lease lasts: both may be wrong all that time
-            wrong = 2 * self.drift * (self.now - over + Settings().election_ms_min)
+            wrong = 2 * self.drift * (self.now - over + RaftSettings().election_ms_min)
             assert latest <= over + 10 + wrong, "a lease held longer"
             for index, (term, by_term) in self.committed.items():
                 if by_term < machine.term and index >= machine.first_index:
@@ -517,7 +517,7 @@ class Cluster:
             first = self.contents.setdefault((entry.index, entry.term), (entry, before))
             assert first == (entry, before), f"logs differ at {entry.index}, term {entry.term}"
 
-    def check_applied(self, node: Node, entry: m.Entry) -> None:
+    def check_applied(self, node: Node, entry: m.LogEntry) -> None:
         first = self.applied.setdefault(entry.index, entry)
         assert first == entry, f"applied differently at {entry.index}"
         digest = self.digests.setdefault(entry.index, node.digest)

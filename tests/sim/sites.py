@@ -43,7 +43,7 @@ from cfs.fs.meta.state.state import GroupState
 from cfs.fs.node.process import Process
 from cfs.fs.node.site_link import SiteLink, linked
 from cfs.fs.root.sites.follower import Follower
-from cfs.fs.root.sites.set_aside import Entry, SetAside
+from cfs.fs.root.sites.set_aside import SetAside, UnmergedChange
 from tests.sim import checks, stored
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.homes import SimHome
@@ -539,7 +539,7 @@ class SitesRun:
                     self.violate(f"{live!r} has replaced the promoted site's version")
         await self._check_shared_file(files, listed)
 
-    async def _check_shared_file(self, files: Any, listed: list[Entry]) -> None:
+    async def _check_shared_file(self, files: Any, listed: list[UnmergedChange]) -> None:
         """Check that failback kept both sites' versions of a file with conflicting writes."""
         names = [e.name.decode() for e in await files.list_directory("/")]
         paths = [f"/{n}" for n in names if n.startswith(SHARED.decode()) or ".new" in n]

@@ -15,7 +15,7 @@ import pytest
 import trio
 
 from cfs.core.errors import CfsError
-from cfs.fs.root.storage.tier.settings import Settings
+from cfs.fs.root.storage.tier.settings import TierSettings
 from cfs.fs.store.tier.mover import Mover
 from cfs.fs.store.tier.objects import Objects
 from cfs.fs.store.tier.service import TierService
@@ -26,7 +26,7 @@ STEPS = {
     Mover: ("upload", "release", "recall", "restore"),
     Objects: ("claim", "delete", "disown"),
     TierService: ("_fence",),
-    Settings: ("change",),
+    TierSettings: ("change",),
 }
 
 

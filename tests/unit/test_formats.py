@@ -26,7 +26,7 @@ from cfs.core.machine import decode_committed
 from cfs.core.meta import acl
 from cfs.core.meta.records import COUNT, Count
 from cfs.core.raft.membership import decode_config
-from cfs.core.raft.message import Entry, EntryKind
+from cfs.core.raft.message import EntryKind, LogEntry
 from cfs.core.root import commands as root_commands
 from cfs.core.root import records as root_records
 from cfs.core.segment import container, record
@@ -133,7 +133,7 @@ def replay(data):
 
 
 def logged(kind, data):
-    return log(Record(Kind.ENTRIES, 1, (Entry(1, 1, kind, data),)))
+    return log(Record(Kind.ENTRIES, 1, (LogEntry(1, 1, kind, data),)))
 
 
 def applied(read):

@@ -52,7 +52,7 @@ def csi_node(
 
     if ready_file and not registration:
         raise ConfigurationError("--ready-file reports the registration; add --registration")
-    settings = plugin.Settings(
+    settings = plugin.PluginOptions(
         endpoint=str(socket_path(endpoint)),
         state=str(state.resolve()),
         node=node_name,
@@ -86,7 +86,7 @@ def csi_mounts(
 
     CacheSettings.parse("", cache_size)
     token_file.open("rb").close()
-    settings = shared_mount.Settings(
+    settings = shared_mount.MountHostOptions(
         state=str(state.resolve()),
         node=node_name,
         token_file=str(token_file.absolute()),

@@ -38,7 +38,7 @@ def warmup(
     interrupted run can be repeated. Symlinks and other file systems inside a directory are
     skipped. The exit code is 1 if a file could not be loaded.
     """
-    tops = [_checked(path) for path in paths]
+    tops = [_resolve_on_mount(path) for path in paths]
     _call(tops[0] if tops[0].is_dir() else tops[0].parent, [])  # fails early without a cache
     total = sum(length for _, length in _files(tops, lambda _path, _error: None))
     loader = _Loader(as_json=as_json)
@@ -109,7 +109,7 @@ class _Loader:
             typer.echo(one_line(f"{path}: {error}"), err=True)
 
 
-def _checked(path: Path) -> Path:
+def _resolve_on_mount(path: Path) -> Path:
     try:
         top = Path(os.path.realpath(path, strict=True))
     except OSError as error:

@@ -76,7 +76,7 @@ class Attr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The number of the inode's volume, which never changes."""
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class DirectoryEntry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A directory entry, with attributes when the inode lives in the directory's shard."""
 
     name: bytes

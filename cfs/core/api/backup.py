@@ -115,7 +115,7 @@ class TargetState(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     now_ms: int
 
 
-class Settings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class FileSystemSettings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The root group's settings that belong to the file system, in their stored formats."""
 
     records: Records = ()
@@ -137,7 +137,7 @@ class BackupPoint(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     snapshot: str
     taken_ms: int
-    settings: Settings
+    settings: FileSystemSettings
     shard_count: int = 0
     """The number of shards, which the caller's cluster map may not show yet."""
 
@@ -194,7 +194,7 @@ class AdvanceRestore(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
 
     backup: str
     cursor: bytes
-    settings: Settings | None = None
+    settings: FileSystemSettings | None = None
     finish: bool = False
     fence: int = 0
     failed: bool = False

@@ -24,7 +24,7 @@ from cfs.core.api.annex import MakeAnnex as MakeAnnex
 from cfs.core.api.annex import SetExempt as SetExempt
 from cfs.core.api.attr import Attr as Attr
 from cfs.core.api.attr import Caller as Caller
-from cfs.core.api.attr import Entry as Entry
+from cfs.core.api.attr import DirectoryEntry as DirectoryEntry
 from cfs.core.api.lease_operations import Acquire as Acquire
 from cfs.core.api.lease_operations import Release as Release
 from cfs.core.api.lease_operations import ReserveInos as ReserveInos
@@ -447,13 +447,13 @@ class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
 
     at: int
-    entry: Entry | None
+    entry: DirectoryEntry | None
     directory_lease: int
     """The lease modes that the client now holds on the directory."""
     lease: int
     """The lease modes that the client now holds on the inode that it looked up."""
     layout: LayoutReply | None = None
-    following: tuple[Entry, ...] = ()
+    following: tuple[DirectoryEntry, ...] = ()
     """Some of the entries that follow, each with attributes and a READ lease on its inode."""
 
 
@@ -507,7 +507,7 @@ class ReadDirReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """
 
     at: int
-    entries: tuple[Entry, ...]
+    entries: tuple[DirectoryEntry, ...]
     end: bool
     lease: int
     leased: tuple[int, ...]

@@ -41,7 +41,7 @@ class Name(msgspec.Struct, frozen=True, array_like=True):
         return f"the {self.kind.name.lower()} {self.key} in the volume {self.volume}"
 
 
-class Settings(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class ClaimOptions(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The choices of a StorageClass. A copy takes its owner and mode from its source instead."""
 
     storage_class: str = ""
@@ -59,7 +59,7 @@ class Create(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="cr
     required_bytes: int = 0
     limit_bytes: int = 0
     """The largest acceptable size, or 0."""
-    settings: Settings = Settings()
+    settings: ClaimOptions = ClaimOptions()
     source: Name | None = None
     label: str = ""
     """The namespace and name of the object in Kubernetes, for operators."""
@@ -92,7 +92,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     name: Name
     size: int
-    settings: Settings
+    settings: ClaimOptions
     source: Name | None
     cut_ms: int
     """The time that a copy shows; 0 until that is fixed."""

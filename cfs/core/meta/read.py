@@ -13,7 +13,7 @@ from itertools import islice
 
 import msgspec
 
-from cfs.core.api.meta import Attr, Entry, Extent, ExtentKind
+from cfs.core.api.meta import Attr, DirectoryEntry, Extent, ExtentKind
 from cfs.core.errors import Corrupt, FsError
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import (
@@ -106,7 +106,7 @@ def attr(kv: Reader, ino: int) -> Attr:
     return record.attr(ino)
 
 
-def lookup(kv: Reader, parent: int, name: bytes) -> Entry | None:
+def lookup(kv: Reader, parent: int, name: bytes) -> DirectoryEntry | None:
     """Look up a directory entry. Raises ENOENT or ENOTDIR for the directory, or ENAMETOOLONG."""
     _directory(kv, parent)
     if len(name) > entries.NAME_BYTES_MAX:
@@ -117,7 +117,7 @@ def lookup(kv: Reader, parent: int, name: bytes) -> Entry | None:
 
 def listing(
     kv: Reader, ino: int, cookie: int, limit: int, *, plain: bool = False
-) -> tuple[tuple[Entry, ...], bool]:
+) -> tuple[tuple[DirectoryEntry, ...], bool]:
     """List up to `limit` directory entries after `cookie`, and whether the listing is complete.
 
     `plain`: without attributes.
@@ -126,7 +126,7 @@ def listing(
     _directory(kv, ino)
     position = cookie - keys.COOKIE_FIRST
     first, after = (position >> 4, position & 15) if position >= 0 else (0, -1)
-    page: list[Entry] = []
+    page: list[DirectoryEntry] = []
     for key, value in kv.scan(*keys.entries_range(ino, first)):
         hash58 = keys.number_at(key, 9)
         for slot in ENTRIES.decode(value).slots:
@@ -363,9 +363,9 @@ def _directory(kv: Reader, ino: int) -> Inode:
     return record
 
 
-def _entry(kv: Reader, hash58: int, slot: Slot, *, plain: bool = False) -> Entry:
+def _entry(kv: Reader, hash58: int, slot: Slot, *, plain: bool = False) -> DirectoryEntry:
     record = None if plain else inode(kv, slot.ino)
-    return Entry(
+    return DirectoryEntry(
         name=slot.name,
         ino=slot.ino,
         kind=slot.kind,

@@ -10,7 +10,7 @@ import errno
 
 from msgspec.structs import replace
 
-from cfs.core.api.meta import Entry
+from cfs.core.api.meta import DirectoryEntry
 from cfs.core.errors import FsError
 from cfs.core.kv import Reader
 from cfs.core.meta import keys
@@ -32,7 +32,7 @@ def is_visible(kv: Reader, ino: int, volume: int | None) -> bool:
     return volume is None or volume_of(kv, ino) == volume
 
 
-def seen(entry: Entry, volume: int | None) -> Entry:
+def seen(entry: DirectoryEntry, volume: int | None) -> DirectoryEntry:
     """Return a directory entry, without attributes if it is the root's `.volumes`."""
     is_hidden = entry.attr is not None and volume not in (None, entry.attr.volume)
     return replace(entry, attr=None) if is_hidden else entry

@@ -38,7 +38,7 @@ from cfs.core.raft.membership import voters_of
 from cfs.core.raft.message import PreVote, PreVoteReply, Vote, VoteReply
 from cfs.core.raft.quorum import Outcome, joint_vote, unanimous
 from cfs.core.raft.replica import Replica
-from cfs.core.raft.settings import Settings
+from cfs.core.raft.settings import RaftSettings
 
 TERMS_LOST_MAX = 1 << 20
 """The most Raft terms that the lost tail of a replica's log is assumed to span.
@@ -59,7 +59,7 @@ class ElectionTimer:
 
     __slots__ = ("_fresh", "_random", "_settings", "_stepped_down_ms", "deadline_ms", "heard_ms")
 
-    def __init__(self, settings: Settings, seed: int) -> None:
+    def __init__(self, settings: RaftSettings, seed: int) -> None:
         self._settings = settings
         self._random = seed & _MASK
         self._fresh = True

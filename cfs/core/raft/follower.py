@@ -6,7 +6,7 @@ acknowledged once, after the Save.
 
 from __future__ import annotations
 
-from cfs.core.raft.message import Append, AppendReply, Beat, BeatReply, Entry
+from cfs.core.raft.message import Append, AppendReply, Beat, BeatReply, LogEntry
 from cfs.core.raft.replica import Replica
 
 
@@ -40,7 +40,7 @@ class Follower:
             replica.commit_to(max(replica.commit, min(message.commit, last_index)))
         self.acknowledge(message.sender, last_index)
 
-    def _without_known(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+    def _without_known(self, entries: tuple[LogEntry, ...]) -> tuple[LogEntry, ...]:
         """Truncate any conflicting Raft log suffix; return the received entries that are new."""
         replica = self._replica
         start = replica.log.conflict(entries)

@@ -25,8 +25,8 @@ from cfs.core.raft.message import (
     Beat,
     BeatReply,
     Dropped,
-    Entry,
     EntryKind,
+    LogEntry,
     Propose,
     ProposeConfig,
     Proposed,
@@ -257,7 +257,7 @@ class Leadership:
 
     def _add(self, kind: EntryKind, data: bytes) -> int:
         replica = self._replica
-        entry = Entry(replica.log.last_index + 1, replica.term, kind, data)
+        entry = LogEntry(replica.log.last_index + 1, replica.term, kind, data)
         replica.append((entry,))
         self._uncommitted_bytes += entry_bytes(entry)
         return entry.index
@@ -327,7 +327,7 @@ class Leadership:
                 progress.snapshot_started(log.base_index)
                 replica.notices.append(SendSnapshot(peer=peer, term=replica.term))
                 return
-            entries: tuple[Entry, ...] = ()
+            entries: tuple[LogEntry, ...] = ()
             size = 0
             if progress.next_index <= log.last_index:
                 entries, size = log.batch(progress.next_index, settings.append_bytes_max)
@@ -346,7 +346,7 @@ class Leadership:
         else:
             self._send_append(peer, progress, ())
 
-    def _send_append(self, peer: int, progress: Progress, entries: tuple[Entry, ...]) -> None:
+    def _send_append(self, peer: int, progress: Progress, entries: tuple[LogEntry, ...]) -> None:
         replica = self._replica
         previous_index = progress.next_index - 1
         previous_term = replica.log.term_at(previous_index)
@@ -354,7 +354,7 @@ class Leadership:
         self._send_entries(peer, previous_index, previous_term, entries)
 
     def _send_entries(
-        self, peer: int, previous_index: int, previous_term: int, entries: tuple[Entry, ...]
+        self, peer: int, previous_index: int, previous_term: int, entries: tuple[LogEntry, ...]
     ) -> None:
         replica = self._replica
         replica.send(

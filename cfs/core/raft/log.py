@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from cfs.core.raft.message import Entry
+from cfs.core.raft.message import LogEntry
 from cfs.core.raft.settings import ENTRY_OVERHEAD_BYTES
 
 
-def entry_bytes(entry: Entry) -> int:
+def entry_bytes(entry: LogEntry) -> int:
     """Return the size of a Raft log entry for the purpose of byte limits."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
@@ -26,7 +26,7 @@ class Log:
 
     __slots__ = ("_entries", "base_index", "base_term", "bytes_size", "last_index", "last_term")
 
-    def __init__(self, base_index: int, base_term: int, entries: Iterable[Entry] = ()) -> None:
+    def __init__(self, base_index: int, base_term: int, entries: Iterable[LogEntry] = ()) -> None:
         self.reset(base_index, base_term)
         self.append(tuple(entries))
 
@@ -37,12 +37,12 @@ class Log:
 
     def reset(self, base_index: int, base_term: int) -> None:
         """Empty the in-memory Raft log, so that it continues after the given index and term."""
-        self._entries: list[Entry] = []
+        self._entries: list[LogEntry] = []
         self.base_index = self.last_index = base_index
         self.base_term = self.last_term = base_term
         self.bytes_size = 0
 
-    def append(self, entries: Sequence[Entry]) -> None:
+    def append(self, entries: Sequence[LogEntry]) -> None:
         """Add Raft log entries that follow the last one."""
         last_index, last_term = self.last_index, self.last_term
         size = 0
@@ -88,13 +88,13 @@ class Log:
             return self._entries[position].term if position < len(self._entries) else None
         return self.base_term if position == -1 else None
 
-    def between(self, start: int, end: int) -> tuple[Entry, ...]:
+    def between(self, start: int, end: int) -> tuple[LogEntry, ...]:
         """Return the Raft log entries with `start <= index < end`, which must all be in memory."""
         assert start > self.base_index, (start, self.base_index)
         first = self.base_index + 1
         return tuple(self._entries[start - first : end - first])
 
-    def batch(self, start: int, bytes_max: int) -> tuple[tuple[Entry, ...], int]:
+    def batch(self, start: int, bytes_max: int) -> tuple[tuple[LogEntry, ...], int]:
         """Return Raft log entries from `start` up to a byte limit, and their total size.
 
         At least one entry is returned.
@@ -110,7 +110,7 @@ class Log:
             end += 1
         return tuple(entries[position:end]), size
 
-    def conflict(self, entries: Sequence[Entry]) -> int | None:
+    def conflict(self, entries: Sequence[LogEntry]) -> int | None:
         """Return the index of the first given entry that the Raft log lacks or conflicts with.
 
         An entry conflicts if it has another term.

@@ -8,7 +8,7 @@ is committed is in every later leader's log; replicas apply the same entries in 
 In addition to the contract in `message`, the host guarantees:
 
 * a `Tick` with the present time first in every batch that holds a `Read`: the lease is judged at
-  the last Tick, and `Settings.lease_margin_ms` is all that covers a later one;
+  the last Tick, and `RaftSettings.lease_margin_ms` is all that covers a later one;
 * to ask `accepts_snapshot` directly before it installs one, and to step nothing between that and
   `SnapshotRestored`;
 * messages of one connection in order: none from before a replica's crash arrives after it.
@@ -33,10 +33,10 @@ from cfs.core.raft.message import (
     ConfigChanged,
     Dropped,
     Effect,
-    Entry,
     Event,
     Floor,
     HardState,
+    LogEntry,
     PreVote,
     PreVoteReply,
     Propose,
@@ -57,7 +57,7 @@ from cfs.core.raft.message import (
 )
 from cfs.core.raft.quorum import Outcome
 from cfs.core.raft.replica import Replica
-from cfs.core.raft.settings import Settings
+from cfs.core.raft.settings import RaftSettings
 from cfs.core.raft.view import View
 
 
@@ -81,9 +81,9 @@ class Machine(View):
         node: int,
         state: HardState,
         snapshot: SnapshotMeta,
-        entries: Sequence[Entry],
+        entries: Sequence[LogEntry],
         applied: int,
-        settings: Settings,
+        settings: RaftSettings,
         seed: int,
         doubtful: bool = False,
         new: bool = False,
@@ -106,7 +106,7 @@ class Machine(View):
         self._reported_role: tuple[str, int, int | None] = ("", -1, None)
         self._reported_config: Config | None = None
 
-    def entries_after(self, index: int) -> tuple[Entry, ...]:
+    def entries_after(self, index: int) -> tuple[LogEntry, ...]:
         """Return the Raft log entries after `index`, none of which may have been compacted."""
         log = self._replica.log
         return log.between(index + 1, log.last_index + 1)

@@ -20,7 +20,7 @@ import msgspec
 
 from cfs.core.errors import Malformed
 from cfs.core.formats import UNREADABLE, Format
-from cfs.core.raft.message import Config, Entry, EntryKind
+from cfs.core.raft.message import Config, EntryKind, LogEntry
 
 _FORMAT = Format("the members of a Raft group", "the metadata node stops")
 _VERSION = bytes([_FORMAT.version])
@@ -106,7 +106,7 @@ class Membership:
                 return config
         raise AssertionError((index, self._history))
 
-    def append(self, entries: tuple[Entry, ...]) -> None:
+    def append(self, entries: tuple[LogEntry, ...]) -> None:
         """Record any membership changes among newly appended Raft log entries."""
         for entry in entries:
             if entry.kind is EntryKind.CONFIG:

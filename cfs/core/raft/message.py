@@ -45,7 +45,7 @@ class EntryKind(enum.IntEnum):
     """
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True):
+class LogEntry(msgspec.Struct, frozen=True, array_like=True):
     """One entry of the Raft log."""
 
     index: int
@@ -142,7 +142,7 @@ class Append(Message, frozen=True, kw_only=True, tag=5):
 
     previous_index: int
     previous_term: int
-    entries: tuple[Entry, ...]
+    entries: tuple[LogEntry, ...]
     commit: int
 
 
@@ -280,7 +280,7 @@ class Backfill(Event, frozen=True, kw_only=True):
 
     peer: int
     previous_term: int
-    entries: tuple[Entry, ...]
+    entries: tuple[LogEntry, ...]
 
 
 class SnapshotRestored(Event, frozen=True, kw_only=True):
@@ -326,7 +326,7 @@ class Save(Effect, frozen=True, kw_only=True):
 
     number: int
     state: HardState
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[LogEntry, ...] = ()
     truncate_from: int | None = None
 
 
@@ -343,7 +343,7 @@ class Send(Effect, frozen=True, kw_only=True):
 class Apply(Effect, frozen=True, kw_only=True):
     """These Raft log entries are committed: apply them in order."""
 
-    entries: tuple[Entry, ...]
+    entries: tuple[LogEntry, ...]
 
 
 class Proposed(Effect, frozen=True, kw_only=True):

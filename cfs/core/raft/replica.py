@@ -21,13 +21,13 @@ from cfs.core.raft.message import (
     Apply,
     Config,
     Effect,
-    Entry,
     HardState,
+    LogEntry,
     Save,
     Send,
     SnapshotMeta,
 )
-from cfs.core.raft.settings import Settings
+from cfs.core.raft.settings import RaftSettings
 
 
 class Replica:
@@ -40,9 +40,9 @@ class Replica:
         node: int,
         state: HardState,
         snapshot: SnapshotMeta,
-        entries: Sequence[Entry],
+        entries: Sequence[LogEntry],
         applied: int,
-        settings: Settings,
+        settings: RaftSettings,
     ) -> None:
         self.group = group
         self.node = node
@@ -133,7 +133,7 @@ class Replica:
         if self.doubtful and self.term and self.log.term_at(self.commit) == self.term:
             self.doubtful = False
 
-    def append(self, entries: tuple[Entry, ...]) -> None:
+    def append(self, entries: tuple[LogEntry, ...]) -> None:
         """Append entries to the in-memory Raft log, to be persisted when this step ends."""
         self.log.append(entries)
         self.membership.append(entries)
@@ -231,7 +231,7 @@ class Replica:
 
 
 def _check_restart(
-    group: int, snapshot: SnapshotMeta, entries: tuple[Entry, ...], applied: int
+    group: int, snapshot: SnapshotMeta, entries: tuple[LogEntry, ...], applied: int
 ) -> None:
     """Refuse to restart from a Raft log and a stored state that are inconsistent."""
     first = entries[0].index if entries else snapshot.index + 1

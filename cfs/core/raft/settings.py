@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
+class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The timeouts and limits of a Raft replica; all replicas must use the same timeouts."""
 
     heartbeat_ms: int = 200

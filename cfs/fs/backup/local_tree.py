@@ -55,7 +55,7 @@ class LocalTree:
 
     def enter(self, name: bytes) -> None:
         """Create a directory and move into it."""
-        os.mkdir(_checked(name), 0o700, dir_fd=self._here)
+        os.mkdir(_require_file_name(name), 0o700, dir_fd=self._here)
         self._move(name)
 
     def leave(self) -> None:
@@ -65,20 +65,25 @@ class LocalTree:
     def create_file(self, name: bytes) -> int:
         """Create a regular file, and return its descriptor for writing."""
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
-        return os.open(_checked(name), flags, 0o600, dir_fd=self._here)
+        return os.open(_require_file_name(name), flags, 0o600, dir_fd=self._here)
 
     def create_special(self, name: bytes, inode: Inode) -> None:
         """Create a symbolic link, a FIFO, a socket or a device."""
         if stat.S_ISLNK(inode.mode):
             if b"\0" in inode.target or not inode.target:
                 raise OSError(errno.EINVAL, "the stored link target is invalid")
-            os.symlink(inode.target, _checked(name), dir_fd=self._here)
+            os.symlink(inode.target, _require_file_name(name), dir_fd=self._here)
         else:
-            os.mknod(_checked(name), stat.S_IFMT(inode.mode) | 0o600, inode.rdev, dir_fd=self._here)
+            os.mknod(
+                _require_file_name(name),
+                stat.S_IFMT(inode.mode) | 0o600,
+                inode.rdev,
+                dir_fd=self._here,
+            )
 
     def remove(self, name: bytes) -> None:
         """Remove a file that this tree has created."""
-        os.unlink(_checked(name), dir_fd=self._here)
+        os.unlink(_require_file_name(name), dir_fd=self._here)
 
     def remember(self, name: bytes, ino: int) -> None:
         """Make a finished file available to `link`."""
@@ -89,7 +94,7 @@ class LocalTree:
         """Add a hard link to a remembered file; False if there is none, or it has too many."""
         fds = {"src_dir_fd": self._links, "dst_dir_fd": self._here}
         try:
-            os.link(b"%x" % ino, _checked(name), follow_symlinks=False, **fds)
+            os.link(b"%x" % ino, _require_file_name(name), follow_symlinks=False, **fds)
         except OSError as error:
             if error.errno == errno.EMLINK:
                 self.not_set["hard links"] += 1
@@ -101,7 +106,7 @@ class LocalTree:
 
     def set_attributes(self, name: bytes, inode: Inode, xattrs: Mapping[bytes, bytes]) -> None:
         """Set the owner, attributes, mode and times of an entry. Failures never widen access."""
-        self._set(b"/proc/self/fd/%d/%s" % (self._here, _checked(name)), inode, xattrs)
+        self._set(b"/proc/self/fd/%d/%s" % (self._here, _require_file_name(name)), inode, xattrs)
 
     def finish(self, top: Inode | None, xattrs: Mapping[bytes, bytes]) -> None:
         """Apply the attributes of `top`, or else its own, to the top directory, and sync."""
@@ -157,7 +162,7 @@ class LocalTree:
         return False
 
 
-def _checked(name: bytes) -> bytes:
+def _require_file_name(name: bytes) -> bytes:
     if name in (b"", b".", b"..") or b"/" in name or b"\0" in name:
         raise OSError(errno.EINVAL, "the stored name is not a file name")
     return name

@@ -17,7 +17,7 @@ import msgspec
 from blake3 import blake3
 
 from cfs.core import formats, levels
-from cfs.core.api.backup import BACKUP_LEVEL, Settings
+from cfs.core.api.backup import BACKUP_LEVEL, FileSystemSettings
 from cfs.core.errors import Corrupt, NotFound, Refused
 from cfs.core.formats import Format
 from cfs.fs.backup.store import BACKUPS, Damaged, Store
@@ -60,7 +60,7 @@ class Body(msgspec.Struct, kw_only=True):
     root: bytes
     """The reference to the tree of records."""
     volume_keys: dict[int, bytes]
-    settings: Settings
+    settings: FileSystemSettings
     snapshot: str
     """The name of the snapshot that the backup was read from."""
     parent: str

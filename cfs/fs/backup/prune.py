@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
-from cfs.core.api.backup import Expected, ReportBackup, Settings, Target
+from cfs.core.api.backup import Expected, FileSystemSettings, ReportBackup, Target
 from cfs.core.errors import NotFound, Refused, Unavailable
 from cfs.core.root import restore_hold
 from cfs.fs.backup import manifest, marks, reconcile, retention
@@ -133,7 +133,7 @@ async def _open(
         except Damaged as error:
             findings[number] = str(error)
         else:
-            backup.body.settings = Settings()  # thousands of copies would fill the memory
+            backup.body.settings = FileSystemSettings()  # thousands of copies would fill the memory
             backup.body.earlier = backup.body.earlier if number == newest else []
 
     await gather(read, sorted(numbers))

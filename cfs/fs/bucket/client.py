@@ -135,7 +135,7 @@ class S3Bucket:
                     f"{self.location}/{name} is {size} bytes long, too large for an object that "
                     "CFS wrote: check its origin"
                 )
-            return self._checked(name, bytes(result.bytes()), size, verify)
+            return self._verify_download(name, bytes(result.bytes()), size, verify)
 
         return self._call(name, download)
 
@@ -144,7 +144,7 @@ class S3Bucket:
 
         def download(store: S3Store) -> bytes:
             data = obstore.get_range(store, name, start=offset, length=length)
-            return self._checked(name, bytes(data), length, verify)
+            return self._verify_download(name, bytes(data), length, verify)
 
         return self._call(name, download)
 
@@ -205,7 +205,7 @@ class S3Bucket:
             with suppress(NotFound):
                 self._call(name, functools.partial(obstore.delete, paths=name))
 
-    def _checked(self, name: str, data: bytes, length: int, verify: Verify | None) -> bytes:
+    def _verify_download(self, name: str, data: bytes, length: int, verify: Verify | None) -> bytes:
         if len(data) != length:
             raise Corrupt(f"{self.location}/{name} returned {len(data)} bytes instead of {length}")
         if verify is not None and not verify(data):

@@ -93,7 +93,7 @@ class Directories:
         changed: set[int] = set()
         uncached: dict[ShardId, list[tuple[int, bytes, int]]] = {}
         for ino, (parent, name) in entries.items():
-            if (cached := client.cache.name(parent, name)) is None:
+            if (cached := client.cache.lookup(parent, name)) is None:
                 uncached.setdefault(shard_of(Ino(parent)), []).append((parent, name, ino))
             elif cached.ino != ino:
                 changed.add(ino)

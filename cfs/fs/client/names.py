@@ -132,7 +132,7 @@ class Names:
         Raises ENOENT.
         """
         cache = self.client.cache
-        cached = cache.name(parent, name)
+        cached = cache.lookup(parent, name)
         if cached is not None and not cached.ino:
             raise FsError(errno.ENOENT)
         attr = cache.named_file(parent, name) if cached is None else cache.attr(cached.ino)
@@ -140,7 +140,7 @@ class Names:
 
     def is_absent(self, parent: int, name: bytes) -> bool:
         """Return whether a name is cached as nonexistent; does not check permissions."""
-        cached = self.client.cache.name(parent, name)
+        cached = self.client.cache.lookup(parent, name)
         return (
             cached is not None
             and not cached.ino
@@ -150,13 +150,13 @@ class Names:
 
     def said(self, parent: int, name: bytes) -> int | None:
         """Return a cached directory entry's inode number, 0 if negative, or None if uncached."""
-        cached = self.client.cache.name(parent, name)
+        cached = self.client.cache.lookup(parent, name)
         return None if cached is None else cached.ino
 
     async def _lookup_uncached(self, parent: int, name: bytes) -> Attr:
         for retries in reversed(range(LOOKUP_ATTEMPTS_MAX)):
             ino, attr = await self._lookup(parent, name)
-            cached = self.client.cache.name(parent, name)
+            cached = self.client.cache.lookup(parent, name)
             if cached is not None and cached.ino not in (0, ino):
                 # Changed locally in the meantime, perhaps repeatedly: the cache is current.
                 ino, attr = cached.ino, self.client.cache.attr(cached.ino)
@@ -168,7 +168,7 @@ class Names:
                 if error.errno != errno.ENOENT or not retries:
                     raise
                 continue
-            cached = self.client.cache.name(parent, name)  # the entry may have changed since
+            cached = self.client.cache.lookup(parent, name)  # the entry may have changed since
             current = (await self._lookup(parent, name))[0] if cached is None else cached.ino
             if current == ino or not retries:
                 return attr
@@ -219,7 +219,7 @@ class Names:
         return entry.ino, None if attr is None or self.outdated(attr) else attr
 
     def store_file(
-        self, parent: int, entry: meta.Entry, modes: int, token: int, changes: int | None
+        self, parent: int, entry: meta.DirectoryEntry, modes: int, token: int, changes: int | None
     ) -> None:
         """Cache the attributes and the lease that came with a directory entry.
 
@@ -874,7 +874,7 @@ class Names:
         return self._unless_not_empty(self.client.local.try_rename, op)
 
     async def _find(self, parent: int, name: bytes) -> int | None:
-        cached = self.client.cache.name(parent, name)
+        cached = self.client.cache.lookup(parent, name)
         if cached is not None:
             return cached.ino or None
         try:

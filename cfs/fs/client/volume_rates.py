@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cfs.core.api.volumes import Limits
-from cfs.net.pacer import Pace
+from cfs.net.pacer import TokenBucket
 
 WAITING_MAX = 48
 """The most waiting requests of one volume; more than one NFS connection can have in progress."""
@@ -21,8 +21,8 @@ class VolumeRates:
     """The limits of one process, by volume number. A volume without limits costs one lookup."""
 
     def __init__(self) -> None:
-        self._operations: dict[int, Pace] = {}
-        self._bytes: dict[int, Pace] = {}
+        self._operations: dict[int, TokenBucket] = {}
+        self._bytes: dict[int, TokenBucket] = {}
         self._waiting = 0
 
     @property
@@ -74,7 +74,7 @@ class VolumeRates:
         if (pace := self._bytes.get(volume)) is not None:
             pace.charge(count)
 
-    async def _spend(self, pace: Pace | None, amount: int) -> None:
+    async def _spend(self, pace: TokenBucket | None, amount: int) -> None:
         if pace is not None:
             self._waiting += 1
             try:
@@ -83,7 +83,7 @@ class VolumeRates:
                 self._waiting -= 1
 
 
-def _try(pace: Pace | None, amount: int) -> bool:
+def _try(pace: TokenBucket | None, amount: int) -> bool:
     if pace is None:
         return True
     if is_free := not pace.waiters and pace.is_open():
@@ -91,9 +91,9 @@ def _try(pace: Pace | None, amount: int) -> bool:
     return is_free
 
 
-def _update(paces: dict[int, Pace], wanted: Mapping[int, int]) -> None:
+def _update(paces: dict[int, TokenBucket], wanted: Mapping[int, int]) -> None:
     for volume in paces.keys() | {volume for volume, rate in wanted.items() if rate}:
-        pace = paces.setdefault(volume, Pace())
+        pace = paces.setdefault(volume, TokenBucket())
         pace.set(wanted.get(volume, 0))
         pace.wake()
         if not pace.rate:

@@ -20,7 +20,7 @@ from cfs.core.meta.entries import RESERVED
 from cfs.core.meta.keys import name_hash
 from cfs.fs.client.files import Files
 from cfs.fs.client.trash import CHILDREN, ENTRIES, INDEX, trash_ino
-from cfs.fs.trash.entries import Entry, parse_entry
+from cfs.fs.trash.entries import DeletedEntry, parse_entry
 from cfs.fs.trash.search import BUDGET_MIN, QUERY_COST
 from cfs.fs.trash.undelete import ONLY_BY_NAME
 
@@ -45,14 +45,16 @@ async def read_latest(files: Files, root: int, count: int, text: str) -> Deleted
 class DeletedTrees:
     """Entries of the trash, linked to their deleted parents."""
 
-    def __init__(self, entries: Collection[Entry], *, complete: bool = True, cut: str = "") -> None:
+    def __init__(
+        self, entries: Collection[DeletedEntry], *, complete: bool = True, cut: str = ""
+    ) -> None:
         self.complete = complete
         """Whether all the trees that were asked for are present."""
         self.cut = cut
         """The path of a tree that was too large to read in full, if any."""
         self._by_ino = {entry.ino: entry for entry in entries}
-        self._children: defaultdict[int, dict[str, Entry]] = defaultdict(dict)
-        self.tops: dict[str, Entry] = {}
+        self._children: defaultdict[int, dict[str, DeletedEntry]] = defaultdict(dict)
+        self.tops: dict[str, DeletedEntry] = {}
         """The newest entry of each path whose directory still exists."""
         for entry in sorted(entries, key=lambda entry: entry.removed_ns):
             if entry.path.rpartition("/")[2].startswith(ONLY_BY_NAME):
@@ -62,7 +64,7 @@ class DeletedTrees:
             elif entry.path.startswith("/"):
                 self.tops[entry.path] = entry
 
-    def tree(self, top: Entry) -> list[Entry]:
+    def tree(self, top: DeletedEntry) -> list[DeletedEntry]:
         """Return an entry and the newest version of everything below it, parents first."""
         entries = [top]
         for entry in entries:  # it ends: each entry has one parent, and a top has none in the trash
@@ -79,8 +81,8 @@ class _Search:
         self._root = root
         self._budget = min(max(BUDGET_MIN, total), ENTRIES_MAX)
         self._query_cost = QUERY_COST * shards
-        self._entries: dict[int, Entry] = {}
-        self._tops: dict[str, Entry] = {}
+        self._entries: dict[int, DeletedEntry] = {}
+        self._tops: dict[str, DeletedEntry] = {}
         self._cut = ""
 
     @classmethod
@@ -119,7 +121,7 @@ class _Search:
                 if fields is not None and not fields["name"].startswith(ONLY_BY_NAME):
                     await self._add_tree(_entry(fields))
 
-    async def _add_tree(self, top: Entry) -> None:
+    async def _add_tree(self, top: DeletedEntry) -> None:
         if (known := self._tops.get(top.path)) and known.removed_ns >= top.removed_ns:
             return
         self._tops[top.path] = top
@@ -131,8 +133,8 @@ class _Search:
         if self._budget < 0:
             self._cut = top.path
 
-    async def _children(self, owner: str, directory: str) -> list[Entry]:
-        entries: list[Entry] = []
+    async def _children(self, owner: str, directory: str) -> list[DeletedEntry]:
+        entries: list[DeletedEntry] = []
         position = f"0.0.0.{owner}"
         self._budget -= self._query_cost
         while position and self._budget >= 0:
@@ -144,7 +146,7 @@ class _Search:
 
 
 async def _read_all(files: Files, root: int) -> DeletedTrees:
-    entries: list[Entry] = []
+    entries: list[DeletedEntry] = []
     position = "0.0.0"
     while position:
         page = await _query(files, root, ENTRIES + position.encode())
@@ -174,5 +176,5 @@ async def _query(files: Files, root: int, attribute: bytes) -> Any:
     return json.loads(await files.getxattr(trash_ino(root), attribute))
 
 
-def _entry(fields: dict[str, Any]) -> Entry:
+def _entry(fields: dict[str, Any]) -> DeletedEntry:
     return parse_entry(Path(fields["entry"]), fields)

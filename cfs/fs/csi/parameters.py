@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from cfs.core.api.provisioning import Settings
+from cfs.core.api.provisioning import ClaimOptions
 from cfs.core.errors import Malformed
 
 NAMES = ("volume", "storageClass", "mode", "uid", "gid", "maxInodes")
@@ -18,14 +18,14 @@ class Parameters(NamedTuple):
     """The choices of a StorageClass; an empty volume is the provisioner's first."""
 
     volume: str
-    settings: Settings
+    settings: ClaimOptions
 
 
 def parse(given: Mapping[str, str]) -> Parameters:
     """Parse a StorageClass's parameters. Raises Malformed."""
     check_known(given, NAMES)
-    default = Settings()
-    settings = Settings(
+    default = ClaimOptions()
+    settings = ClaimOptions(
         storage_class=given.get("storageClass", ""),
         mode=_number(given, "mode", default.mode, base=8),
         uid=_number(given, "uid", default.uid),

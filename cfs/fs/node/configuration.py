@@ -264,7 +264,9 @@ def _section(source: _Source, name: str, section: type, content: dict[str, Any])
                 f"{source.at(name, key)}: unknown key '{key}' in [{name}]{nearest(key, names)}"
             )
         try:
-            values[key] = _checked(f"{name}.{key}", _typed(f"{name}.{key}", hints[key], value))
+            values[key] = _validate_value(
+                f"{name}.{key}", _typed(f"{name}.{key}", hints[key], value)
+            )
         except ConfigurationError as error:
             raise ConfigurationError(f"{source.at(name, key)}: {error}") from None
     return section(**values)
@@ -308,7 +310,7 @@ _PARSERS: dict[str, Callable[[str], float]] = {
 """The parsers of configuration values with units, by the suffix of the setting's name."""
 
 
-def _checked(key: str, value: Any) -> Any:
+def _validate_value(key: str, value: Any) -> Any:
     """Return a configuration value after checking it against its allowed choices or range."""
     if key in _CHOICES and value and value.lower() not in _CHOICES[key]:
         near = nearest(value, _CHOICES[key])

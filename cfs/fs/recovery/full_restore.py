@@ -111,9 +111,9 @@ class FullRestore:
             async for page in tree.pages(prefix, prefix_end(prefix)):
                 for entry in _log_entries(await self._linked(page)):
                     await self._load(entry)
-        await self._advance(END, api.Settings(secrets=settings.secrets))
+        await self._advance(END, api.FileSystemSettings(secrets=settings.secrets))
         for record in settings.records:
-            await self._advance(END, api.Settings(records=(record,)))
+            await self._advance(END, api.FileSystemSettings(records=(record,)))
         await self._advance(END, finish=True)
         saved = SavedProtection(self._contents)
         self._result.not_restored = await saved.apply_to_cluster(self._cluster, self._classes)
@@ -155,7 +155,7 @@ class FullRestore:
         return state.cursor
 
     async def _advance(
-        self, cursor: bytes, settings: api.Settings | None = None, *, finish: bool = False
+        self, cursor: bytes, settings: api.FileSystemSettings | None = None, *, finish: bool = False
     ) -> None:
         step = api.AdvanceRestore(
             backup=self._name, cursor=cursor, settings=settings, finish=finish, fence=self._fence

@@ -25,7 +25,7 @@ from cfs.net.certificates import LEAF_VALID_S
 
 
 def adopt_map(state: Writer, newer: ClusterMap, now_ms: int, *, since: int = 0) -> None:
-    """Make a backup's root state place data as `newer` does. Raises Refused if it does not fit.
+    """Copy a newer map's placement into a restored root state. Raises Refused on a mismatch.
 
     `since` is the backup's epoch, if the state's own has been advanced already.
     """

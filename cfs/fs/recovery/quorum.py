@@ -16,7 +16,7 @@ from cfs.core.errors import NotFound, Refused
 from cfs.core.ids import ROOT_GROUP, ShardId, group_of
 from cfs.core.kv import MemoryStore
 from cfs.core.raft.membership import encode_config
-from cfs.core.raft.message import Config, Entry, EntryKind
+from cfs.core.raft.message import Config, EntryKind, LogEntry
 from cfs.core.root import records
 from cfs.core.root.records import NodeRecord
 from cfs.fs.disk.real import RealDirectory
@@ -128,7 +128,7 @@ def _make_sole_voter(log: Wal, state: State, node_id: int, moved: Mapping[int, N
     state.store.write(writes, sync=True)
 
 
-def _rewritten(entry: Entry, config: Config) -> Entry:
+def _rewritten(entry: LogEntry, config: Config) -> LogEntry:
     if entry.kind is EntryKind.CONFIG:
         return msgspec.structs.replace(entry, data=encode_config(config))
     if entry.kind is EntryKind.MARK:  # a lost entry may have moved this recovery point

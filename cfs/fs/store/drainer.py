@@ -23,7 +23,7 @@ from cfs.core.api.methods import STORE_DRAIN_DISK
 from cfs.core.errors import CfsError, NoSpace, Refused, Unavailable
 from cfs.core.ids import SegmentId, chunk_key
 from cfs.fs.store.committer import Committer
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.jobs import Delete, Put, is_same
 from cfs.fs.store.peers import Peers
 from cfs.fs.store.repairer import good_bytes
@@ -39,7 +39,7 @@ STEP_SEGMENTS_MAX = 64
 COPIES_AT_ONCE = 8
 """Concurrent copies share their syncs, and each holds a fragment of up to 4 MiB."""
 
-_Row = tuple[bytes, int, Entry]
+_Row = tuple[bytes, int, FragmentEntry]
 
 
 class Drainer:
@@ -119,7 +119,9 @@ class Drainer:
         await source.submit(Delete(segments=(), moved=tuple(copied)))
         return sum(entry.length for _, _, entry in copied), errors
 
-    async def _copy(self, source: Committer, segment: bytes, index: int, entry: Entry) -> None:
+    async def _copy(
+        self, source: Committer, segment: bytes, index: int, entry: FragmentEntry
+    ) -> None:
         """Make sure that another disk has a verified copy of a fragment. Raises CfsError."""
         if await self._has_copy(source, segment, index, entry):
             return
@@ -145,7 +147,9 @@ class Drainer:
         if not await self._has_copy(source, segment, index, entry):
             raise Unavailable("its copy cannot be read back: check the other disks")
 
-    async def _has_copy(self, source: Committer, segment: bytes, index: int, entry: Entry) -> bool:
+    async def _has_copy(
+        self, source: Committer, segment: bytes, index: int, entry: FragmentEntry
+    ) -> bool:
         """Read a fragment back from the other disks. A stub is no copy of a local fragment."""
         for committer in self._storage.committers():
             disk = committer.disk

@@ -38,7 +38,7 @@ from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Unavailable
 from cfs.core.levels import Newer
 from cfs.core.segment.record import ALIGNMENT, HEADER_BYTES_MAX, Record, Tombstone, blocks_match
 from cfs.fs.disk.port import Directory
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.history import History
 from cfs.fs.store.index import PENDING_MAX, FragmentIndex, IndexDamaged
 from cfs.fs.store.jobs import (
@@ -135,7 +135,7 @@ class Disk:
 
     # --- reading -------------------------------------------------------------------------------
 
-    def find(self, segment: bytes, index: int) -> tuple[int, Entry] | None:
+    def find(self, segment: bytes, index: int) -> tuple[int, FragmentEntry] | None:
         """Look up a fragment on this disk; an `index` of -1 matches any fragment of the segment.
 
         Raises IndexDamaged.
@@ -151,7 +151,7 @@ class Disk:
         """Return the path of a fragment log file, or None on a simulated disk."""
         return self._log.path(volume)
 
-    def read_now(self, entry: Entry, offset: int, length: int) -> Buffer | None:
+    def read_now(self, entry: FragmentEntry, offset: int, length: int) -> Buffer | None:
         """Read and verify a range from the page cache; None if uncached or corrupt."""
         first, at, size = touched_blocks(entry, offset, length)
         try:
@@ -162,10 +162,12 @@ class Disk:
             return None
         return cut_range(data, offset - at, length)
 
-    def read(self, segment: bytes, index: int, offset: int, length: int) -> tuple[Entry, Buffer]:
+    def read(
+        self, segment: bytes, index: int, offset: int, length: int
+    ) -> tuple[FragmentEntry, Buffer]:
         """Read and verify part of a fragment. Raises NotFound, Corrupt (counted), IndexDamaged."""
         reason = "its checksum does not match"
-        seen: Entry | None = None
+        seen: FragmentEntry | None = None
         while True:
             located = self.find(segment, index)
             if located is None:
@@ -190,7 +192,7 @@ class Disk:
         self._index.count_corrupt()
         raise Corrupt(f"fragment {segment.hex()}.{index} on {self.name}: {reason}")
 
-    def damage_of(self, segment: bytes, index: int) -> tuple[Entry | None, str]:
+    def damage_of(self, segment: bytes, index: int) -> tuple[FragmentEntry | None, str]:
         """Verify a stored fragment; return its index entry and a description of any damage.
 
         The description is empty if the fragment is intact. Raises IndexDamaged.
@@ -199,12 +201,12 @@ class Disk:
 
     def after(
         self, segment: bytes, index: int, limit: int, omit_ns: range = range(0)
-    ) -> list[tuple[bytes, int, Entry]]:
+    ) -> list[tuple[bytes, int, FragmentEntry]]:
         """List the disk's fragments in order, after a cursor of segment id and fragment index.
 
         Those written at a time in `omit_ns` are left out.
         """
-        page: list[tuple[bytes, int, Entry]] = []
+        page: list[tuple[bytes, int, FragmentEntry]] = []
         for row in self._readable().after(segment, index):
             if row[2].written_ns not in omit_ns:
                 page.append(row)
@@ -398,7 +400,7 @@ class Disk:
         apply_tombstones(self._index, tombstones)
         for (put, record), (volume, offset) in zip(fresh, locations, strict=False):
             self._index.insert(
-                put.segment, put.index, Entry.of(record, volume, offset, put.payload)
+                put.segment, put.index, FragmentEntry.of(record, volume, offset, put.payload)
             )
         if swapped and locations:
             append_late_tombstones(self._log, swapped, self._clock.time_ns())
@@ -439,11 +441,11 @@ class Disk:
         now_ns = self._clock.time_ns()
         for put in puts:
             record = record_of(put, now_ns)
-            new = Entry.of(record, 0, 0, put.payload)
+            new = FragmentEntry.of(record, 0, 0, put.payload)
             duplicate = fresh.get((put.segment, put.index))
             existing = self._index.get(put.segment, put.index)
             if duplicate is not None:
-                if not is_same(Entry.of(duplicate[1], 0, 0, duplicate[0].payload), new):
+                if not is_same(FragmentEntry.of(duplicate[1], 0, 0, duplicate[0].payload), new):
                     put.error = differs(put)
                 continue
             if put.swap and (existing is None or (put.replace and not existing.stub)):

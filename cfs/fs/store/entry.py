@@ -19,7 +19,7 @@ def recent_ns(now_ns: int, age_s: int) -> range:
     return range(now_ns - age_s * 10**9 + 1, now_ns + FUTURE_MS * 10**6) if age_s > 0 else range(0)
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True):
+class FragmentEntry(msgspec.Struct, frozen=True, kw_only=True):
     """The location and coding parameters of a stored fragment."""
 
     volume: int
@@ -64,9 +64,11 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
         return aligned(self.length)
 
     @staticmethod
-    def of(record: Record, volume: int, offset: int, payload: bytes | memoryview = b"") -> Entry:
+    def of(
+        record: Record, volume: int, offset: int, payload: bytes | memoryview = b""
+    ) -> FragmentEntry:
         """Build the index entry for a fragment's log record; a stub needs its `payload`."""
-        return Entry(
+        return FragmentEntry(
             volume=volume,
             offset=offset,
             payload_length=record.payload_length,
@@ -92,7 +94,7 @@ class Use(msgspec.Struct, frozen=True):
     raw: int = 0
     sealed: int = 0
 
-    def plus(self, index: int, entry: Entry, sign: int) -> Use:
+    def plus(self, index: int, entry: FragmentEntry, sign: int) -> Use:
         """Return the disk usage totals with one fragment added (`sign` 1) or removed (-1)."""
         first = sign if index == 0 else 0
         return Use(

@@ -2,7 +2,7 @@
 
 Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
 
-    F segment(16) index(2)       a fragment: `Entry`, byte table below
+    F segment(16) index(2)       a fragment: `FragmentEntry`, byte table below
     D chunk key                  a dedupe entry: msgpack `ChunkRef` after a version byte (1)
     R segment(16) chunk key      empty: the dedupe entries that point to a segment
     U number(2)                  bytes(8) that a volume of the namespace takes (level 7)
@@ -59,7 +59,7 @@ from cfs.core.formats import Format
 from cfs.core.ids import chunk_key, volume_of_segment
 from cfs.core.kv import Store, prefix_end
 from cfs.core.levels import OLDEST, TIERING, packer
-from cfs.fs.store.entry import Entry, Use
+from cfs.fs.store.entry import FragmentEntry, Use
 
 _FORMAT = Format(
     "the fragment index", "the disk stays as it is, out of use", levels=(OLDEST, TIERING)
@@ -140,18 +140,18 @@ class FragmentIndex:
 
     # --- fragments -----------------------------------------------------------------------------
 
-    def get(self, segment: bytes, index: int) -> Entry | None:
+    def get(self, segment: bytes, index: int) -> FragmentEntry | None:
         """Look up a fragment's location in the disk's index."""
         value = self._get(b"F" + segment + _u16.pack(index))
         return None if value is None else _decode(value)
 
-    def of_segment(self, segment: bytes) -> list[tuple[int, Entry]]:
+    def of_segment(self, segment: bytes) -> list[tuple[int, FragmentEntry]]:
         """List the fragments of a segment."""
         start = b"F" + segment
         rows = self._scan(start, start + b"\xff\xff\xff")
         return [(_u16.unpack_from(key, 17)[0], _decode(value)) for key, value in rows]
 
-    def after(self, segment: bytes, index: int) -> Iterator[tuple[bytes, int, Entry]]:
+    def after(self, segment: bytes, index: int) -> Iterator[tuple[bytes, int, FragmentEntry]]:
         """Yield the disk's fragments in order after the cursor `(segment, index)`.
 
         The cursor `(b"", 0)` yields all of them.
@@ -169,7 +169,7 @@ class FragmentIndex:
         """Return those of the segments that may have a fragment on this disk."""
         return self._present(b"F", segments)
 
-    def insert(self, segment: bytes, index: int, entry: Entry) -> None:
+    def insert(self, segment: bytes, index: int, entry: FragmentEntry) -> None:
         """Index a fragment, marking any earlier record of it on this disk as dead."""
         self.remove(segment, index, keep=(entry.volume, entry.offset))
         value = _encode(entry)
@@ -182,7 +182,7 @@ class FragmentIndex:
 
     def remove(
         self, segment: bytes, index: int, *, keep: tuple[int, int] | None = None
-    ) -> Entry | None:
+    ) -> FragmentEntry | None:
         """Remove and return a fragment's index entry, marking its disk space for reclamation.
 
         The log record is not marked as dead if it lies at `keep`.
@@ -268,7 +268,7 @@ class FragmentIndex:
         """Return whether `misencoded` yields every fragment that lacks this encoding."""
         return self._tracked == (encoding, b"")
 
-    def misencoded(self, segment: bytes, index: int) -> Iterator[tuple[bytes, int, Entry]]:
+    def misencoded(self, segment: bytes, index: int) -> Iterator[tuple[bytes, int, FragmentEntry]]:
         """Yield the fragments that lack the tracked encoding, with a cursor as for `after`."""
         start = b"O" + segment + _u16.pack(index) + b"\0" if segment else b"O"
         for key, _ in self._scan(start, b"P"):
@@ -469,7 +469,7 @@ class FragmentIndex:
             self.space.pop(volume, None)
             self._pending[b"U" + _u16.pack(volume)] = None
 
-    def _count(self, index: int, entry: Entry, sign: int) -> None:
+    def _count(self, index: int, entry: FragmentEntry, sign: int) -> None:
         use = self.volumes.get(entry.volume, Use()).plus(index, entry, sign)
         self.volumes[entry.volume] = use
         self.total = self.total.plus(index, entry, sign)
@@ -488,11 +488,11 @@ class FragmentIndex:
 _USE_FIELDS = ("fragments", "stored", "raw", "sealed")
 
 
-def _differs(segment: bytes, entry: Entry, encoding: Encoding) -> bool:
+def _differs(segment: bytes, entry: FragmentEntry, encoding: Encoding) -> bool:
     return not encoding.matches(segment, entry.data, entry.parity, entry.segment_length)
 
 
-def _encode(entry: Entry) -> bytes:
+def _encode(entry: FragmentEntry) -> bytes:
     return (
         _entry.pack(
             _STUB_VERSION if entry.stub else _VERSION,
@@ -511,14 +511,14 @@ def _encode(entry: Entry) -> bytes:
     )
 
 
-def _decode(value: bytes) -> Entry:
+def _decode(value: bytes) -> FragmentEntry:
     if value[0] not in (_VERSION, _STUB_VERSION):
         raise _FORMAT.later(value[0])
     (_, volume, offset, payload_length, data, parity, segment_length, raw, sealed, written_ns) = (
         _entry.unpack_from(value)
     )
     stub_at = len(value) - (payload_length if value[0] == _STUB_VERSION else 0)
-    return Entry(
+    return FragmentEntry(
         volume=volume,
         offset=offset,
         payload_length=payload_length,

@@ -11,7 +11,7 @@ import msgspec
 from cfs.core.errors import CfsError, Refused
 from cfs.core.ids import SegmentId
 from cfs.core.segment.record import BLOCK_BYTES, Record, RecordKind, checksum_blocks
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import FragmentEntry
 
 Buffer = bytes | bytearray | memoryview
 
@@ -48,13 +48,13 @@ class Delete(msgspec.Struct, kw_only=True):
 
     segments: tuple[bytes, ...]
     fragments: tuple[tuple[bytes, int], ...] = ()
-    moved: tuple[tuple[bytes, int, Entry], ...] = ()
+    moved: tuple[tuple[bytes, int, FragmentEntry], ...] = ()
     """Fragments that were copied to another disk. Each is deleted only if it is unchanged."""
     error: CfsError | None = None
 
 
 def swap_of(
-    segment: bytes, index: int, entry: Entry, payload: bytes | memoryview, *, stub: bool
+    segment: bytes, index: int, entry: FragmentEntry, payload: bytes | memoryview, *, stub: bool
 ) -> Put:
     """Return the write that replaces a stored fragment with its stub, or the reverse."""
     return Put(
@@ -89,7 +89,7 @@ def record_of(put: Put, now_ns: int) -> Record:
     )
 
 
-def is_same(stored: Entry, record: Entry) -> bool:
+def is_same(stored: FragmentEntry, record: FragmentEntry) -> bool:
     """Return whether a stored fragment has the same contents as one about to be written."""
     return (
         stored.contents == record.contents
@@ -106,7 +106,7 @@ def differs(put: Put) -> Refused:
     )
 
 
-def touched_blocks(entry: Entry, offset: int, length: int) -> tuple[int, int, int]:
+def touched_blocks(entry: FragmentEntry, offset: int, length: int) -> tuple[int, int, int]:
     """Return the first block number, offset and length of the blocks covering a range."""
     first = offset // BLOCK_BYTES
     at = first * BLOCK_BYTES

@@ -21,7 +21,7 @@ from cfs.core.segment.record import (
     checksum_blocks,
     encode_tombstones,
 )
-from cfs.fs.store.entry import Entry, Use
+from cfs.fs.store.entry import FragmentEntry, Use
 from cfs.fs.store.index import FragmentIndex
 from cfs.fs.store.jobs import Delete
 from cfs.fs.store.volume import VolumeLog
@@ -65,7 +65,7 @@ def append_or_full(
 
 def tombstones_for(index: FragmentIndex, deletes: Iterable[Delete]) -> list[Tombstone]:
     """Return one tombstone for each stored fragment that the deletes cover."""
-    entries: dict[tuple[bytes, int], Entry | None] = {}
+    entries: dict[tuple[bytes, int], FragmentEntry | None] = {}
     for delete in deletes:
         for segment in index.holding(delete.segments):
             entries.update({(segment, i): entry for i, entry in index.of_segment(segment)})

@@ -32,7 +32,7 @@ import errno
 
 from cfs.core.errors import Corrupt, NoSpace
 from cfs.core.segment.record import ALIGNMENT, RecordKind, decode_tombstones
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.index import PENDING_MAX, FragmentIndex
 from cfs.fs.store.scan import Gap, ScannedRecord, scan_volume
 from cfs.fs.store.volume import VolumeLog
@@ -151,7 +151,9 @@ def _replay_record(
     record = scanned.record
     if record.kind in (RecordKind.FRAGMENT, RecordKind.STUB):
         index.insert(
-            record.segment, record.index, Entry.of(record, volume, scanned.offset, scanned.payload)
+            record.segment,
+            record.index,
+            FragmentEntry.of(record, volume, scanned.offset, scanned.payload),
         )
     elif record.kind is RecordKind.TOMBSTONE:
         for dead in decode_tombstones(scanned.payload):

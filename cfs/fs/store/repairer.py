@@ -18,7 +18,7 @@ from cfs.core.ids import SegmentId
 from cfs.core.segment.record import checksum_blocks
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.jobs import Put
 from cfs.fs.store.peers import Peers
 from cfs.net.ports import Threads
@@ -37,7 +37,7 @@ class FragmentRepairer:
         committer: Committer,
         segment: bytes,
         index: int,
-        entry: Entry,
+        entry: FragmentEntry,
         detail: str,
         *,
         repair: bool,
@@ -84,7 +84,7 @@ class FragmentRepairer:
 
 
 async def good_bytes(
-    disk: Disk, segment: bytes, index: int, entry: Entry, *, peers: Peers, threads: Threads
+    disk: Disk, segment: bytes, index: int, entry: FragmentEntry, *, peers: Peers, threads: Threads
 ) -> bytes:
     """Read a fragment's payload, or rebuild it from other nodes. Raises CfsError."""
     try:

@@ -79,7 +79,7 @@ from cfs.core.segment.record import PAYLOAD_BYTES_MAX, aligned, record_length
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.confinement import Writers, check_tenant_put, may_publish, reaches, scope_of
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.entry import Entry, recent_ns
+from cfs.fs.store.entry import FragmentEntry, recent_ns
 from cfs.fs.store.index import IndexDamaged
 from cfs.fs.store.jobs import Buffer, Delete, Put
 from cfs.fs.store.layout import DiskHandle, DiskPath
@@ -407,7 +407,7 @@ class StorageService:
             _check_segment(request.after)
         limit = max(1, min(request.limit, LIST_LIMIT_MAX))
         recent = recent_ns(self._clock.time_ns(), request.age_min_s)
-        rows: dict[tuple[bytes, int], Entry] = {}
+        rows: dict[tuple[bytes, int], FragmentEntry] = {}
         for committer in self.committers():
             page = await committer.threads.run(
                 committer.disk.after, request.after, request.after_index, limit, recent
@@ -569,7 +569,7 @@ class StorageService:
             return Unavailable("a disk of this node does not answer, and the others are full")
         return NoSpace("no disk of this node has free space above its reserve")
 
-    def _locate(self, request: GetFragment) -> tuple[Committer, int, Entry]:
+    def _locate(self, request: GetFragment) -> tuple[Committer, int, FragmentEntry]:
         damaged: IndexDamaged | None = None
         for committer in self.committers():
             try:
@@ -586,7 +586,7 @@ class StorageService:
             f"fragment {request.segment.hex()}.{request.index} is not on node {self._node_id}"
         )
 
-    def _info(self, segment: bytes, index: int, entry: Entry) -> FragmentInfo:
+    def _info(self, segment: bytes, index: int, entry: FragmentEntry) -> FragmentInfo:
         return FragmentInfo(
             segment=segment,
             index=index,

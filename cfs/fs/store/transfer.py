@@ -51,7 +51,7 @@ from cfs.core.place.group import placement_group_of
 from cfs.core.segment.stub import Stub
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.jobs import Delete
 from cfs.fs.store.peers import stub_among
 from cfs.net.handlers import Context, Handler, handles
@@ -368,7 +368,7 @@ def page_of(disk: Disk, request: ListHeld, limit: int) -> tuple[list[Held], _Key
     return rows, None
 
 
-def digest_of(entry: Entry) -> bytes:
+def digest_of(entry: FragmentEntry) -> bytes:
     """Return a digest of a fragment's block checksums and coding parameters."""
     length, block_crcs = entry.contents
     form = f"{entry.data} {entry.parity} {entry.segment_length} {length} "

@@ -8,21 +8,21 @@ from __future__ import annotations
 from cfs.core.errors import NotFound
 from cfs.core.levels import Newer
 from cfs.core.segment.record import RecordKind, blocks_match, decode_header, place_of
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.index import FragmentIndex
 from cfs.fs.store.volume import VolumeLog
 
 
 def damage_of(
     index: FragmentIndex, log: VolumeLog, disk_id: bytes, segment: bytes, number: int
-) -> tuple[Entry | None, str]:
+) -> tuple[FragmentEntry | None, str]:
     """Verify a stored fragment; return its index entry and a description of any damage.
 
     The description is empty if the fragment is intact.
 
     The entry is None if the fragment is no longer stored. Raises IndexDamaged.
     """
-    seen: Entry | None = None
+    seen: FragmentEntry | None = None
     while True:
         entry = index.get(segment, number)
         damage = "" if entry is None else _damage_at(log, disk_id, segment, number, entry)
@@ -31,7 +31,7 @@ def damage_of(
         seen = entry
 
 
-def is_intact(log: VolumeLog, entry: Entry) -> bool:
+def is_intact(log: VolumeLog, entry: FragmentEntry) -> bool:
     """Return whether a fragment's payload matches its checksums; may read from the cache."""
     try:
         data = log.read(entry.volume, entry.payload_at, entry.payload_length)
@@ -40,7 +40,9 @@ def is_intact(log: VolumeLog, entry: Entry) -> bool:
     return len(data) == entry.payload_length and blocks_match(entry.block_crcs, 0, data)
 
 
-def _damage_at(log: VolumeLog, disk_id: bytes, segment: bytes, index: int, entry: Entry) -> str:
+def _damage_at(
+    log: VolumeLog, disk_id: bytes, segment: bytes, index: int, entry: FragmentEntry
+) -> str:
     """Describe the damage in a fragment's record, or return "" if it is intact."""
     try:
         log.forget(entry.volume, entry.offset, entry.span)
@@ -61,7 +63,7 @@ def _damage_at(log: VolumeLog, disk_id: bytes, segment: bytes, index: int, entry
     if record is None or record.kind not in (RecordKind.FRAGMENT, RecordKind.STUB):
         return f"its header in volume {entry.volume} does not match its checksum"
     if (record.segment, record.index) != (segment, index) or (
-        Entry.of(record, entry.volume, entry.offset, data[start:]) != entry
+        FragmentEntry.of(record, entry.volume, entry.offset, data[start:]) != entry
     ):
         return f"its header in volume {entry.volume} describes another fragment"
     return ""

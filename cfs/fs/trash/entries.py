@@ -20,7 +20,7 @@ PURGE_BATCH = 2000
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class DeletedEntry:
     """A deleted file or directory in the trash."""
 
     trash_path: Path
@@ -53,17 +53,17 @@ class Entry:
         return self.file != self.ino
 
 
-def all_entries(calls: FileCalls) -> list[Entry]:
+def all_entries(calls: FileCalls) -> list[DeletedEntry]:
     """Return all trash entries, oldest first. Raises Refused."""
     return oldest_first(scan(calls))
 
 
-def oldest_first(entries: Iterable[Entry]) -> list[Entry]:
+def oldest_first(entries: Iterable[DeletedEntry]) -> list[DeletedEntry]:
     """Sort trash entries by their deletion time."""
     return sorted(entries, key=lambda entry: entry.removed_ns)
 
 
-def scan(calls: FileCalls) -> Iterator[Entry]:
+def scan(calls: FileCalls) -> Iterator[DeletedEntry]:
     """Yield all trash entries, shard by shard. Raises Refused."""
     try:
         yield from _read_entries(calls)
@@ -87,24 +87,24 @@ def horizon_ns(calls: FileCalls, age_s: int) -> int:
     return now_ns - age_s * 10**9
 
 
-def removed_in(calls: FileCalls, directory: int) -> list[Entry]:
+def removed_in(calls: FileCalls, directory: int) -> list[DeletedEntry]:
     """Return the trash entries deleted from the directory with this inode. Raises OSError."""
     return list(_read_entries(calls, f".{directory}"))
 
 
-def purge(calls: FileCalls, entries: Sequence[Entry]) -> None:
+def purge(calls: FileCalls, entries: Sequence[DeletedEntry]) -> None:
     """Delete trash entries permanently."""
     for start in range(0, len(entries), PURGE_BATCH):
         _purge(calls, entries[start : start + PURGE_BATCH])
 
 
-def purge_while_reading(calls: FileCalls, entries: Iterable[Entry]) -> int:
+def purge_while_reading(calls: FileCalls, entries: Iterable[DeletedEntry]) -> int:
     """Delete trash entries permanently as a search yields them, and return their number.
 
     Directories go last, because the paths of the other entries depend on them.
     """
-    files: list[Entry] = []
-    directories: list[Entry] = []
+    files: list[DeletedEntry] = []
+    directories: list[DeletedEntry] = []
     count = 0
     for entry in entries:
         count += 1
@@ -116,7 +116,7 @@ def purge_while_reading(calls: FileCalls, entries: Iterable[Entry]) -> int:
     return count
 
 
-def _purge(calls: FileCalls, entries: Sequence[Entry]) -> None:
+def _purge(calls: FileCalls, entries: Sequence[DeletedEntry]) -> None:
     """Purge one batch of trash entries, one by one if the mount runs an older release."""
     numbers = b" ".join(b"%d" % entry.ino for entry in entries)
     try:
@@ -131,7 +131,7 @@ def _purge(calls: FileCalls, entries: Sequence[Entry]) -> None:
             calls.remove(entry.trash_path, is_directory=entry.is_directory)
 
 
-def _read_entries(calls: FileCalls, among: str = "") -> Iterator[Entry]:
+def _read_entries(calls: FileCalls, among: str = "") -> Iterator[DeletedEntry]:
     """Yield the trash entries, fetched in pages; see `cfs.fs.client.trash`."""
     trash_path = calls.root / TRASH
     position = f"0.0.0{among}"
@@ -142,7 +142,7 @@ def _read_entries(calls: FileCalls, among: str = "") -> Iterator[Entry]:
         position = page["next"]
 
 
-def _read_entries_singly(calls: FileCalls) -> Iterator[Entry]:
+def _read_entries_singly(calls: FileCalls) -> Iterator[DeletedEntry]:
     """Yield the trash entries of a mount whose older release does not support paging."""
     trash_path = calls.root / TRASH
     for name in sorted(path.name for path in trash_path.iterdir()):
@@ -152,10 +152,10 @@ def _read_entries_singly(calls: FileCalls) -> Iterator[Entry]:
             )
 
 
-def parse_entry(trash_path: Path, fields: dict[str, Any]) -> Entry:
+def parse_entry(trash_path: Path, fields: dict[str, Any]) -> DeletedEntry:
     """Build a trash entry from the JSON fields with which a client describes it."""
     path = fields["directory"].rstrip("/") + "/" + fields["name"]
-    return Entry(
+    return DeletedEntry(
         trash_path,
         fields["ino"],
         path,

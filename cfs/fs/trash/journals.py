@@ -14,7 +14,7 @@ import stat
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from cfs.fs.trash.entries import Entry
+from cfs.fs.trash.entries import DeletedEntry
 
 MAGIC = bytes.fromhex("d9d505f920a163d7")
 _SUFFIX = "-journal"
@@ -23,8 +23,8 @@ _SUFFIX = "-journal"
 class Candidate(NamedTuple):
     """A deleted file with the name of a journal, and its database if that is restored too."""
 
-    entry: Entry
-    database: Entry | None
+    entry: DeletedEntry
+    database: DeletedEntry | None
 
     def is_obsolete(self, header: bytes, mtime_ns: int) -> bool:
         """Return whether the file is the journal of a finished transaction."""
@@ -36,7 +36,7 @@ class Candidate(NamedTuple):
         return abs(self.database.removed_ns - removed_ns) > removed_ns - mtime_ns
 
 
-def candidates(entries: Collection[Entry], top: str) -> Iterator[Candidate]:
+def candidates(entries: Collection[DeletedEntry], top: str) -> Iterator[Candidate]:
     """Yield the possible journals among the entries to restore, except the requested path."""
     by_path = {entry.path: entry for entry in entries}
     for path, entry in by_path.items():

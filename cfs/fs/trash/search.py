@@ -16,7 +16,7 @@ from typing import Any
 from cfs.core.meta.keys import name_hash
 from cfs.fs.client.numbers import inode_of
 from cfs.fs.trash.calls import TRASH, Place
-from cfs.fs.trash.entries import Entry, parse_entry, scan
+from cfs.fs.trash.entries import DeletedEntry, parse_entry, scan
 
 QUERY_COST = 8
 """The cost of one query to one shard, in trash entries that could be read instead."""
@@ -26,7 +26,7 @@ _Directory = tuple[int, str]
 """The inode number of a live or deleted directory, and its path without a final slash."""
 
 
-def entries_below(place: Place) -> Iterator[Entry]:
+def entries_below(place: Place) -> Iterator[DeletedEntry]:
     """Yield the trash entries below a directory, in any order. Raises Refused."""
     search = Search.open(place)
     if search is not None and (entries := search.below()) is not None:
@@ -46,9 +46,9 @@ class Search:
         self._query_cost = QUERY_COST * shards
         self._live: os.stat_result | None = place.calls.stat(place.calls.root)
         """The directory that is at the path now, if any."""
-        self.ancestors: list[Entry] = []
+        self.ancestors: list[DeletedEntry] = []
         """The deleted directories above the path."""
-        self.versions: list[Entry] = []
+        self.versions: list[DeletedEntry] = []
         """The entries that were deleted at the path itself."""
         self._descend()
 
@@ -65,18 +65,18 @@ class Search:
                 return None
             raise
 
-    def below(self) -> Iterator[Entry] | None:
+    def below(self) -> Iterator[DeletedEntry] | None:
         """Return the entries below the path, or None if reading the whole trash is cheaper."""
         live = self._live_directories()
         if live is None:
             return None
         return self._descendants(live + [(e.ino, e.path) for e in self.versions if e.is_directory])
 
-    def dependents(self, entry: Entry) -> Iterator[Entry]:
+    def dependents(self, entry: DeletedEntry) -> Iterator[DeletedEntry]:
         """Yield the entries of a deleted directory, or the removed hard links of a deleted file."""
         return self._children((entry.ino, entry.path if entry.is_directory else "?"))
 
-    def entry_of(self, ino: int) -> Entry | None:
+    def entry_of(self, ino: int) -> DeletedEntry | None:
         """Return an inode's own trash entry, if it has one. The path starts with `?`."""
         fields = json.loads(self._calls.getxattr(self._trash, f"user.cfs.inode.{ino}"))
         return None if fields is None else self._entry(fields, "?")
@@ -114,7 +114,7 @@ class Search:
                 return None
         return [(inode_of(status.st_ino), path) for status, path in found]
 
-    def _descendants(self, directories: list[_Directory]) -> Iterator[Entry]:
+    def _descendants(self, directories: list[_Directory]) -> Iterator[DeletedEntry]:
         seen: set[int] = set()  # a live directory may be deleted meanwhile
         while directories:
             directory = directories.pop()
@@ -125,7 +125,7 @@ class Search:
                         directories.append((entry.ino, entry.path))
                     yield entry
 
-    def _children(self, directory: _Directory, name: str = "") -> Iterator[Entry]:
+    def _children(self, directory: _Directory, name: str = "") -> Iterator[DeletedEntry]:
         ino, path = directory
         position = f"0.0.0.{ino}" + (f".{name_hash(os.fsencode(name))}" if name else "")
         while position:
@@ -135,7 +135,7 @@ class Search:
                     yield self._entry(fields, path)
             position = page["next"]
 
-    def _entry(self, fields: dict[str, Any], directory: str) -> Entry:
+    def _entry(self, fields: dict[str, Any], directory: str) -> DeletedEntry:
         return parse_entry(self._trash / fields["entry"], fields | {"directory": directory})
 
 

@@ -28,7 +28,7 @@ from cfs.fs.trash import journals
 from cfs.fs.trash.allowance import Allowance
 from cfs.fs.trash.calls import FileCalls, Node, Place
 from cfs.fs.trash.directories import admits_more, copy_attributes, create_directory
-from cfs.fs.trash.entries import Entry, oldest_first, purge, removed_in, scan
+from cfs.fs.trash.entries import DeletedEntry, oldest_first, purge, removed_in, scan
 from cfs.fs.trash.search import Search
 
 POLL_S = 0.1
@@ -74,7 +74,7 @@ def undelete_at(place: Place, *, entries_max: int | None = None) -> Outcome:
     Raises NotFound, and Refused if more than `entries_max` entries would have to be read.
     """
 
-    def limited(entries: Iterable[Entry]) -> list[Entry]:
+    def limited(entries: Iterable[DeletedEntry]) -> list[DeletedEntry]:
         read = list(entries if entries_max is None else islice(entries, entries_max + 1))
         if entries_max is not None and len(read) > entries_max:
             raise Refused(
@@ -101,8 +101,8 @@ def wait_for_job(state: Callable[[], Mapping[str, Any]], cancel: Callable[[], ob
 
 
 def _related(
-    search: Search, limited: Callable[[Iterable[Entry]], list[Entry]]
-) -> list[Entry] | None:
+    search: Search, limited: Callable[[Iterable[DeletedEntry]], list[DeletedEntry]]
+) -> list[DeletedEntry] | None:
     """Return the entries that restoring a path involves; None if a full scan is cheaper."""
     deleted = {entry.ino for entry in search.ancestors}
     if single := _newest_if_file([e for e in search.versions if e.parent not in deleted]):
@@ -115,7 +115,7 @@ def _related(
     return oldest_first([*entries, *filter(None, map(search.entry_of, linked))])
 
 
-def _single_file(place: Place) -> list[Entry]:
+def _single_file(place: Place) -> list[DeletedEntry]:
     """Return one deleted file's trash entry without the index, if its directory still exists."""
     try:
         entries = removed_in(place.calls, inode_of(place.calls.stat(place.path.parent).st_ino))
@@ -124,7 +124,7 @@ def _single_file(place: Place) -> list[Entry]:
     return _newest_if_file([entry for entry in entries if entry.path == place.inside])
 
 
-def _newest_if_file(versions: list[Entry]) -> list[Entry]:
+def _newest_if_file(versions: list[DeletedEntry]) -> list[DeletedEntry]:
     last = max(versions, key=lambda entry: entry.removed_ns, default=None)
     return [] if last is None or last.is_directory or last.is_note else [last]
 
@@ -132,7 +132,9 @@ def _newest_if_file(versions: list[Entry]) -> list[Entry]:
 class _Undelete:
     """The state of one undelete operation."""
 
-    def __init__(self, place: Place, entries: list[Entry], search: Search | None = None) -> None:
+    def __init__(
+        self, place: Place, entries: list[DeletedEntry], search: Search | None = None
+    ) -> None:
         """`search` finds the rest of the trash, if `entries` are only those related to the path."""
         self._search = search
         self._calls = place.calls
@@ -146,7 +148,7 @@ class _Undelete:
         self._stack: list[_Directory] = []
         self._done: set[int] = set()
         """The trash entries that have been restored, by inode."""
-        self._to_purge: list[Entry] = []
+        self._to_purge: list[DeletedEntry] = []
         """Restored entries that still have to be purged from the trash."""
         self._copies: dict[int, tuple[Path, int]] = {}
         """Path and inode of each file restored from the trash by copying, as linking failed."""
@@ -166,7 +168,7 @@ class _Undelete:
             self._purge()
         return self._outcome
 
-    def _choose(self, inside: str) -> dict[_Names, Entry]:
+    def _choose(self, inside: str) -> dict[_Names, DeletedEntry]:
         """Pick the newest trash entry of each path to restore, and any deleted parents."""
         top = _names(inside)
         plan = {
@@ -201,7 +203,7 @@ class _Undelete:
                 self._fail(entry, error)
             del self._plan[_names(entry.path)]
 
-    def _was_begun(self, entry: Entry) -> bool:
+    def _was_begun(self, entry: DeletedEntry) -> bool:
         """Return whether a killed undelete left an unfinished directory at a trash entry's path."""
         try:
             return _is_unfinished(self._calls, self._root.joinpath(*_names(entry.path)), entry)
@@ -264,7 +266,7 @@ class _Undelete:
 
         Return the path of a removed ancestor whose replacement has wider permissions, or "".
         """
-        chain: list[Entry] = []
+        chain: list[DeletedEntry] = []
         while parent not in self._exposed and (ancestor := self._by_ino.get(parent)) is not None:
             chain.append(ancestor)
             parent = ancestor.parent
@@ -281,7 +283,7 @@ class _Undelete:
             exposed = self._exposed[former.ino] = exposed or (former.path if wider else "")
         return exposed
 
-    def _fail(self, entry: Entry, error: OSError | Refused) -> None:
+    def _fail(self, entry: DeletedEntry, error: OSError | Refused) -> None:
         reason = error.strerror if isinstance(error, OSError) else None
         self._outcome.failures.setdefault(entry.path, reason or str(error))
 
@@ -295,7 +297,7 @@ class _Undelete:
         else:
             self._stack.append(_Directory(names, created))
 
-    def _restore_class(self, entry: Entry) -> None:
+    def _restore_class(self, entry: DeletedEntry) -> None:
         """Assign a directory's storage class before its files return, so that none is moved."""
         if entry.had_class and (
             lacking := self._calls.restore_class(
@@ -304,7 +306,7 @@ class _Undelete:
         ):
             self._outcome.lost_classes[entry.path] = lacking
 
-    def _finish(self, entry: Entry, directory: _Directory) -> None:
+    def _finish(self, entry: DeletedEntry, directory: _Directory) -> None:
         try:
             if _is_unfinished(self._calls, directory.descriptor, entry):
                 try:
@@ -325,7 +327,7 @@ class _Undelete:
 
     # --- files
 
-    def _file(self, entry: Entry, name: str) -> None:
+    def _file(self, entry: DeletedEntry, name: str) -> None:
         directory = self._stack[-1]
         if (existing := _inode(self._calls, name, directory)) is not None:
             if existing != entry.file:
@@ -341,7 +343,7 @@ class _Undelete:
         self._done.add(entry.ino)
         self._outcome.restored += existing is None
 
-    def _move_out(self, entry: Entry, name: str) -> None:
+    def _move_out(self, entry: DeletedEntry, name: str) -> None:
         directory = self._stack[-1]
         if entry.is_note and inode_of(self._calls.stat(entry.trash_path).st_ino) != entry.file:
             self._done.add(entry.ino)
@@ -372,7 +374,7 @@ class _Undelete:
             needed[entry.parent] += 1
             needed[entry.file] += entry.is_note and entry.ino not in self._done
         spent = {entry.ino for entry in self._to_purge}
-        purged: list[Entry] = []
+        purged: list[DeletedEntry] = []
         for entry in sorted(self._entries, key=lambda entry: -entry.path.count("/")):
             if entry.ino not in self._done or needed[entry.ino]:
                 continue
@@ -383,7 +385,7 @@ class _Undelete:
             needed[entry.parent] -= 1
         purge(self._calls, purged)
 
-    def _is_needed_elsewhere(self, entry: Entry) -> bool:
+    def _is_needed_elsewhere(self, entry: DeletedEntry) -> bool:
         """Return whether an entry that this undelete has not read depends on the given one."""
         if self._search is None or entry.is_note:
             return False
@@ -401,7 +403,7 @@ def _inode(calls: FileCalls, name: str, directory: _Directory) -> int | None:
         return None
 
 
-def _is_unfinished(calls: FileCalls, directory: Node, entry: Entry) -> bool:
+def _is_unfinished(calls: FileCalls, directory: Node, entry: DeletedEntry) -> bool:
     """Return whether a directory was created by an undelete and still lacks its attributes."""
     status = calls.stat(directory)
     if status.st_mode & 0o777 or not entry.is_directory:

@@ -23,7 +23,7 @@ from cfs.core.errors import CfsError, Refused
 from cfs.core.ids import shard_of, volume_of_key
 from cfs.core.root import quotas, snapshots, volume_keys, volumes
 from cfs.fs.root.sites.install import Step
-from cfs.fs.root.sites.set_aside import Entry
+from cfs.fs.root.sites.set_aside import UnmergedChange
 from tests.sim.pairs import steps
 from tests.sim.pairs.rig import Rig
 from tests.sim.pairs.shell import S3_OPTIONS
@@ -274,7 +274,9 @@ async def _forge_conflicts(tenant: Tenant, victim: Tenant) -> None:
     site, area = tenant.rig.primary, "/.cfs-failback/forged-1"
     root = (await site.command("resolve", path=victim.path))["ino"]
     besides = b"/small", f"/../{victim.name}/small".encode(), b"/..", b"/deep/../.."
-    entries = [Entry(path=b"/x", change="added", reason="", beside=path) for path in besides]
+    entries = [
+        UnmergedChange(path=b"/x", change="added", reason="", beside=path) for path in besides
+    ]
     journal = [Step(b"/small", root, built=1)]
     temporary = f"/{journal[0].temporary.decode()}"
     await victim.write(site, temporary)

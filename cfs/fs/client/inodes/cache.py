@@ -24,7 +24,7 @@ from typing import Any
 
 import msgspec
 
-from cfs.core.api.meta import Attr, Entry, Held, Lease
+from cfs.core.api.meta import Attr, DirectoryEntry, Held, Lease
 from cfs.core.meta import keys
 from cfs.core.meta.name_filter import NameFilter
 from cfs.fs.client.inodes.file_names import FileNames
@@ -88,7 +88,7 @@ class Cache:
         self._inodes.move_to_end(ino)
         return inode.attr
 
-    def name(self, parent: int, name: bytes) -> CachedEntry | None:
+    def lookup(self, parent: int, name: bytes) -> CachedEntry | None:
         """Return a valid cached directory entry, possibly negative; None on a cache miss."""
         inode = self._inodes.get(parent)
         if inode is None or not self.leased(inode) or (parent, name) in self._in_flight.names:
@@ -260,7 +260,7 @@ class Cache:
                     inode.file.end_loan()
         return touched.inos
 
-    def store_entry(self, parent: int, entry: Entry, at: int, token: int) -> None:
+    def store_entry(self, parent: int, entry: DirectoryEntry, at: int, token: int) -> None:
         """Cache a directory entry from a metadata shard's reply."""
         name = CachedEntry(entry.name, entry.ino, entry.kind, entry.cookie, at)
         self.store_name(parent, name, token)

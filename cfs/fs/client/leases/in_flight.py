@@ -113,7 +113,7 @@ class InFlight:
             inode = self._inodes[ino]
             inode.refs += 1
             inode.changing += 1
-        self.begin_bar(touched.blocked)
+        self.block_queueing(touched.blocked)
         self.ending(touched.ends)
 
     def end(self, touched: Touched) -> None:
@@ -123,10 +123,10 @@ class InFlight:
             inode = self._inodes[ino]
             inode.refs -= 1
             inode.changing -= 1
-        self.end_bar(touched.blocked)
+        self.unblock_queueing(touched.blocked)
         self.ended(touched.ends)
 
-    def begin_bar(self, inos: Collection[int]) -> None:
+    def block_queueing(self, inos: Collection[int]) -> None:
         """Block the queueing of operations on these inodes."""
         self.bars += len(inos)
         for ino in inos:
@@ -134,7 +134,7 @@ class InFlight:
             inode.refs += 1
             inode.barred += 1
 
-    def end_bar(self, inos: Collection[int]) -> None:
+    def unblock_queueing(self, inos: Collection[int]) -> None:
         """Allow metadata changes to inodes to be queued again after a synchronous operation."""
         self.bars -= len(inos)
         for ino in inos:

@@ -261,14 +261,14 @@ class Queue:
             return
         inos = {*about, *touched.blocked}
         self.in_flight.ending(touched.ends)
-        self.in_flight.begin_bar(inos)
+        self.in_flight.block_queueing(inos)
         try:
             if self.length:
                 await self.drained(deadline)
             yield
         finally:
             self.in_flight.ended(touched.ends)
-            self.in_flight.end_bar(inos)
+            self.in_flight.unblock_queueing(inos)
 
 
 def _clear_pending(inode: Inode) -> None:

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from cfs.fs.csi.node.shared_mount import TICK_S, Settings, SharedMount
+from cfs.fs.csi.node.shared_mount import TICK_S, MountHostOptions, SharedMount
 from cfs.fs.csi.node.state import NodeState, VolumeState, is_locked, try_lock
 from cfs.fs.gateway.fuse import mount_table
 from cfs.net.log import LOG
@@ -35,7 +35,7 @@ LEAVE_S = 240.0
 class MountHost:
     """One host. Each shared mount has a thread, which calls `leads` and `must_end`."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: MountHostOptions) -> None:
         self.settings = settings
         self.name = f"{int(not settings.standby)}-{time.monotonic_ns():020}"
         self._state = NodeState(Path(settings.state))
@@ -107,6 +107,6 @@ class MountHost:
 if __name__ == "__main__":
     LOG.print_without_structlog()
     try:
-        MountHost(msgspec.json.decode(sys.argv[1], type=Settings)).run()
+        MountHost(msgspec.json.decode(sys.argv[1], type=MountHostOptions)).run()
     except OSError as error:
         sys.exit(f"cfs: {error}")

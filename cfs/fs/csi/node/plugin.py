@@ -25,7 +25,7 @@ from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
+class PluginOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options of `cfs serve csi-node`."""
 
     endpoint: str
@@ -37,7 +37,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     ready_file: str = ""
 
 
-async def register(settings: Settings) -> None:
+async def register(settings: PluginOptions) -> None:
     """Answer the kubelet, which finds the socket, until cancelled. Raises Refused if it objects."""
     sender, verdicts = trio.open_memory_channel[m.RegistrationStatus](0)
     registered = trio.Event()
@@ -63,7 +63,7 @@ async def register(settings: Settings) -> None:
                 await trio.Path(settings.ready_file).touch()
 
 
-def main(settings: Settings) -> None:
+def main(settings: PluginOptions) -> None:
     """Serve until SIGTERM or SIGINT."""
     LOG.print_without_structlog()
     service = NodeService(settings.node, Publications(NodeState(Path(settings.state))))
@@ -74,6 +74,6 @@ def main(settings: Settings) -> None:
 
 if __name__ == "__main__":
     try:
-        main(msgspec.json.decode(sys.argv[1], type=Settings))
+        main(msgspec.json.decode(sys.argv[1], type=PluginOptions))
     except (CfsError, OSError) as error:
         sys.exit(f"cfs: {error}")

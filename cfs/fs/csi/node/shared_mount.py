@@ -42,7 +42,7 @@ GIVE_UP_S = 3.0
 """How long a daemon gets to exit once it has been told to discard its data."""
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
+class MountHostOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options of `cfs serve csi-mounts`."""
 
     state: str
@@ -57,7 +57,7 @@ class Host(Protocol):
     """The process that looks after a shared mount."""
 
     name: str
-    settings: Settings
+    settings: MountHostOptions
 
     def leads(self) -> bool:
         """Return whether this host should run the daemons."""

@@ -23,7 +23,7 @@ from crc32c import crc32c
 
 from cfs.core.errors import Corrupt
 from cfs.core.raft.log import entry_bytes
-from cfs.core.raft.message import Entry
+from cfs.core.raft.message import LogEntry
 from cfs.fs.disk.port import Directory
 
 BATCH_BYTES = 256 << 10
@@ -31,7 +31,7 @@ BATCH_BYTES = 256 << 10
 _NAME = "backlog"
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(tuple[int, tuple[Entry, ...]]).decode
+_decode = msgspec.msgpack.Decoder(tuple[int, tuple[LogEntry, ...]]).decode
 _last_index = attrgetter("last_index")
 
 
@@ -70,7 +70,7 @@ class Backlog:
         position = bisect_right(batches, index, key=_last_index)
         return batches[position].offset if position < len(batches) else self.end
 
-    def append(self, previous_term: int, entries: Sequence[Entry]) -> None:
+    def append(self, previous_term: int, entries: Sequence[LogEntry]) -> None:
         """Append Raft log entries to the backlog file kept for lagging replicas.
 
         They must follow the last entry, whose term is `previous_term`.
@@ -86,7 +86,7 @@ class Backlog:
                 self.end = offset + len(data)
                 start, size, previous_term = end, 0, entry.term
 
-    def read(self, index: int, size: int) -> list[tuple[int, tuple[Entry, ...]]]:
+    def read(self, index: int, size: int) -> list[tuple[int, tuple[LogEntry, ...]]]:
         """Read retained batches of Raft log entries after `index`, up to about `size` bytes.
 
         Every batch that begins within `size` bytes is returned. Raises Corrupt.
@@ -104,7 +104,7 @@ class Backlog:
             index = batch.last_index
         return batches
 
-    def _read(self, batch: _Batch, index: int) -> tuple[int, tuple[Entry, ...]]:
+    def _read(self, batch: _Batch, index: int) -> tuple[int, tuple[LogEntry, ...]]:
         data = self._file.pread(batch.offset, batch.length)
         if crc32c(data) != batch.checksum:
             raise Corrupt(f"the backlog entries up to {batch.last_index} fail their checksum")

@@ -30,7 +30,7 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from cfs.core.errors import CfsError, Corrupt
-from cfs.core.raft.message import Entry
+from cfs.core.raft.message import LogEntry
 from cfs.fs.disk.advice import plain, remedy_of
 from cfs.fs.disk.port import Directory, File
 from cfs.fs.disk.reserve import Reserve
@@ -366,7 +366,7 @@ class Wal:
         wanted = {group: spans for group, spans in wanted.items() if spans}
         if not wanted:
             return []
-        entries: dict[int, dict[int, Entry]] = {group: {} for group in wanted}
+        entries: dict[int, dict[int, LogEntry]] = {group: {} for group in wanted}
         with self._reading(sequence) as segment:
             for batch in segment.batches():
                 for kind, group, body in batch:
@@ -469,7 +469,7 @@ def _has_journals(records: Sequence[Record]) -> bool:
     return any(record.kind is Kind.JOURNAL for record in records)
 
 
-def _within(entry: Entry, span: Span) -> bool:
+def _within(entry: LogEntry, span: Span) -> bool:
     return span.first <= entry.index <= span.last
 
 

@@ -59,7 +59,7 @@ from crc32c import crc32c
 from cfs.core.api.journal import JournalRecord
 from cfs.core.errors import Corrupt
 from cfs.core.formats import UNREADABLE, Format
-from cfs.core.raft.message import Entry, HardState, SnapshotMeta
+from cfs.core.raft.message import HardState, LogEntry, SnapshotMeta
 
 _FORMAT = Format("the write-ahead log", "the metadata node does not start")
 SEGMENT_MAGIC = b"CFSWAL%02d" % _FORMAT.version
@@ -100,8 +100,8 @@ class Kind(enum.IntEnum):
 
 _BODY: dict[int, Any] = {
     Kind.STATE: HardState,
-    Kind.ENTRIES: tuple[Entry, ...],
-    Kind.COPY: tuple[Entry, ...],
+    Kind.ENTRIES: tuple[LogEntry, ...],
+    Kind.COPY: tuple[LogEntry, ...],
     Kind.TRUNCATE: int,
     Kind.MARK: SnapshotMeta,
     Kind.RESET: SnapshotMeta,

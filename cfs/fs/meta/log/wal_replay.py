@@ -8,7 +8,7 @@ import msgspec
 
 from cfs.core.api.journal import JournalRecord
 from cfs.core.errors import Corrupt
-from cfs.core.raft.message import Entry, HardState, SnapshotMeta
+from cfs.core.raft.message import HardState, LogEntry, SnapshotMeta
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.log.wal_live import NO_SNAPSHOT
 
@@ -18,7 +18,7 @@ class Replayed(msgspec.Struct, kw_only=True):
 
     state: HardState = HardState()
     snapshot: SnapshotMeta = NO_SNAPSHOT
-    entries: list[Entry] = []
+    entries: list[LogEntry] = []
     """The recovered Raft log entries, consecutive from just after the snapshot's index."""
     doubtful: bool = False
     journals: dict[int, JournalRecord] = {}
@@ -30,10 +30,10 @@ class Replay:
 
     def __init__(self) -> None:
         self.result = Replayed()
-        self.entries: dict[int, Entry] = {}
+        self.entries: dict[int, LogEntry] = {}
         self.last = 0
 
-    def add(self, entries: Sequence[Entry]) -> None:
+    def add(self, entries: Sequence[LogEntry]) -> None:
         """Add Raft log entries without truncating later ones."""
         self.entries.update((entry.index, entry) for entry in entries)
         self.last = max(self.last, entries[-1].index)

@@ -21,7 +21,7 @@ from cfs.core.errors import Malformed, Unavailable
 from cfs.core.formats import UNREADABLE
 from cfs.core.machine import StateMachine
 from cfs.core.raft.membership import decode_config
-from cfs.core.raft.message import Entry, EntryKind
+from cfs.core.raft.message import EntryKind, LogEntry
 from cfs.fs.meta.replicas.peers import Outbox
 from cfs.fs.meta.replicas.waiters import Waiters
 from cfs.fs.meta.state.overlay import Changes
@@ -89,7 +89,7 @@ class Applier:
     def __init__(
         self, host: Node, state: GroupState, commands: StateMachine, waiters: Waiters
     ) -> None:
-        self.held: list[Entry] = []
+        self.held: list[LogEntry] = []
         """Committed Raft entries that cannot be applied until a flush to disk frees memory."""
         self._host = host
         self._state = state
@@ -105,7 +105,7 @@ class Applier:
             if len(expected) > EXPECTED_MAX:
                 del expected[next(iter(expected))]
 
-    def apply(self, entries: Sequence[Entry], peers: Collection[int]) -> None:
+    def apply(self, entries: Sequence[LogEntry], peers: Collection[int]) -> None:
         """Apply Raft entries in order, wake their waiters and send the write sets to `peers`."""
         if self.held or self._host.state.full:
             self.held += entries
@@ -133,7 +133,7 @@ class Applier:
             held, self.held = self.held, []
             self.apply(held, peers)
 
-    def _run(self, entry: Entry, peers: Collection[int]) -> Any:
+    def _run(self, entry: LogEntry, peers: Collection[int]) -> Any:
         """Apply a Raft entry, by executing it or by copying the leader's key-value changes.
 
         Returns the command's result, or None if the leader's write set was adopted.
@@ -159,7 +159,7 @@ class Applier:
                 self._host.outbox.add_outcome(peers, data)
         return result
 
-    def _wake_proposer(self, entry: Entry, result: Any) -> None:
+    def _wake_proposer(self, entry: LogEntry, result: Any) -> None:
         proposed = self._waiters.proposals.pop(entry.index, None)
         if proposed is None:
             return

@@ -26,7 +26,7 @@ import trio
 
 from cfs.core.errors import Corrupt, NoSpace, Unavailable
 from cfs.core.raft import message as raft
-from cfs.core.raft.settings import Settings
+from cfs.core.raft.settings import RaftSettings
 from cfs.fs.meta.log.backlog import Backlog
 from cfs.fs.meta.log.disk_space import DiskSpace
 from cfs.fs.meta.log.wal import Wal
@@ -56,7 +56,7 @@ class Node(Protocol):
 
     log: Wal
     disk_space: DiskSpace
-    settings: Settings
+    settings: RaftSettings
     threads: Threads
 
     def step_now(self, group: Group, events: list[raft.Event]) -> None:
@@ -280,7 +280,7 @@ class CatchUp:
             group.enqueue(raft.Backfill(peer=peer, previous_term=term, entries=entries))
         return batches[-1][1][-1].index
 
-    async def _append(self, group: Group, term: int, entries: Sequence[raft.Entry]) -> None:
+    async def _append(self, group: Group, term: int, entries: Sequence[raft.LogEntry]) -> None:
         host = self._host
         self._check_space()
         if group not in self._backlogs:

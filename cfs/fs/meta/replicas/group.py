@@ -51,8 +51,8 @@ _EVENTS_MAX = 65536
 _HELD_LOGS_MAX = 4
 """How far a Raft follower's in-memory log may grow while a slow disk stalls applying entries.
 
-The limit is this multiple of `Settings.log_bytes_max`. Further Appends are dropped, and the leader
-sends them again.
+The limit is this multiple of `RaftSettings.log_bytes_max`. Further Appends are dropped, and the
+leader sends them again.
 """
 
 
@@ -457,7 +457,7 @@ class Group:
             case _:
                 raise AssertionError(effect)
 
-    def _apply(self, entries: tuple[raft.Entry, ...]) -> None:
+    def _apply(self, entries: tuple[raft.LogEntry, ...]) -> None:
         self.applier.apply(entries, self._peers())
         self._applied()
 

@@ -34,7 +34,7 @@ from cfs.core.formats import UNREADABLE
 from cfs.core.machine import StateMachine
 from cfs.core.raft import message as raft
 from cfs.core.raft.machine import Machine
-from cfs.core.raft.settings import Settings
+from cfs.core.raft.settings import RaftSettings
 from cfs.fs.meta.log.disk_space import DiskSpace
 from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.fs.meta.log.wal import SEGMENTS_MAX, LogFailed, LogFull, Replayed, Wal
@@ -80,12 +80,12 @@ class Host:
         send: Sender,
         threads: Threads,
         seed: int,
-        settings: Settings | None = None,
+        settings: RaftSettings | None = None,
         inline_log: bool = False,
     ) -> None:
         self.node = node
         self.state = state
-        self.settings = settings or Settings()
+        self.settings = settings or RaftSettings()
         self.threads = threads
         self.sender = send
         self.flush_lock = trio.Lock()

@@ -72,7 +72,7 @@ class ConfinedOperations:
         ops: list[Any] = []
         more_left = MORE_MAX
         for op in request.ops:
-            checked = await self._checked(leader, scope, request, op, allowed)
+            checked = await self._confine_operation(leader, scope, request, op, allowed)
             if type(checked) is meta.Acquire and checked.more:
                 state, more = leader.group.state, tuple(dict.fromkeys(checked.more))
                 more = more[:more_left] if scope.tenant else more
@@ -84,7 +84,7 @@ class ConfinedOperations:
             ops.append(checked)
         return replace(request, ops=tuple(ops))
 
-    async def _checked(
+    async def _confine_operation(
         self,
         leader: ShardLeader,
         scope: Scope,

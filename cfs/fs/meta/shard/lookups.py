@@ -60,7 +60,9 @@ def lookup(
     )
 
 
-def _lookup(leader: ShardLeader, request: meta.Lookup, volume: int | None) -> meta.Entry | None:
+def _lookup(
+    leader: ShardLeader, request: meta.Lookup, volume: int | None
+) -> meta.DirectoryEntry | None:
     entry = read.lookup(leader.group.state, request.parent, request.name)
     return entry and visibility.seen(entry, volume)
 
@@ -76,8 +78,8 @@ async def free_following(leader: ShardLeader, request: meta.Lookup) -> None:
 
 
 def _following(
-    leader: ShardLeader, request: meta.Lookup, entry: meta.Entry, *, plain: bool
-) -> tuple[meta.Entry, ...]:
+    leader: ShardLeader, request: meta.Lookup, entry: meta.DirectoryEntry, *, plain: bool
+) -> tuple[meta.DirectoryEntry, ...]:
     limit = min(request.following, snapshot_view.ENTRIES_MAX)
     return read.listing(leader.group.state, request.parent, entry.cookie, limit, plain=plain)[0]
 
@@ -86,9 +88,9 @@ def _leased(
     leader: ShardLeader,
     session: Session | None,
     request: meta.Lookup,
-    entry: meta.Entry | None,
+    entry: meta.DirectoryEntry | None,
     volume: int | None,
-) -> tuple[meta.Entry, ...]:
+) -> tuple[meta.DirectoryEntry, ...]:
     """Return those entries after `entry` on whose inodes the session gets a READ lease at once."""
 
     def is_granted(ino: int) -> bool:

@@ -496,7 +496,7 @@ def _lingers(leader: ShardLeader, op: Any, attr: meta.Attr) -> bool:
     return (type(op) is meta.Rename and stat.S_ISDIR(attr.mode)) or leader.may_linger(attr)
 
 
-def _entry(state: Reader, parent: int, name: bytes) -> meta.Entry | None:
+def _entry(state: Reader, parent: int, name: bytes) -> meta.DirectoryEntry | None:
     try:
         return read.lookup(state, parent, name)
     except FsError:

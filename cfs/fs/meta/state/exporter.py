@@ -95,7 +95,7 @@ class Exporter:
 
         The duty cycle is at most half.
         """
-        while stream.holds_view:
+        while stream.has_read_transaction:
             began = trio.current_time()
             async with stream.turn:
                 await self._host.threads.run(stream.copy_piece)
@@ -209,7 +209,7 @@ class _Stream:
         self._copy: _Spool | None = None
 
     @property
-    def holds_view(self) -> bool:
+    def has_read_transaction(self) -> bool:
         """Whether the metadata export still holds an LMDB read transaction open."""
         return self._out is not None
 

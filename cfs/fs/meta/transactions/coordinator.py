@@ -23,7 +23,7 @@ import structlog
 import trio
 
 from cfs.core.api import meta
-from cfs.core.api.meta import Attr, Entry, Lease, OpResult
+from cfs.core.api.meta import Attr, DirectoryEntry, Lease, OpResult
 from cfs.core.api.methods import META_GETATTR, META_LOOKUP, Method, ReplyT, RequestT
 from cfs.core.errors import (
     CfsError,
@@ -320,7 +320,7 @@ class _NamespaceReader:
         self._parents: dict[int, int] = {}
         """The parent of each directory read while planning the cross-shard transaction."""
 
-    async def lookup(self, parent: int, name: bytes) -> Entry | None:
+    async def lookup(self, parent: int, name: bytes) -> DirectoryEntry | None:
         entry = await self._read_entry(parent, name)
         self._seen[parent, name] = entry.ino if entry is not None else 0
         return entry
@@ -344,7 +344,7 @@ class _NamespaceReader:
             return True  # it is gone
         return False
 
-    async def _read_entry(self, parent: int, name: bytes) -> Entry | None:
+    async def _read_entry(self, parent: int, name: bytes) -> DirectoryEntry | None:
         shard = shard_of(Ino(parent))
         if shard == self._leader.shard:
             self._check_free((parent, name))
@@ -353,7 +353,7 @@ class _NamespaceReader:
             shard=shard, session=0, parent=parent, name=name, lease=False, on_behalf=self._session
         )
         reply = await self._leaders.call(group_of(shard), META_LOOKUP, request, timeout_s=STEP_S)
-        entry: Entry | None = reply.entry
+        entry: DirectoryEntry | None = reply.entry
         return entry
 
     async def attr(self, ino: int) -> Attr:

@@ -15,7 +15,7 @@ from hashlib import blake2b
 from typing import Any, Protocol
 
 from cfs.core.api import meta
-from cfs.core.api.meta import Attr, Entry
+from cfs.core.api.meta import Attr, DirectoryEntry
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO, Ino, shard_of
 from cfs.core.meta import access, change, quota, volumes
@@ -31,7 +31,7 @@ DEPTH_MAX = 4096
 class Namespace(Protocol):
     """Read access to the namespace of all shards."""
 
-    async def lookup(self, parent: int, name: bytes) -> Entry | None:
+    async def lookup(self, parent: int, name: bytes) -> DirectoryEntry | None:
         """Look up a directory entry. Raises FsError for an invalid parent."""
         ...
 
@@ -146,7 +146,7 @@ def _adjust(op: meta.Link | meta.Unlink | meta.Rename, **fields: Any) -> Adjust:
     return Adjust(**fields, keeps_versions=op.keeps_versions)
 
 
-async def _require_entry(space: Namespace, parent: int, name: bytes) -> Entry:
+async def _require_entry(space: Namespace, parent: int, name: bytes) -> DirectoryEntry:
     entry = await space.lookup(parent, name)
     if entry is None:
         raise FsError(errno.ENOENT)

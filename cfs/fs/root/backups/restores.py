@@ -99,7 +99,7 @@ class Restores:
         self._reviews = reviews
         self._lock = trio.Lock()
 
-    def read_settings(self) -> api.Settings:
+    def read_settings(self) -> api.FileSystemSettings:
         """Return the settings that a backup saves, and that `advance` applies."""
         state, secrets = self._replica.state, {}
         for name in BACKED_UP_SECRETS:
@@ -108,7 +108,7 @@ class Restores:
         if self._replica.require().level >= levels.RECOVERIES:
             secrets[PINS] = msgspec.msgpack.encode(TIER.read(self._vault, state).pins)
         shared = (pair for pair in sites.shared(state) if pair[0][:1] != records.SNAPSHOT_PREFIX)
-        return api.Settings(records=tuple(shared), secrets=secrets)
+        return api.FileSystemSettings(records=tuple(shared), secrets=secrets)
 
     def excluded(self) -> trio.Lock:
         """Return the lock under which a restore begins and ends."""
@@ -257,7 +257,7 @@ class Restores:
                 with suppress(Refused):  # an earlier attempt has started the job
                     await self._jobs.start(REMOVAL, spec_of(volume), started_by="cluster")
 
-    async def _apply(self, settings: api.Settings) -> None:
+    async def _apply(self, settings: api.FileSystemSettings) -> None:
         propose = self._replica.propose
         for name in settings.secrets.keys() & BACKED_UP_SECRETS:
             async with self._vault.changing:

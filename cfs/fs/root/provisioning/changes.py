@@ -18,7 +18,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api import claims
-from cfs.core.api.provisioning import Create, Delete, Expand, Item, Kind, Name, Settings
+from cfs.core.api.provisioning import ClaimOptions, Create, Delete, Expand, Item, Kind, Name
 from cfs.core.api.quota import UNLIMITED
 from cfs.core.errors import FsError, Malformed, NotFound, Refused
 from cfs.core.ids import Ino, group_of, shard_of
@@ -32,7 +32,7 @@ from cfs.fs.root.provisioning import records
 from cfs.fs.root.provisioning.copies import Copies, data_path, lost_cut
 from cfs.fs.root.provisioning.deletion import Deletion
 from cfs.fs.root.provisioning.grants import Area, Grants
-from cfs.fs.root.provisioning.records import Entry, Record
+from cfs.fs.root.provisioning.records import Provisioned, Record
 from cfs.fs.root.provisioning.trail import Trail
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.storage.classes.tree import MARK_S
@@ -82,7 +82,7 @@ class Changes:
 
     # --- creating
 
-    async def _create(self, files: Files, area: Area, request: Create) -> Entry:
+    async def _create(self, files: Files, area: Area, request: Create) -> Provisioned:
         name = Name(area.volume, request.name.kind, request.name.key)
         entry = await records.find(files, area, name.kind, name.key)
         if entry is not None:
@@ -105,7 +105,7 @@ class Changes:
             ino = await records.make_directory(files, area, name.kind, name.key)
             if await records.find_data(files, ino) is not None:
                 raise Refused(f"{name} has files but no record: move its directory away")
-            entry = await records.write(files, Entry(name, ino, record))
+            entry = await records.write(files, Provisioned(name, ino, record))
             return await self._continue(files, area, entry)
 
     async def _plan(self, files: Files, area: Area, request: Create) -> Record:
@@ -137,14 +137,14 @@ class Changes:
             modes=request.modes[:MODES_MAX] if has_modes else msgspec.UNSET,
         )
 
-    def _check_settings(self, settings: Settings) -> None:
+    def _check_settings(self, settings: ClaimOptions) -> None:
         are_ids = all(0 <= number <= ID_MAX for number in (settings.uid, settings.gid))
         is_limit = settings.inodes == UNLIMITED or 0 < settings.inodes <= LIMIT_MAX
         if not (are_ids and is_limit and 0 <= settings.mode <= 0o7777):
             raise Malformed("the mode, uid, gid or maxInodes of the StorageClass is out of range")
         check_class(self._runtime, settings.storage_class)
 
-    async def _continue(self, files: Files, area: Area, entry: Entry) -> Entry:
+    async def _continue(self, files: Files, area: Area, entry: Provisioned) -> Provisioned:
         """Take an incomplete entry as far as that needs no waiting."""
         job = self._copies.job_of(entry.ino)
         entry = await records.read(files, entry.name, entry.ino) or entry  # the job may have ended
@@ -170,7 +170,7 @@ class Changes:
         await self._copies.start(area, entry)
         return entry
 
-    async def _prepare(self, files: Files, area: Area, entry: Entry) -> None:
+    async def _prepare(self, files: Files, area: Area, entry: Provisioned) -> None:
         """Create the directory for the files, with its owner, storage class and quota."""
         record, settings = entry.record, entry.record.settings
         data = await records.ensure(files, entry.ino, claims.DATA, 0o700)
@@ -191,7 +191,7 @@ class Changes:
 
     # --- expanding and deleting
 
-    async def _expand(self, files: Files, area: Area, request: Expand) -> Entry:
+    async def _expand(self, files: Files, area: Area, request: Expand) -> Provisioned:
         entry = await _require(files, area, request.name)
         size = _checked_size(max(entry.record.size, request.required_bytes), request.limit_bytes)
         data = await records.find_data(files, entry.ino)
@@ -230,7 +230,7 @@ def check_class(runtime: Runtime, name: str) -> None:
         raise Malformed(f"there is no storage class {name!r}: use {', '.join(usable)}")
 
 
-async def _require(files: Files, area: Area, name: Name) -> Entry:
+async def _require(files: Files, area: Area, name: Name) -> Provisioned:
     entry = await records.find(files, area, name.kind, name.key)
     if entry is None:
         raise NotFound(f"{name} does not exist")
@@ -239,7 +239,7 @@ async def _require(files: Files, area: Area, name: Name) -> Entry:
     return entry
 
 
-def _check_same(entry: Entry, request: Create) -> None:
+def _check_same(entry: Provisioned, request: Create) -> None:
     item = entry.item()
     if item.source != request.source:
         difference = "another source"

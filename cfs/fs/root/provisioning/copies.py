@@ -32,7 +32,7 @@ from cfs.fs.root.namespace.undo_snapshots import UndoSnapshots
 from cfs.fs.root.namespace.volumes import OpenClient
 from cfs.fs.root.provisioning import records
 from cfs.fs.root.provisioning.grants import Area
-from cfs.fs.root.provisioning.records import Entry
+from cfs.fs.root.provisioning.records import Provisioned
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.runtime import Runtime
 
@@ -71,7 +71,7 @@ class Copies:
         """Return the unfinished job that fills an entry."""
         return next((job for job in self._jobs.active(KIND) if job.spec["ino"] == ino), None)
 
-    async def start(self, area: Area, entry: Entry) -> None:
+    async def start(self, area: Area, entry: Provisioned) -> None:
         """Start the job that fills an entry, unless too many are running."""
         async with self._starting:
             owners = [_spec(job.spec).area.provisioner for job in self._jobs.active(KIND)]
@@ -97,7 +97,7 @@ class Copies:
         return result
 
     async def _fill(
-        self, files: Files, area: Area, entry: Entry, context: JobContext
+        self, files: Files, area: Area, entry: Provisioned, context: JobContext
     ) -> dict[str, Any]:
         target = await records.find_data(files, entry.ino)
         if target is None or entry.record.source is None:
@@ -120,7 +120,7 @@ class Copies:
         return {"files": copy.cursor.done.files, "bytes": copy.cursor.done.size}
 
     async def _cut(
-        self, area: Area, entry: Entry, source: tuple[Kind, str], context: JobContext
+        self, area: Area, entry: Provisioned, source: tuple[Kind, str], context: JobContext
     ) -> tuple[Snapshot, int]:
         """Return the job's snapshot, and the source's directory in it."""
         path = f"{area.path}/{source[0]}/{source[1]}/{claims.DATA}"

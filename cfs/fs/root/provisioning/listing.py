@@ -18,7 +18,7 @@ from cfs.fs.client.listing import Listed
 from cfs.fs.root.namespace.quotas import Quotas
 from cfs.fs.root.provisioning import records
 from cfs.fs.root.provisioning.grants import Area
-from cfs.fs.root.provisioning.records import Entry
+from cfs.fs.root.provisioning.records import Provisioned
 from cfs.fs.root.runtime.paths import CONCURRENCY
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.net.log import LOG
@@ -71,10 +71,10 @@ class Listing:
             free = min(free, quota.bytes_hard - (await self._usage.used([domain]))[domain][0])
         return max(0, free)
 
-    async def _describe(self, files: Files, entries: Sequence[Entry]) -> tuple[Item, ...]:
+    async def _describe(self, files: Files, entries: Sequence[Provisioned]) -> tuple[Item, ...]:
         domains: dict[int, Domain] = {}
 
-        async def find_domain(entry: Entry) -> None:
+        async def find_domain(entry: Provisioned) -> None:
             if (data := await records.find_data(files, entry.ino)) is not None:
                 domains[entry.ino] = Domain(TREE, data.ino)
 
@@ -93,9 +93,9 @@ class Listing:
 
 async def _entries(
     files: Files, area: Area, kind: Kind, page: Sequence[Listed]
-) -> dict[int, Entry]:
+) -> dict[int, Provisioned]:
     """Return the entries of a directory page by their position, without the damaged ones."""
-    found: dict[int, Entry] = {}
+    found: dict[int, Provisioned] = {}
 
     async def read(listed: Listed) -> None:
         name = Name(area.volume, kind, listed.name.decode(errors="replace"))

@@ -16,7 +16,7 @@ import msgspec
 from cfs.core import levels
 from cfs.core.api import claims
 from cfs.core.api.meta import Attr
-from cfs.core.api.provisioning import Item, Kind, Name, Settings
+from cfs.core.api.provisioning import ClaimOptions, Item, Kind, Name
 from cfs.core.errors import FsError, Refused
 from cfs.core.formats import UNREADABLE, Format, read_json
 from cfs.core.meta.spreading import SPREAD_XATTR
@@ -32,7 +32,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     """The origin of a claim or snapshot, and the progress of its creation."""
 
     size: int
-    settings: Settings
+    settings: ClaimOptions
     source: tuple[Kind, str] | None = None
     """The kind and key of the source, which is in the same volume."""
     label: str = ""
@@ -42,7 +42,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     """The access modes of a claim that has several, from level 8. The nodes read them."""
 
 
-class Entry(NamedTuple):
+class Provisioned(NamedTuple):
     """An existing claim or snapshot."""
 
     name: Name
@@ -75,18 +75,18 @@ def decode(value: bytes, owner: str = "a claim") -> Record:
         ) from None
 
 
-async def read(files: Files, name: Name, ino: int) -> Entry | None:
+async def read(files: Files, name: Name, ino: int) -> Provisioned | None:
     """Return the entry that a directory holds, or None. Raises Refused for a damaged record."""
     try:
         value = await files.find_xattr(ino, XATTR)
-        return None if value is None else Entry(name, ino, decode(value, str(name)))
+        return None if value is None else Provisioned(name, ino, decode(value, str(name)))
     except FsError as error:
         if error.errno != errno.ENOENT:
             raise
         return None
 
 
-async def write(files: Files, entry: Entry, **changes: int) -> Entry:
+async def write(files: Files, entry: Provisioned, **changes: int) -> Provisioned:
     """Store an entry's record with some fields changed, after all earlier changes; durable."""
     record = msgspec.structs.replace(entry.record, **changes)
     await files.sync()
@@ -95,7 +95,7 @@ async def write(files: Files, entry: Entry, **changes: int) -> Entry:
     return entry._replace(record=record)
 
 
-async def find(files: Files, area: Area, kind: Kind, key: str) -> Entry | None:
+async def find(files: Files, area: Area, kind: Kind, key: str) -> Provisioned | None:
     """Return a claim or snapshot, or None."""
     directory = await find_directory(files, area, kind, key)
     return await read(files, Name(area.volume, kind, key), directory) if directory else None
@@ -114,7 +114,7 @@ async def find_directory(files: Files, area: Area, *names: str) -> int:
         attr = await EntryCopier(files, None).find(ino, name.encode())
         if attr is None:
             return 0
-        ino = _checked(area, name, attr)
+        ino = _require_root_only(area, name, attr)
     return ino
 
 
@@ -126,7 +126,7 @@ async def make_directory(files: Files, area: Area, *names: str) -> int:
     ino = area.root
     for depth, name in enumerate((claims.TOP, area.provisioner, *names)):
         attr = await ensure(files, ino, name, 0o700)
-        ino = _checked(area, name, attr)
+        ino = _require_root_only(area, name, attr)
         if depth == 2 and name in tuple(Kind) and not attr.size:
             await files.setxattr(ino, SPREAD_XATTR, b"1")  # so that claims use all shards
     return ino
@@ -144,7 +144,7 @@ async def ensure(files: Files, parent: int, name: str, mode: int) -> Attr:
         return await files.lookup(parent, name.encode())
 
 
-def _checked(area: Area, name: str, attr: Attr) -> int:
+def _require_root_only(area: Area, name: str, attr: Attr) -> int:
     if not stat.S_ISDIR(attr.mode) or attr.uid or attr.mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise Refused(
             f"{name}, at or below /{claims.TOP} in the volume {area.volume}, is not a directory "

@@ -22,7 +22,7 @@ from cfs.core.errors import NotFound
 from cfs.core.times import past_ms
 from cfs.fs.root.reports import kinds, webhook
 from cfs.fs.root.reports.declarations import PROBLEM_KINDS
-from cfs.fs.root.reports.stored import Notified, Settings
+from cfs.fs.root.reports.stored import Notified, ReportSettings
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Kind, Problem, Severity
 from cfs.fs.root.runtime.replica import RootReplica
@@ -65,7 +65,7 @@ class Alerter:
         *,
         node: str,
         replica: RootReplica,
-        settings: Stored[Settings],
+        settings: Stored[ReportSettings],
         notified: Stored[Notified],
         problems: Callable[[], Awaitable[Sequence[Problem]]],
         undecided: Callable[[], Collection[Kind]],
@@ -104,7 +104,7 @@ class Alerter:
 
     async def _step(self) -> None:
         group = self._replica.group
-        settings = Settings() if group is None else self._settings.get()
+        settings = ReportSettings() if group is None else self._settings.get()
         has_leader = group is None or group.leader is not None
         if has_leader:
             self._leader_seen_at = trio.current_time()
@@ -124,7 +124,7 @@ class Alerter:
             await self._send(url, [alert])
             self._no_leader = alert
 
-    async def _report_problems(self, settings: Settings) -> None:
+    async def _report_problems(self, settings: ReportSettings) -> None:
         problems = await self._problems()
         sent, now_ms = self._notified.get(), self._replica.now_ms()
         alerts = list(self._alerts(problems, sent, Severity(settings.webhook_severity)))
@@ -136,7 +136,7 @@ class Alerter:
             new = Notified(started_ms=started_ms, counts=counts, at_ms=now_ms)
             await self._notified.update(lambda old: new if self._is_current(settings) else old)
 
-    def _is_current(self, settings: Settings) -> bool:
+    def _is_current(self, settings: ReportSettings) -> bool:
         return self._settings.get().webhook_url == settings.webhook_url
 
     def _alerts(

@@ -25,7 +25,7 @@ from cfs.core.errors import NotFound, Refused
 from cfs.fs.index.service import Index
 from cfs.fs.index.tasks import Ranking
 from cfs.fs.root.reports import kinds, pricing, space
-from cfs.fs.root.reports.stored import Settings
+from cfs.fs.root.reports.stored import ReportSettings
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.tables import Stored
@@ -45,7 +45,10 @@ class Costs:
     """Handles the cost commands and watches the budgets, on the root leader."""
 
     def __init__(
-        self, index: Index, settings: Stored[Settings], status: Callable[[], Awaitable[Status]]
+        self,
+        index: Index,
+        settings: Stored[ReportSettings],
+        status: Callable[[], Awaitable[Status]],
     ) -> None:
         self.latest: CostReport | None = None
         """The result of this leader's last check, for problems and metrics."""

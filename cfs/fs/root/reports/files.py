@@ -23,7 +23,7 @@ from cfs.core.errors import Refused
 from cfs.core.ids import ShardId, group_of
 from cfs.fs.index import tasks
 from cfs.fs.index.service import Index
-from cfs.fs.root.reports.stored import Settings
+from cfs.fs.root.reports.stored import ReportSettings
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
@@ -43,7 +43,7 @@ class FileCommands:
         replica: RootReplica,
         shards: Shards,
         nodes: Callable[[], Iterable[NodeStatus]],
-        settings: Stored[Settings],
+        settings: Stored[ReportSettings],
     ) -> None:
         self._node = node
         self._replica = replica

@@ -21,7 +21,7 @@ _CLASS_FORMAT = Format(
 )
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
+class ReportSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The operator's choices."""
 
     index_mode: IndexMode = "auto"
@@ -52,7 +52,7 @@ class Notified(msgspec.Struct, frozen=True, kw_only=True):
     at_ms: int = 0
 
 
-SETTINGS = StoredTable("reports", Settings, _FORMAT)
+SETTINGS = StoredTable("reports", ReportSettings, _FORMAT)
 HISTORY = StoredTable("capacity", History, _FORMAT)
 CLASS_HISTORY = StoredTable("class-capacity", ClassHistory, _CLASS_FORMAT)
 NOTIFIED = StoredTable("alerts", Notified, _FORMAT)

@@ -18,7 +18,7 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.sites.differences import Tree, is_directory, spelled
 from cfs.fs.root.sites.merge_plan import NO_MERGE, ClassChange, Plan
-from cfs.fs.root.sites.set_aside import SETTING, Entry
+from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
 from cfs.fs.root.storage.classes import tree
 
 
@@ -40,7 +40,9 @@ class ClassMerge:
             await here.sync()
             await assign(self._shards, copy, original.storage_class)
 
-    async def preview(self, plan: Plan, live: Tree, prefix: bytes) -> tuple[list[str], list[Entry]]:
+    async def preview(
+        self, plan: Plan, live: Tree, prefix: bytes
+    ) -> tuple[list[str], list[UnmergedChange]]:
         """Describe the assignments that a failback would carry over, and list the others."""
         aside = {change.path for unit in plan.units if unit.reason for change in unit.changes}
         carried, listed = [], []
@@ -56,7 +58,7 @@ class ClassMerge:
 
     async def carry_over(
         self, plan: Plan, live: Tree, promoted: Tree, prefix: bytes
-    ) -> list[Entry]:
+    ) -> list[UnmergedChange]:
         """Assign classes in the merged tree, and list the others. `promoted` is its snapshot."""
         listed = []
         for change, is_own in await self._assignments(plan):
@@ -106,11 +108,11 @@ class ClassMerge:
         return f"it has less parity than {classes.shown(present)}" if is_weakened else ""
 
 
-def _entry(change: ClassChange, prefix: bytes, reason: str, *, is_own: bool) -> Entry:
+def _entry(change: ClassChange, prefix: bytes, reason: str, *, is_own: bool) -> UnmergedChange:
     name, path = classes.shown(change.attr.storage_class), spelled(prefix + change.path)
     fact = f"assigned the storage class {name}" if is_own else "unassigned its storage class"
     command = f"assign {path} {name}" if is_own else f"unassign {path}"
     text = f"the old primary {fact}, but {reason}; if that is still wanted, run cfs class {command}"
-    return Entry(
+    return UnmergedChange(
         path=b"class:" + (change.path or (b"" if prefix else b"/")), change=SETTING, reason=text
     )

@@ -23,7 +23,7 @@ from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.differences import spelled
 from cfs.fs.root.sites.merge_plan import AREA
-from cfs.fs.root.sites.set_aside import Entry, SetAside
+from cfs.fs.root.sites.set_aside import SetAside, UnmergedChange
 from cfs.net.tasks import run_all
 
 KEPT_MAX = 1000
@@ -89,11 +89,13 @@ class Conflicts:
 
         A cursor has the form [VOLUME'S PATH/]FAILBACK/PAGE.
         """
-        entries: list[Entry] = []
+        entries: list[UnmergedChange] = []
         if not request.cursor:
             earlier = [entry for entry in self.known() if AREA + b"/" not in entry.beside]
             entries += [
-                Entry(path=path, beside=beside, change="modified", reason="both sites changed it")
+                UnmergedChange(
+                    path=path, beside=beside, change="modified", reason="both sites changed it"
+                )
                 for path, beside in await self._open(earlier)
             ]
         cursor = ""
@@ -144,7 +146,7 @@ def bounded(conflicts: Sequence[Conflict]) -> list[Conflict]:
     return kept
 
 
-async def _page(areas: Sequence[SetAside], cursor: str) -> tuple[list[Entry], str]:
+async def _page(areas: Sequence[SetAside], cursor: str) -> tuple[list[UnmergedChange], str]:
     """Return the page of failback conflicts at a cursor, and the next cursor (empty at the end)."""
     mark, _, digits = cursor.rpartition("/")
     number = int(digits) if digits.isdecimal() else 0

@@ -20,8 +20,8 @@ from cfs.fs.client.entry_copier import EntryCopier, carry_etag
 from cfs.fs.client.files import Files
 from cfs.fs.root.sites.differences import (
     ANNEX_PART,
-    Pace,
     Permissions,
+    SpendBytes,
     Tree,
     data_ranges,
     is_directory,
@@ -65,7 +65,7 @@ async def create_like(files: Files, wanted: Attr, parent: int, name: bytes) -> i
     return created.ino
 
 
-async def transfer(source: Files, wanted: Attr, target: Files, ino: int, pace: Pace) -> None:
+async def transfer(source: Files, wanted: Attr, target: Files, ino: int, pace: SpendBytes) -> None:
     """Copy the data of a regular file from another cluster, leaving its holes."""
     async with opened(source, wanted.ino) as reader, opened(target, ino, os.O_WRONLY) as writer:
         async for offset, length in data_ranges(source, reader, wanted.size):

@@ -34,7 +34,7 @@ ANNEX_PART = b"\0annex"
 It is used in paths and listings, because the real name contains a slash.
 """
 
-Pace = Callable[[int], Awaitable[None]]
+SpendBytes = Callable[[int], Awaitable[None]]
 """A rate limiter function that waits until the given number of bytes may be read."""
 
 
@@ -216,7 +216,9 @@ async def differs(base: Tree, old: Attr | None, other: Tree, new: Attr | None) -
     return len(versions) > 1 and await base.permissions(old) != await other.permissions(new)
 
 
-async def equal(one: Tree, left: Attr | None, other: Tree, right: Attr | None, pace: Pace) -> bool:
+async def equal(
+    one: Tree, left: Attr | None, other: Tree, right: Attr | None, pace: SpendBytes
+) -> bool:
     """Return whether two directory entries have the same type, permissions and bytes."""
     if left is None or right is None:
         return left is right

@@ -51,7 +51,7 @@ from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.merge_plan import AREA, Options, Plan
 from cfs.fs.root.sites.merging import Merging, SnapshotAccess, worth_listing
 from cfs.fs.root.sites.set_aside import SETTING, SetAside, mark_of, snapshot_names
-from cfs.fs.root.sites.settings import Outcome, Settings
+from cfs.fs.root.sites.settings import Outcome, SettingsMerge
 from cfs.fs.root.sites.state import SiteState
 from cfs.fs.root.sites.volume_merge import Pair, VolumeMerge
 from cfs.net.handlers import Context, Handler, handles
@@ -97,7 +97,7 @@ class Failback:
         client: Client,
         site_state: SiteState,
         conflicts: Conflicts,
-        settings: Settings,
+        settings: SettingsMerge,
         take_keys: Callable[[Link], Awaitable[object]],
         administer: Administer,
         shards: Shards,

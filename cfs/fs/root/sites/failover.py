@@ -81,7 +81,7 @@ class Failover:
 
         `forget` deletes the link to the other site; `administer` runs an admin command.
 
-        For `remember_settings`, see `Settings.remember`.
+        For `remember_settings`, see `SettingsMerge.remember`.
         """
         self._remember_settings = remember_settings
         self._links_forget = forget

@@ -37,7 +37,7 @@ from cfs.fs.root.sites.applications import application_of, database_files, may_b
 from cfs.fs.root.sites.differences import (
     ANNEX_PART,
     Change,
-    Pace,
+    SpendBytes,
     Tree,
     differs,
     equal,
@@ -185,7 +185,7 @@ class Plan:
 
 
 async def make_plan(
-    *, common: Tree, old_primary: Tree, promoted: Tree, options: Options, pace: Pace
+    *, common: Tree, old_primary: Tree, promoted: Tree, options: Options, pace: SpendBytes
 ) -> Plan:
     """Plan a failback by comparing both sites' trees with their last common snapshot.
 

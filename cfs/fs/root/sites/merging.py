@@ -37,7 +37,7 @@ from cfs.fs.root.sites.differences import (
     ANNEX_PART,
     Change,
     EmptyTree,
-    Pace,
+    SpendBytes,
     Tree,
     differs,
     is_directory,
@@ -52,10 +52,10 @@ from cfs.fs.root.sites.install import REFUSALS, Installer, Watched
 from cfs.fs.root.sites.merge_plan import Options, Plan, Unit, make_plan
 from cfs.fs.root.sites.set_aside import (
     SETTING,
-    Entry,
     KeptTree,
     SetAside,
     SnapshotNames,
+    UnmergedChange,
     link_to_common,
 )
 from cfs.fs.root.sites.volume_merge import Pair
@@ -91,7 +91,7 @@ class Merging:
         slot: int,
         mark: str,
         note: Callable[[str], None],
-        pace: Pace,
+        pace: SpendBytes,
         took: Callable[[int], None],
         classes: ClassMerge,
         pair: Pair | None = None,
@@ -138,7 +138,7 @@ class Merging:
         self,
         options: Options,
         snapshots: SnapshotAccess,
-        settings: Sequence[Entry] = (),
+        settings: Sequence[UnmergedChange] = (),
         volumes: Sequence[Merging] = (),
     ) -> None:
         """Merge the old primary's changes here and in `volumes`, and record the unmerged ones.
@@ -168,7 +168,7 @@ class Merging:
             await merging.tidy(names.common)
         await self._here.sync()
 
-    async def preview_classes(self, plan: Plan) -> tuple[list[str], list[Entry]]:
+    async def preview_classes(self, plan: Plan) -> tuple[list[str], list[UnmergedChange]]:
         """Describe the storage classes that a merge would carry over, and list the others."""
         carried, listed = await self._classes.preview(plan, self._live, self.prefix)
         return carried, [self._aside.shown(entry) for entry in listed]
@@ -184,7 +184,12 @@ class Merging:
             await self._here.sync()
 
     async def merge(
-        self, plan: Plan, promoted: int, kept: int, common_name: str, settings: Sequence[Entry]
+        self,
+        plan: Plan,
+        promoted: int,
+        kept: int,
+        common_name: str,
+        settings: Sequence[UnmergedChange],
     ) -> None:
         """Install what can be merged from the snapshot `kept`, and list the rest, unless done."""
         aside = self._aside
@@ -304,11 +309,11 @@ class Merging:
 
     # --- merging
 
-    async def _install(self, plan: Plan, promoted: Tree, kept: KeptTree) -> list[Entry]:
+    async def _install(self, plan: Plan, promoted: Tree, kept: KeptTree) -> list[UnmergedChange]:
         """Apply the old primary's mergeable changes, and return a conflict for every other one."""
         installer = Installer(self._live, await self._aside.directory(b"work"))
         await installer.recover()
-        entries: list[Entry] = []
+        entries: list[UnmergedChange] = []
         for unit in plan.units:
             wanted = [item for item in unit.changes if not installer.has_installed(item.path)]
             reason = unit.reason
@@ -331,9 +336,9 @@ class Merging:
             entries += await self._unmerged_bucket_settings(unit.changes)
         return entries
 
-    async def _unmerged_bucket_settings(self, changes: Sequence[Change]) -> list[Entry]:
+    async def _unmerged_bucket_settings(self, changes: Sequence[Change]) -> list[UnmergedChange]:
         """Return conflict entries for the old primary's S3 settings that are not in effect here."""
-        entries: list[Entry] = []
+        entries: list[UnmergedChange] = []
         for path, old, new in changes:
             if old is None or new is None or not (is_directory(old) and is_directory(new)):
                 continue
@@ -348,15 +353,17 @@ class Merging:
                         f"the old primary changed these S3 settings: {', '.join(names)}; if you "
                         "want that here, change them through S3"
                     )
-                    entries.append(Entry(path=b"bucket:" + path, change=SETTING, reason=reason))
+                    entries.append(
+                        UnmergedChange(path=b"bucket:" + path, change=SETTING, reason=reason)
+                    )
         return entries
 
-    async def _protect(self, merged: Sequence[Change]) -> list[Entry]:
+    async def _protect(self, merged: Sequence[Change]) -> list[UnmergedChange]:
         """Copy the old primary's chattr flags, retention and legal holds to the merged files.
 
         Returns conflict entries for the files that cannot be protected.
         """
-        entries: list[Entry] = []
+        entries: list[UnmergedChange] = []
         for path, _, new in merged:
             if new is None or new.protection is None:
                 continue
@@ -369,7 +376,9 @@ class Merging:
                 if isinstance(error, FsError) and error.errno not in REFUSALS:
                     raise
                 reason = f"it is merged, but could not be protected as at the old primary: {error}"
-                entries.append(Entry(path=b"protection:" + path, change=SETTING, reason=reason))
+                entries.append(
+                    UnmergedChange(path=b"protection:" + path, change=SETTING, reason=reason)
+                )
         return entries
 
     def _watched(self, plan: Plan, unit: Unit) -> Watched:

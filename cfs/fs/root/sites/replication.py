@@ -22,7 +22,7 @@ from cfs.fs.root.sites.link import Connect, Link, Links
 from cfs.fs.root.sites.missing import MissingData
 from cfs.fs.root.sites.refetch import Refetcher
 from cfs.fs.root.sites.resolving import Resolving
-from cfs.fs.root.sites.settings import Settings
+from cfs.fs.root.sites.settings import SettingsMerge
 from cfs.fs.root.sites.source import Source
 from cfs.fs.root.sites.state import SiteState
 from cfs.fs.root.storage.segments.locator import Locator
@@ -88,7 +88,7 @@ class SiteReplication:
             take_keys=self.follower.take_volume_keys,
         )  # fmt: skip
         conflicts = Conflicts(replica=replica, resolve=runtime.paths.resolve, client=client)
-        settings = Settings(replica=replica, vault=vault, reviews=reviews)
+        settings = SettingsMerge(replica=replica, vault=vault, reviews=reviews)
         failover = Failover(
             replica=replica, follower=self.follower, connect=connect, site_state=site_state,
             forget=lambda: links.forget(replica), administer=administer, conflicts=conflicts,
@@ -109,7 +109,7 @@ class SiteReplication:
         worker: Worker,
         controls: Controls,
         conflicts: Conflicts,
-        settings: Settings,
+        settings: SettingsMerge,
         failover: Failover,
         failback: Failback,
         resolving: Resolving,

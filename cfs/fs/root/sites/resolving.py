@@ -29,7 +29,7 @@ from cfs.fs.root.sites import copying
 from cfs.fs.root.sites.conflicts import Client
 from cfs.fs.root.sites.differences import (
     Change,
-    Pace,
+    SpendBytes,
     Tree,
     changes,
     equal,
@@ -41,7 +41,7 @@ from cfs.fs.root.sites.differences import (
 )
 from cfs.fs.root.sites.install import Installer, Watched
 from cfs.fs.root.sites.merge_plan import AREA
-from cfs.fs.root.sites.set_aside import SETTING, Entry, KeptTree, SetAside, snapshot_names
+from cfs.fs.root.sites.set_aside import SETTING, KeptTree, SetAside, UnmergedChange, snapshot_names
 
 KIND = "resolve"
 
@@ -123,7 +123,7 @@ class Resolving:
 
     async def _selected(
         self, files: Files, request: admin.SiteResolve
-    ) -> list[tuple[SetAside, list[Entry]]]:
+    ) -> list[tuple[SetAside, list[UnmergedChange]]]:
         selected = []
         for aside in await SetAside.all(files, volumes.read_ready(self._replica.state)):
             entries = [
@@ -166,14 +166,14 @@ class Resolving:
 
 async def apply(
     aside: SetAside,
-    entries: Sequence[Entry],
+    entries: Sequence[UnmergedChange],
     whole: Sequence[bytes],
     installer: Installer,
     *,
     base: Tree,
     source: Tree,
-    pace: Pace,
-) -> list[Entry]:
+    pace: SpendBytes,
+) -> list[UnmergedChange]:
     """Replace conflicting paths with the old primary's versions.
 
     The paths are those of `entries` and `whole`.
@@ -228,7 +228,7 @@ async def _top(base: Tree, source: Tree, path: bytes) -> bytes:
     return path
 
 
-def _matches(entry: Entry, path: str) -> bool:
+def _matches(entry: UnmergedChange, path: str) -> bool:
     """Return whether a failback conflict is at or below a path; `/` matches settings too."""
     if path == "/":
         return True
@@ -236,14 +236,16 @@ def _matches(entry: Entry, path: str) -> bool:
     return (spelled(entry.path) + "/").startswith(prefix) or spelled(entry.beside) == path
 
 
-def _whole(aside: SetAside, entries: Sequence[Entry], request: admin.SiteResolve) -> list[bytes]:
+def _whole(
+    aside: SetAside, entries: Sequence[UnmergedChange], request: admin.SiteResolve
+) -> list[bytes]:
     """Return the directories of one volume that a request replaces whole. Raises Refused."""
     shown = [aside.shown(entry) for entry in entries]
     paths = [p for p in request.paths if request.whole and any(_matches(e, p) for e in shown)]
     return [_parsed(path, shown)[len(aside.prefix) :] for path in paths]
 
 
-def _parsed(path: str, entries: Sequence[Entry]) -> bytes:
+def _parsed(path: str, entries: Sequence[UnmergedChange]) -> bytes:
     """Return the raw bytes of a typed directory path by matching it to failback conflict paths."""
     for entry in entries:
         for prefix in (b"", *lineage(entry.path)):
@@ -253,7 +255,7 @@ def _parsed(path: str, entries: Sequence[Entry]) -> bytes:
 
 
 def _check_applicable(
-    aside: SetAside, entries: Sequence[Entry], request: admin.SiteResolve, *, others: bool
+    aside: SetAside, entries: Sequence[UnmergedChange], request: admin.SiteResolve, *, others: bool
 ) -> None:
     if others:
         raise Refused(

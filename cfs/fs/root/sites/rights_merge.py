@@ -17,7 +17,7 @@ from cfs.core import levels
 from cfs.core.api import smb
 from cfs.fs.root.access import rights
 from cfs.fs.root.runtime.tables import StoredTable
-from cfs.fs.root.sites.set_aside import SETTING, Entry
+from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
 
 KINDS = (rights.NFS_EXPORTS, rights.SMB_SHARES, rights.SMB_USERS)
 _DOMAIN = "SMB domain"
@@ -35,13 +35,13 @@ def digests(table: StoredTable[Any], value: Any) -> dict[str, bytes]:
 
 def merge(
     table: StoredTable[Any], base: Mapping[str, bytes] | None, theirs: Any, ours: Any
-) -> tuple[Any, list[str], list[Entry]]:
+) -> tuple[Any, list[str], list[UnmergedChange]]:
     """Return the merged table, the changes that are carried over, and those that are listed.
 
     `base` has the digests at the promotion. Without them, all differences are only listed.
     """
     carried: list[str] = []
-    listed: list[Entry] = []
+    listed: list[UnmergedChange] = []
     for kind in (kind for kind in KINDS if kind.table is table):
         there, here = kind.entries(theirs), kind.entries(ours)
         for name in sorted(there.keys() | here.keys()):
@@ -73,9 +73,9 @@ def _digest(entry: object) -> bytes:
     return blake2b(b"" if entry is None else levels.pack(entry), digest_size=16).digest()
 
 
-def _entry(name: str, fact: str, kind: rights.Rights) -> Entry:
+def _entry(name: str, fact: str, kind: rights.Rights) -> UnmergedChange:
     protocol, noun, subject = name.split(" ", 2)
     reason = f"{fact}; check whether it is wanted, and see cfs {kind.command}"
-    return Entry(
+    return UnmergedChange(
         path=f"{protocol.lower()}-{noun}:{subject}".encode(), change=SETTING, reason=reason
     )

@@ -7,7 +7,8 @@ at every feature level and its size is not limited:
         tree/PATH                the old primary's version of PATH. Files and directories have the
                                  owners, modes and ACLs that they had there
         notes/N                  describes a change that is not a regular file, such as a removal
-        index/N                  msgpack: a list of `Entry`. The directory appears when it is whole
+        index/N                  msgpack: a list of `UnmergedChange`. The directory appears
+                                 when it is whole
         work/                    the journals of `install`
 
 Each volume has such a directory in its own root, so its data and names stay in it. Paths start at
@@ -57,7 +58,7 @@ AT_ONCE = 16
 SETTING = "setting"
 
 
-class Entry(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class UnmergedChange(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """One change of the old primary that is not in the live tree."""
 
     path: bytes
@@ -159,7 +160,7 @@ class SetAside:
             found += [cls(files, mark, volume) for _, mark in ordered]
         return found
 
-    def shown(self, entry: Entry) -> Entry:
+    def shown(self, entry: UnmergedChange) -> UnmergedChange:
         """Return an entry with the paths that administrators use."""
         path, application = entry.path, entry.application
         return msgspec.structs.replace(
@@ -187,14 +188,14 @@ class SetAside:
         """Return whether the failback's conflict index is complete, as it is after the merge."""
         return await self._live.find(self.path + b"/index") is not None
 
-    async def write_index(self, entries: Sequence[Entry]) -> None:
+    async def write_index(self, entries: Sequence[UnmergedChange]) -> None:
         """Write the failback's conflict index, and a note for each conflict with no saved file."""
         files = self._files
         notes, pages = await self.directory(b"notes"), await self.directory(b"index.new")
         own = (await files.getattr(pages)).parent
         for name in await self._live.entries(await files.getattr(pages), b""):
             await files.unlink(pages, name)
-        listed: list[Entry] = []
+        listed: list[UnmergedChange] = []
         for number, entry in enumerate(entries):
             beside = entry.beside or self.path + b"/notes/%d" % number
             if not entry.beside:
@@ -205,13 +206,13 @@ class SetAside:
             await copying.write_record(files, pages, b"%d" % page, data)
         await files.rename(own, b"index.new", own, b"index")
 
-    def entry_for(self, change: Change, reason: str, application: bytes | None) -> Entry:
+    def entry_for(self, change: Change, reason: str, application: bytes | None) -> UnmergedChange:
         """Build the conflict record for a change that failback did not merge."""
         is_file = change.new is not None and stat.S_ISREG(change.new.mode)
         is_file = is_file and ANNEX_PART not in change.path  # no mount can open a file in there
         if change.new is not None and change.new.protection is not None:
             reason += "; the copy lacks the chattr or Object Lock protection of the original"
-        return Entry(
+        return UnmergedChange(
             path=change.path,
             change=change.kind,
             reason=reason,
@@ -219,31 +220,31 @@ class SetAside:
             beside=self.path + b"/tree" + change.path if is_file else b"",
         )
 
-    async def page(self, number: int) -> list[Entry] | None:
+    async def page(self, number: int) -> list[UnmergedChange] | None:
         """Return one page of a failback's unresolved conflicts, or None after the last page."""
         attr = await self._live.find(self.path + b"/index/%d" % number)
         if attr is None:
             return None
-        entries = await copying.read_list(self._files, attr, Entry)
-        closed: set[Entry] = set()
+        entries = await copying.read_list(self._files, attr, UnmergedChange)
+        closed: set[UnmergedChange] = set()
 
-        async def check(entry: Entry) -> None:
+        async def check(entry: UnmergedChange) -> None:
             if await self._live.find(entry.beside) is None:
                 closed.add(entry)
 
         await run_all(check, entries, at_once=AT_ONCE)
         return [entry for entry in entries if entry not in closed]
 
-    async def entries(self) -> list[Entry]:
+    async def entries(self) -> list[UnmergedChange]:
         """Return all unresolved conflicts of this failback."""
-        entries: list[Entry] = []
+        entries: list[UnmergedChange] = []
         number = 0
         while (page := await self.page(number)) is not None:
             entries += page
             number += 1
         return entries
 
-    async def close(self, entries: Iterable[Entry]) -> None:
+    async def close(self, entries: Iterable[UnmergedChange]) -> None:
         """Mark failback conflicts as resolved by removing their saved versions or notes."""
         for entry in entries:
             parent = await self._live.find(parent_of(entry.beside))
@@ -313,7 +314,7 @@ class SetAside:
         with suppress_errno(errno.EPERM):  # a copy that a user has protected stays
             await copying.remove(self._files, parent, name)
 
-    def _note(self, entry: Entry) -> bytes:
+    def _note(self, entry: UnmergedChange) -> bytes:
         if entry.change == SETTING:
             return f"{entry.reason}\n".encode()
         lines = [

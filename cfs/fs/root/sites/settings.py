@@ -36,7 +36,7 @@ from cfs.fs.root.runtime.tables import Stored, StoredTable
 from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.sites import rights_merge
 from cfs.fs.root.sites.link import Link
-from cfs.fs.root.sites.set_aside import SETTING, Entry
+from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
 from cfs.fs.root.sites.volume_merge import list_changes, state_of
 from cfs.net.handlers import Context, Handler, handles
 
@@ -70,10 +70,10 @@ class Outcome(NamedTuple):
 
     access: Access
     carried: list[str]
-    listed: list[Entry]
+    listed: list[UnmergedChange]
 
 
-class Settings:
+class SettingsMerge:
     """Records, serves and reconciles replicated settings on either site's root Raft leader."""
 
     def __init__(self, *, replica: RootReplica, vault: Vault, reviews: Reviews) -> None:
@@ -169,7 +169,7 @@ def merge_access(
     `volumes` are this site's. Nothing of another is added: its number may be given out again here.
     """
     carried: list[str] = []
-    listed: list[Entry] = []
+    listed: list[UnmergedChange] = []
     merge = merge and bool(base.term)  # an estimate cannot tell a new key from a revoked one
     keys = {key.access: key for key in ours.keys}
     for name in sorted(keys.keys() & set(base.keys) - {key.access for key in theirs.keys}):
@@ -217,14 +217,14 @@ def _merge_buckets(
     return Outcome(msgspec.structs.replace(ours, buckets=tuple(buckets.values())), carried, listed)
 
 
-def list_records(base: Baseline, theirs: Records | None, ours: Records) -> Iterator[Entry]:
+def list_records(base: Baseline, theirs: Records | None, ours: Records) -> Iterator[UnmergedChange]:
     """List the snapshots, schedules, quotas and trash settings that the old primary changed."""
     if theirs is None:
         reason = (
             "the old primary runs an older release, so changes to its snapshots, schedules, "
             "quotas and trash could not be read and are not carried over"
         )
-        yield Entry(path=b"settings:unknown", change=SETTING, reason=reason)
+        yield UnmergedChange(path=b"settings:unknown", change=SETTING, reason=reason)
         return
     yield from list_changes(state_of(base.records), state_of(theirs), state_of(ours))
     before, there, here = map(_described, (base.records, theirs, ours))
@@ -234,7 +234,7 @@ def list_records(base: Baseline, theirs: Records | None, ours: Records) -> Itera
         kind = name.partition(":")[0]
         if name in there and kind == "snapshot":
             reason = f"the old primary took this snapshot ({there[name]}); it is not carried over"
-            yield Entry(path=name.encode(), change=SETTING, reason=reason)
+            yield UnmergedChange(path=name.encode(), change=SETTING, reason=reason)
         elif name in there:
             yield _entry(name, there[name], _COMMANDS[kind][0])
         elif base.term and not before[name].endswith(_SCHEDULED):
@@ -285,9 +285,9 @@ def _in_volume(number: int) -> str:
     return f" in volume {number}" if number else ""
 
 
-def _entry(name: str, state: str, command: str, verb: str = "had ") -> Entry:
+def _entry(name: str, state: str, command: str, verb: str = "had ") -> UnmergedChange:
     reason = f"the old primary {verb}{state}; if that is still wanted, run cfs {command}"
-    return Entry(path=name.encode(), change=SETTING, reason=reason)
+    return UnmergedChange(path=name.encode(), change=SETTING, reason=reason)
 
 
 def _baseline(term: int, access: Access, records: Records) -> Baseline:

@@ -23,7 +23,7 @@ from cfs.core.root import commands, quotas, volume_removal, volumes
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.failover import Administer
 from cfs.fs.root.sites.link import Link
-from cfs.fs.root.sites.set_aside import SETTING, Entry
+from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
 
 _STEM_LENGTH = 56
 """The part of a name that leaves room for a volume's number."""
@@ -107,7 +107,7 @@ def state_of(records: Sequence[tuple[bytes, bytes]]) -> Reader:
     return state
 
 
-def list_changes(common: Reader, theirs: Reader, ours: Reader) -> Iterator[Entry]:
+def list_changes(common: Reader, theirs: Reader, ours: Reader) -> Iterator[UnmergedChange]:
     """List the differences between the sites' volumes that a failback does not carry over."""
     for before in volumes.read_ready(common):
         number, name = before.number, before.name
@@ -122,7 +122,7 @@ def list_changes(common: Reader, theirs: Reader, ours: Reader) -> Iterator[Entry
             reason = "the promoted site removed it, so the old primary's files in it are deleted"
         else:
             reason = f"the old primary had {there}; if that is still wanted, run cfs volume set"
-        yield Entry(path=f"volume:{name}".encode(), change=SETTING, reason=reason)
+        yield UnmergedChange(path=f"volume:{name}".encode(), change=SETTING, reason=reason)
 
 
 def _is_new(volume: Volume, common: Reader) -> bool:

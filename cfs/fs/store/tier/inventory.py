@@ -8,7 +8,7 @@ from cfs.core.api.cluster import Profile
 from cfs.core.api.tier import Scan, TierRow, TierRows
 from cfs.core.times import past_ms
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import FragmentEntry
 
 PAGE_ROWS = 1000
 PAGE_SCANNED_MAX = 50_000
@@ -63,7 +63,7 @@ class Inventory:
                 rows.append(self._row(disk, segment, index, entry))
         return TierRows(rows=tuple(rows))
 
-    def _row(self, disk: Disk, segment: bytes, index: int, entry: Entry) -> TierRow:
+    def _row(self, disk: Disk, segment: bytes, index: int, entry: FragmentEntry) -> TierRow:
         written_s = entry.written_ns // 1_000_000_000
         read_s = self._now_s if segment in self._just_read else disk.index.last_read_s(segment)
         written_s, read_s = (

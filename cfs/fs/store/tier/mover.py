@@ -19,7 +19,7 @@ from cfs.core.errors import CfsError, Corrupt, NotFound, Refused, Unavailable
 from cfs.core.levels import Newer
 from cfs.core.segment.stub import Stub
 from cfs.fs.store.committer import Committer
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.jobs import Buffer, swap_of
 from cfs.fs.store.peers import Peers, worst
 from cfs.fs.store.stripes import verified_table
@@ -145,7 +145,7 @@ class Mover:
             raise Corrupt(f"{name} is damaged: run cfs admin scrub --deep")
         return data
 
-    def _held(self, segment: bytes) -> Iterator[tuple[Committer, int, Entry]]:
+    def _held(self, segment: bytes) -> Iterator[tuple[Committer, int, FragmentEntry]]:
         for committer in self._committers():
             for index, entry in committer.disk.index.of_segment(segment):
                 yield committer, index, entry

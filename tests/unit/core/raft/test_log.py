@@ -7,12 +7,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cfs.core.raft.log import Log, entry_bytes
-from cfs.core.raft.message import Entry, EntryKind
+from cfs.core.raft.message import EntryKind, LogEntry
 
 
-def _entries(start: int, terms: list[int], size: int = 10) -> tuple[Entry, ...]:
+def _entries(start: int, terms: list[int], size: int = 10) -> tuple[LogEntry, ...]:
     return tuple(
-        Entry(start + i, term, EntryKind.COMMAND, bytes(size)) for i, term in enumerate(terms)
+        LogEntry(start + i, term, EntryKind.COMMAND, bytes(size)) for i, term in enumerate(terms)
     )
 
 

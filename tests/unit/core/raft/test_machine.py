@@ -9,7 +9,7 @@ from cfs.core.levels import Newer
 from cfs.core.raft import message as m
 from cfs.core.raft.machine import Machine
 from cfs.core.raft.membership import decode_config, encode_config
-from cfs.core.raft.settings import Settings
+from cfs.core.raft.settings import RaftSettings
 
 THREE = m.Config(voters=(1, 2, 3))
 
@@ -20,14 +20,14 @@ def _machine(node: int = 1, *, config: m.Config = THREE, **changes) -> Machine:
         "snapshot": m.SnapshotMeta(index=0, term=0, config=config),
         "entries": [],
         "applied": 0,
-        "settings": Settings(),
+        "settings": RaftSettings(),
         "seed": node,
     } | changes
     return Machine(group=7, node=node, **arguments)
 
 
-def _command(index: int, term: int, data: bytes = b"x") -> m.Entry:
-    return m.Entry(index, term, m.EntryKind.COMMAND, data)
+def _command(index: int, term: int, data: bytes = b"x") -> m.LogEntry:
+    return m.LogEntry(index, term, m.EntryKind.COMMAND, data)
 
 
 def _got(message: m.AnyMessage) -> m.Received:
@@ -53,7 +53,7 @@ def _elect(machine: Machine, now_ms: int = 10_000) -> list[m.Effect]:
     return effects + machine.step(m.Saved(number=_of(effects, m.Save)[-1].number))
 
 
-def _append(previous: tuple[int, int], *entries: m.Entry, term: int = 1, commit: int = 0):
+def _append(previous: tuple[int, int], *entries: m.LogEntry, term: int = 1, commit: int = 0):
     return _got(
         m.Append(
             group=7,
@@ -192,7 +192,7 @@ def test_an_empty_configuration_waits():
     for now_ms in range(0, 20_000, 500):
         assert not _of(machine.step(m.Tick(now_ms=now_ms)), m.Send)
     assert machine.role == "learner"
-    config = m.Entry(1, 1, m.EntryKind.CONFIG, encode_config(THREE))
+    config = m.LogEntry(1, 1, m.EntryKind.CONFIG, encode_config(THREE))
     effects = machine.step(_append((0, 0), config))
     assert m.ConfigChanged(config=THREE) in effects
     assert machine.role == "follower"
@@ -335,7 +335,7 @@ def test_configuration_entries_are_versioned():
 
 
 def test_reads_and_uncommitted_proposals_are_bounded():
-    machine = _machine(settings=Settings(reads_max=2, uncommitted_bytes_max=100))
+    machine = _machine(settings=RaftSettings(reads_max=2, uncommitted_bytes_max=100))
     _elect(machine)
     effects = machine.step_many([m.Read(token=t) for t in range(3)])
     assert _of(effects, m.ReadFailed) == [m.ReadFailed(token=2, leader=1)]
@@ -466,7 +466,7 @@ def test_the_lease_counts_from_when_the_heartbeat_was_sent():
 
 
 def test_a_read_waits_for_a_round_that_started_after_it():
-    machine = _leading(settings=Settings(lease_reads=False))
+    machine = _leading(settings=RaftSettings(lease_reads=False))
     first = _sent(machine.step(m.Tick(now_ms=10_500)), m.Beat)[0].message.round
     second = _sent(machine.step(m.Read(token=1)), m.Beat)[0].message.round
     assert second == first + 1
@@ -530,7 +530,7 @@ def test_votes_after_a_lost_tail_are_marked():
 
 
 def test_the_log_is_kept_for_a_slow_follower_within_the_bound():
-    machine = _leading(settings=Settings(log_bytes_max=4000))
+    machine = _leading(settings=RaftSettings(log_bytes_max=4000))
     effects = machine.step_many([m.Propose(token=t, data=bytes(68)) for t in range(100)])
     reply = m.AppendReply(group=7, sender=2, receiver=1, term=1, index=101)
     slow = m.AppendReply(group=7, sender=3, receiver=1, term=1, index=80)

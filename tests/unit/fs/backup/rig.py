@@ -229,7 +229,9 @@ class Rig:
                     for r in kv.scan(kind, prefix_end(kind))
                 )
                 self.expected[name] = _logical((packs.tree_key(k), v) for k, v in live)
-                return api.BackupPoint(snapshot=name, taken_ms=now, settings=api.Settings())
+                return api.BackupPoint(
+                    snapshot=name, taken_ms=now, settings=api.FileSystemSettings()
+                )
             case api.ReportBackup(completed=api.Completed(snapshot=name, number=number)):
                 self.newest = number
                 self.drop_snapshots(name)

@@ -194,7 +194,7 @@ def assert_cache_is_current(race: Race, files: Files) -> None:
     for directory in race.directories:
         for name in NAMES:
             entry = read.lookup(state, directory, name)
-            if (cached := cache.name(directory, name)) is not None:
+            if (cached := cache.lookup(directory, name)) is not None:
                 assert cached.ino == (entry.ino if entry else 0)
     for ino in list(cache.inodes):
         if (attr := cache.attr(ino)) is not None and attr.nlink:

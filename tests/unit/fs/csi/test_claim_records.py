@@ -2,7 +2,7 @@
 
 import msgspec
 
-from cfs.core.api.provisioning import Kind, Settings
+from cfs.core.api.provisioning import ClaimOptions, Kind
 from cfs.fs.root.provisioning import records
 
 GOLDEN = (
@@ -14,7 +14,7 @@ GOLDEN = (
 def test_the_stored_bytes_are_unchanged():
     record = records.Record(
         size=5,
-        settings=Settings(storage_class="ssd", mode=0o770, uid=1, gid=2, inodes=3),
+        settings=ClaimOptions(storage_class="ssd", mode=0o770, uid=1, gid=2, inodes=3),
         source=(Kind.SNAPSHOT, "s"),
         label="shop/db",
         cut_ms=7,

@@ -12,7 +12,7 @@ from cfs.core.api.smb import Table, User
 from cfs.core.meta import acl
 from cfs.fs.gateway.smb.permissions import descriptors as sd
 from cfs.fs.gateway.smb.permissions import former_defaults
-from cfs.fs.gateway.smb.permissions.descriptors import Entry
+from cfs.fs.gateway.smb.permissions.descriptors import Ace
 from cfs.fs.gateway.smb.permissions.former_defaults import FormerDefault
 from tests.system.cluster import full
 from tests.unit.fs.gateway.windows import (
@@ -29,13 +29,13 @@ from tests.unit.fs.gateway.windows import (
 )
 
 BOSS, BOB, CAROL, AUDITOR = Caller(9, 99), Caller(2, 12), Caller(3, 12), Caller(4, 13)
-MANAGES = Entry(user(BOSS.uid), sd.FULL_CONTROL, sd.TO_BOTH)
-TEAM, READERS = (Entry(group(12), rights, sd.TO_BOTH) for rights in (MODIFY, READ))
-AUDITORS = Entry(group(13), READ, sd.TO_BOTH)
-NOT_BOB = Entry(user(BOB.uid), sd.FULL_CONTROL, sd.TO_BOTH, allows=False)
+MANAGES = Ace(user(BOSS.uid), sd.FULL_CONTROL, sd.TO_BOTH)
+TEAM, READERS = (Ace(group(12), rights, sd.TO_BOTH) for rights in (MODIFY, READ))
+AUDITORS = Ace(group(13), READ, sd.TO_BOTH)
+NOT_BOB = Ace(user(BOB.uid), sd.FULL_CONTROL, sd.TO_BOTH, allows=False)
 FOLDERS = st.lists(
     st.builds(
-        Entry,
+        Ace,
         st.sampled_from([sd.EVERYONE, *map(user, UIDS), *map(group, GIDS)]),
         st.sampled_from([sd.FULL_CONTROL, MODIFY, READ, sd.WRITE_ALL]),
         st.sampled_from([sd.TO_BOTH] * 3 + [0, sd.TO_FILES, sd.TO_BOTH | sd.ONE_LEVEL]),

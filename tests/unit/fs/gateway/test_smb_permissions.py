@@ -17,7 +17,7 @@ from cfs.core.errors import FsError
 from cfs.core.meta import access, acl
 from cfs.fs.gateway.smb.permissions import descriptors as sd
 from cfs.fs.gateway.smb.permissions import overlay
-from cfs.fs.gateway.smb.permissions.descriptors import Entry
+from cfs.fs.gateway.smb.permissions.descriptors import Ace
 from cfs.fs.gateway.smb.permissions.posix_view import PosixView
 from cfs.fs.gateway.smb.permissions.translation import Permissions
 from cfs.fs.gateway.smb.permissions.trustees import Kind, Trustee, Trustees
@@ -39,7 +39,7 @@ BOTH = sd.TO_FILES | sd.TO_DIRECTORIES
 RIGHTS = [sd.FULL_CONTROL, MODIFY, sd.READ_ALL, sd.WRITE_ALL, sd.APPEND_DATA, sd.DELETE, 0x3F]
 ENTRIES = st.lists(
     st.builds(
-        Entry,
+        Ace,
         st.sampled_from(SIDS),
         st.sampled_from(RIGHTS),
         st.sampled_from([0, BOTH, BOTH, BOTH | sd.INHERIT_ONLY, BOTH | sd.ONE_LEVEL, sd.TO_FILES]),
@@ -130,10 +130,10 @@ def test_a_directory_is_sticky_if_a_writer_may_not_delete_a_child(entries, of_ch
 def test_a_usual_team_folder_loses_nothing():
     team = read(
         [
-            Entry("S-1-22-1-3", sd.WRITE_DATA, BOTH, allows=False),
-            Entry("S-1-5-18", sd.FULL_CONTROL, BOTH),
-            Entry("S-1-22-2-12", MODIFY, BOTH),
-            Entry("S-1-22-2-13", sd.READ_ALL | sd.EXECUTE, BOTH),
+            Ace("S-1-22-1-3", sd.WRITE_DATA, BOTH, allows=False),
+            Ace("S-1-5-18", sd.FULL_CONTROL, BOTH),
+            Ace("S-1-22-2-12", MODIFY, BOTH),
+            Ace("S-1-22-2-13", sd.READ_ALL | sd.EXECUTE, BOTH),
         ]
     )
     floor = team.floor(frozenset({12}))
@@ -194,7 +194,7 @@ def test_golden_descriptors():
     )
     descriptor = sd.from_samba(bytes.fromhex(written))
     assert descriptor.hex() == f"0100048014000000240000000000000034000000{tail}"
-    assert sd.entries_of(descriptor) == (Entry(sd.EVERYONE, sd.FULL_CONTROL, BOTH),)
+    assert sd.entries_of(descriptor) == (Ace(sd.EVERYONE, sd.FULL_CONTROL, BOTH),)
     assert sd.to_samba(descriptor).hex() == (
         f"0100010000000200010004801c0000002c000000000000003c000000{tail}"
     )

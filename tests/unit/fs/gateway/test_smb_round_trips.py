@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from cfs.core.api.meta import Caller
 from cfs.core.meta import access, acl
 from cfs.fs.gateway.smb.permissions import descriptors as sd
-from cfs.fs.gateway.smb.permissions.descriptors import Entry
+from cfs.fs.gateway.smb.permissions.descriptors import Ace
 from tests.system.cluster import full
 from tests.unit.fs.gateway.windows import (
     GIDS,
@@ -39,7 +39,7 @@ ACLS = st.builds(acl.Acl, owner=BITS, group=BITS, other=BITS) | st.builds(
 )
 ENTRIES = st.lists(
     st.builds(
-        Entry,
+        Ace,
         st.sampled_from([sd.EVERYONE, sd.CREATOR_OWNER, *map(user, UIDS), *map(group, GIDS)]),
         st.sampled_from([sd.FULL_CONTROL, MODIFY, READ, sd.WRITE_ALL, sd.APPEND_DATA, sd.DELETE]),
         st.sampled_from([sd.TO_BOTH] * 3 + [0, sd.TO_FILES, sd.TO_BOTH | sd.ONE_LEVEL]),
@@ -47,7 +47,7 @@ ENTRIES = st.lists(
     ),
     max_size=6,
 )
-READER = Entry(user(50), READ)
+READER = Ace(user(50), READ)
 
 
 @st.composite
@@ -162,7 +162,7 @@ def test_an_excluded_user_stays_out_when_his_group_is_added():
     tree, bob = Tree(), Caller(2, 12)
     ino = tree.create(ROOT, stat.S_IFREG | 0o600)
     tree.setfacl(ino, users={2: 0})
-    tree.copy_permissions(ino, ino, lambda listed: [*listed, Entry(group(12), READ)])
+    tree.copy_permissions(ino, ino, lambda listed: [*listed, Ace(group(12), READ)])
     expected = {bob: 0, Caller(3, 12): 5}
     assert tree.on_mount(ino, expected) == tree.over_smb(ino, expected) == expected
 

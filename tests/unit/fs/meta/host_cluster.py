@@ -14,7 +14,7 @@ import trio.testing
 from cfs.core.api.methods import RaftMessages, SnapshotChunk
 from cfs.core.errors import CfsError, Unavailable
 from cfs.core.kv import Writer
-from cfs.core.raft.settings import Settings
+from cfs.core.raft.settings import RaftSettings
 from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.disk.port import Directory
 from cfs.fs.kv.lmdb_store import LmdbStore
@@ -25,7 +25,7 @@ from cfs.fs.meta.state.state import State
 _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
 
-FAST = Settings(
+FAST = RaftSettings(
     heartbeat_ms=60,
     election_ms_min=250,
     election_ms_max=500,
@@ -91,7 +91,7 @@ class Node:
         self.failure: BaseException | None = None
         self.ended = trio.Event()
 
-    async def start(self, nursery: trio.Nursery, settings: Settings = FAST, **wal: Any) -> Host:
+    async def start(self, nursery: trio.Nursery, settings: RaftSettings = FAST, **wal: Any) -> Host:
         store = LmdbStore(self.path)
         log = Wal(self.directory, **wal)
         self.host = Host(
@@ -209,7 +209,7 @@ async def running(
     path: Path,
     *,
     groups: tuple[int, ...] = (1,),
-    settings: Settings = FAST,
+    settings: RaftSettings = FAST,
     segment_bytes: int = SEGMENT_BYTES,
     reserve_bytes: int = 0,
     **options: Any,

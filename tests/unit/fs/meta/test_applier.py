@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from cfs.core.errors import Malformed
-from cfs.core.raft.message import Entry, EntryKind
+from cfs.core.raft.message import EntryKind, LogEntry
 from cfs.fs.meta.replicas.applier import (
     COMMAND_BYTES_MAX,
     EXPECTED_MAX,
@@ -64,7 +64,7 @@ def test_an_outcome_counts_for_its_entry_and_state_only(tmp_path: Path) -> None:
 
             def commit(outcome: Outcome) -> bytes | None:
                 applier.expect(outcome)
-                entry = Entry(state.applied + 1, group.term, EntryKind.COMMAND, b"a=worked out")
+                entry = LogEntry(state.applied + 1, group.term, EntryKind.COMMAND, b"a=worked out")
                 applier.apply([entry], ())
                 return state.get(b"a")
 

@@ -3,12 +3,12 @@
 import pytest
 
 from cfs.core.errors import Corrupt
-from cfs.core.raft.message import Entry, EntryKind
+from cfs.core.raft.message import EntryKind, LogEntry
 from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.meta.log.backlog import BATCH_BYTES, Backlog
 
-ENTRIES = [Entry(i, i // 7, EntryKind.COMMAND, bytes([i]) * 40_000) for i in range(101, 161)]
+ENTRIES = [LogEntry(i, i // 7, EntryKind.COMMAND, bytes([i]) * 40_000) for i in range(101, 161)]
 
 
 def filled(directory):

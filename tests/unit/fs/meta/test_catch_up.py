@@ -233,7 +233,7 @@ def test_a_follower_that_cannot_flush_bounds_its_log_and_catches_up_later(play, 
 def test_a_follower_ignores_a_backfill(play):
     async def story(scene):
         follower = scene.cluster.group(scene.away)
-        entry = raft.Entry(1, 1, raft.EntryKind.EMPTY, b"")
+        entry = raft.LogEntry(1, 1, raft.EntryKind.EMPTY, b"")
         backfill = raft.Backfill(peer=scene.host.node, previous_term=0, entries=(entry,))
         assert follower.machine.step(backfill) == []
 

@@ -13,7 +13,7 @@ from cfs.core.api.journal import JournalId, JournalRecord
 from cfs.core.api.meta import Commit
 from cfs.core.errors import Corrupt
 from cfs.core.levels import Newer
-from cfs.core.raft.message import Config, Entry, EntryKind, HardState, SnapshotMeta
+from cfs.core.raft.message import Config, EntryKind, HardState, LogEntry, SnapshotMeta
 from cfs.fs.disk.memory import MemoryDirectory, MemoryFile
 from cfs.fs.meta.log import wal_format
 from cfs.fs.meta.log.wal import SEGMENTS_MAX, LogFailed, LogFull, Replayed, Wal
@@ -34,8 +34,8 @@ def _pieces(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(wal_format, "PIECE_BYTES", request.param)
 
 
-def entry(index: int, term: int = 1, data: bytes = b"data") -> Entry:
-    return Entry(index, term, EntryKind.COMMAND, data)
+def entry(index: int, term: int = 1, data: bytes = b"data") -> LogEntry:
+    return LogEntry(index, term, EntryKind.COMMAND, data)
 
 
 def entries(group: int, first: int, last: int, term: int = 1, data: bytes = b"data") -> Record:

@@ -9,7 +9,7 @@ import trio
 
 from cfs.core.api import root
 from cfs.core.errors import Unavailable
-from cfs.core.raft.settings import Settings
+from cfs.core.raft.settings import RaftSettings
 from cfs.core.root.machine import RootMachine
 from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.kv.lmdb_store import LmdbStore
@@ -33,7 +33,7 @@ from cfs.net.rpc import Server
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 from cfs.net.workers import Workers
 
-FAST = Settings(
+FAST = RaftSettings(
     heartbeat_ms=200, election_ms_min=1000, election_ms_max=1500, log_bytes_max=64 << 10
 )
 """The shortest Raft timeouts that let a busy machine run all these processes in time."""

@@ -16,12 +16,12 @@ from cfs.core.kv import MemoryStore
 from cfs.core.meta import keys, queries, referenced
 from cfs.fs.root.storage.segments import orphan_search
 from cfs.fs.store import orphans
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.index import FragmentIndex
 from cfs.net.workers import Worker
 
 NOW_NS = 10**18
-OLD = Entry(
+OLD = FragmentEntry(
     volume=1,
     offset=0,
     payload_length=1,

@@ -131,7 +131,7 @@ def test_the_stored_formats_are_unchanged():
         b"\x92\x01\x84\xaaindex_mode\xa4auto\xa6prices\x85\xa8currency\xa3USD\xaddisk_tb_month%b"
         b"\xafbucket_tb_month\xc0\xabfixed_month%b\xa6budget\x91\x84\xa4name\xa1a\xa5month%b"
         b"\xa3uid\xc0\xa9directory\xc0\xabwebhook_url\xa0\xb0webhook_severity\xa7warning"
-        % (zero, zero, zero): stored.Settings(prices=prices),
+        % (zero, zero, zero): stored.ReportSettings(prices=prices),
         b"\x92\x01\x81\xa7samples\x91\x83\xa5at_ms\x01\xa4used\x02\xa4free\x03":
             stored.History(samples=(Sample(at_ms=1, used=2, free=3),)),
         b"\x92\x01\x83\xaastarted_ms\x81\xa1k\x01\xa6counts\x81\xa1k\x02\xa5at_ms\x03":
@@ -159,7 +159,7 @@ def test_alerts_fire_once_and_survive_failed_deliveries_and_new_leaders(monkeypa
     async def new_leader(seconds, *present, broken=False, undecided=()):
         world.sent, world.present, world.broken = [], present, broken
         alerter = Alerter(
-            node="m", replica=replica, settings=Memory(stored.Settings(webhook_url="url")),
+            node="m", replica=replica, settings=Memory(stored.ReportSettings(webhook_url="url")),
             notified=notified, problems=problems, undecided=lambda: undecided,
         )  # fmt: skip
         with trio.move_on_after(seconds):

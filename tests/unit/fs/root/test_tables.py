@@ -89,7 +89,7 @@ VALUES = {
     "attachments": [attachments.Holder(name="k/n/v", volume=1, keys=(b"d",))],
     "restore": restores.Attempt(fence=2, phase=restores.Phase.FAILED),
     "kept-segments": retained.Kept(generation=2, wanted=True, segments={b"s": 1}, everything=2),
-    "reports": stored.Settings(prices=reports.Prices(disk_tb_month=1.5), webhook_url="u"),
+    "reports": stored.ReportSettings(prices=reports.Prices(disk_tb_month=1.5), webhook_url="u"),
     "capacity": stored.History(samples=(reports.Sample(at_ms=1, used=2, free=3),)),
     "class-capacity": stored.ClassHistory(
         samples={"ssd": (reports.Sample(at_ms=1, used=2, free=3),)}

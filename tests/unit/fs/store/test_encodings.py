@@ -8,7 +8,7 @@ import pytest
 from cfs.core.api.cluster import Profile
 from cfs.core.api.moving import Encoding, ListHeld
 from cfs.core.kv import MemoryStore
-from cfs.fs.store.entry import Entry
+from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.index import FragmentIndex
 from cfs.fs.store.transfer import page_of
 from tests.unit.fs.store.rig import segment_of
@@ -27,7 +27,7 @@ class CountingStore(MemoryStore):
 
 
 def insert(index, number, data=2, length=1000):
-    entry = Entry(
+    entry = FragmentEntry(
         volume=1,
         offset=number,
         payload_length=1,

@@ -114,7 +114,7 @@ class Entries:
     def begin_change(self, names: Sequence[Name]) -> Change:
         """Stop caching these entries, and guard their directories if any is cached.
 
-        End a change that has an `until` with `finish_change`, and others with `forget_change`.
+        End a change that has an `until` with `finish_change`, and others with `resume_caching`.
         """
         until = max(self._until(*name) for name in names)
         change = Change(names, until if until > trio.current_time() else 0.0)
@@ -147,7 +147,7 @@ class Entries:
             await trio.sleep(RACE_S)
             for parent in {parent for parent, _ in change.names}:
                 self._pause(parent, trio.current_time())
-            self.forget_change(change)
+            self.resume_caching(change)
 
         try:
             with trio.move_on_at(change.until):
@@ -157,9 +157,9 @@ class Entries:
                         await expire(parent, name)
                     watching.cancel_scope.cancel()
         finally:
-            self.forget_change(change)
+            self.resume_caching(change)
 
-    def forget_change(self, change: Change) -> None:
+    def resume_caching(self, change: Change) -> None:
         """Allow the entries of a completed change to be used and cached again."""
         if change.done.is_set():
             return

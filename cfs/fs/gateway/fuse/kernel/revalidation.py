@@ -72,4 +72,4 @@ async def _change(
         if change.until:
             start(entries.finish_change, change)  # it runs after the reply is written
         else:
-            entries.forget_change(change)
+            entries.resume_caching(change)

@@ -16,8 +16,8 @@ from cfs.fs.gateway.s3.auth.condition_keys import value_of
 from cfs.fs.gateway.s3.auth.namespace import SEPARATOR, Namespace
 from cfs.fs.gateway.s3.objects import locks
 from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of
-from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, Entry, Lister, ListQuery, Page
-from cfs.fs.gateway.s3.objects.settings import XATTR_BYTES_MAX, Settings
+from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, ListedObject, Lister, ListQuery, Page
+from cfs.fs.gateway.s3.objects.settings import XATTR_BYTES_MAX, BucketConfiguration
 from cfs.fs.gateway.s3.protocol.conditions import xml_date
 from cfs.fs.gateway.s3.protocol.documents import Content
 from cfs.fs.gateway.s3.protocol.errors import S3Error
@@ -136,7 +136,7 @@ class BucketOperations:
         await self.open(request, writes=True)
         return await Payload(request.http, request.signed, summed=summed).read(DOCUMENT_BYTES_MAX)
 
-    async def settings(self, name: str, access: Namespace) -> Settings:
+    async def settings(self, name: str, access: Namespace) -> BucketConfiguration:
         """Return a bucket's settings, or the defaults if the bucket does not exist."""
         return await self._buckets.settings(name, access)
 
@@ -216,7 +216,7 @@ def _contents(
 
 
 def _object(
-    request: S3Request, entry: Entry, encode: Encode, *, owner: bool
+    request: S3Request, entry: ListedObject, encode: Encode, *, owner: bool
 ) -> list[tuple[str, Content]]:
     attr, metadata = entry.attr, entry.metadata
     elements: list[tuple[str, Content]] = [

@@ -10,8 +10,8 @@ from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
 from cfs.fs.gateway.s3.api.lifecycle import read_rules, rule_elements
 from cfs.fs.gateway.s3.api.members import TRANSITION_MINIMUM, VALUES
 from cfs.fs.gateway.s3.objects.settings import (
+    BucketConfiguration,
     CorsRule,
-    Settings,
     show_settings,
     write_setting,
 )
@@ -23,7 +23,7 @@ from cfs.fs.gateway.s3.protocol.scalars import read_decimal
 from cfs.fs.gateway.s3.protocol.tagging import BUCKET_TAGS_MAX, read_tags, tag_elements
 from cfs.net.http.message import Response
 
-Change = Callable[[Settings], None]
+Change = Callable[[BucketConfiguration], None]
 
 
 class SettingsOperations:
@@ -33,7 +33,7 @@ class SettingsOperations:
         self._buckets = buckets
         self._files = files
 
-    async def _read(self, request: S3Request) -> Settings:
+    async def _read(self, request: S3Request) -> BucketConfiguration:
         return await show_settings(self._files, await self._buckets.open(request))
 
     async def _change(self, request: S3Request, **changes: Any) -> Response:

@@ -8,7 +8,14 @@ from functools import partial
 from cfs.core.api.meta import Attr
 from cfs.core.meta import access
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations, encoding_of, listing_options
-from cfs.fs.gateway.s3.objects.listing import CONCURRENCY, KEYS_MAX, Entry, Lister, ListQuery, Page
+from cfs.fs.gateway.s3.objects.listing import (
+    CONCURRENCY,
+    KEYS_MAX,
+    ListedObject,
+    Lister,
+    ListQuery,
+    Page,
+)
 from cfs.fs.gateway.s3.objects.metadata import concealed, derived_id, listed_metadata, size_of
 from cfs.fs.gateway.s3.objects.tree import Bucket
 from cfs.fs.gateway.s3.objects.versions import (
@@ -158,7 +165,7 @@ class _History:
     """An object key or common prefix in an S3 version listing, with the versions read so far."""
 
     key: bytes
-    entry: Entry | None
+    entry: ListedObject | None
     has_older: bool
     is_common: bool
     names: list[VersionEntry] = field(default_factory=list)

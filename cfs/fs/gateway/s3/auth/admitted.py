@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
-from cfs.fs.gateway.s3.objects.settings import Settings
+from cfs.fs.gateway.s3.objects.settings import BucketConfiguration
 from cfs.fs.gateway.s3.objects.tree import Bucket
 
 ENFORCED, PREFERRED, WRITER = "BucketOwnerEnforced", "BucketOwnerPreferred", "ObjectWriter"
@@ -24,7 +24,7 @@ class Admitted(Bucket):
 
     attr: Attr
     """The attributes of the bucket's directory."""
-    settings: Settings
+    settings: BucketConfiguration
     private: bool
     """Whether the bucket's ACL was set through S3, which makes new objects private."""
     legacy: bool

@@ -20,7 +20,7 @@ from cfs.core.formats import UNREADABLE
 from cfs.fs.gateway.s3.auth.condition_keys import Values
 from cfs.fs.gateway.s3.auth.policy_conditions import Condition, is_like, read_conditions
 from cfs.fs.gateway.s3.auth.policy_variables import LANGUAGE, escaped
-from cfs.fs.gateway.s3.objects.settings import PolicyAuthor, Settings
+from cfs.fs.gateway.s3.objects.settings import BucketConfiguration, PolicyAuthor
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.wildcards import matches
 
@@ -173,7 +173,7 @@ def signed(policy: str, uid: int) -> PolicyAuthor:
     return PolicyAuthor(uid=uid, sha256=hashlib.sha256(policy.encode()).hexdigest())
 
 
-def author_of(settings: Settings) -> int | None:
+def author_of(settings: BucketConfiguration) -> int | None:
     """Return the uid of a bucket policy's author; None if an older release has set the policy."""
     author = settings.author
     return author.uid if author and author == signed(settings.policy, author.uid) else None

@@ -21,7 +21,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth.namespace import Namespace
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.bucket_paths import Resolved, resolve
-from cfs.fs.gateway.s3.objects.settings import Settings, read_settings
+from cfs.fs.gateway.s3.objects.settings import BucketConfiguration, read_settings
 from cfs.fs.gateway.s3.objects.tree import UMASK, Bucket, Principal
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.squashing import NOBODY
@@ -77,10 +77,10 @@ class Buckets:
         resolved.check(principal.caller)
         return Bucket(name, resolved.attr.ino, principal)
 
-    async def settings(self, name: str, access: Namespace) -> Settings:
+    async def settings(self, name: str, access: Namespace) -> BucketConfiguration:
         """Return a bucket's settings, or the defaults if the bucket does not exist."""
         attr = await self._find(access, name)
-        return Settings() if attr is None else await read_settings(self._files, attr.ino)
+        return BucketConfiguration() if attr is None else await read_settings(self._files, attr.ino)
 
     async def _find(self, access: Namespace, name: str) -> Attr | None:
         resolved = await self._resolve(access, name)

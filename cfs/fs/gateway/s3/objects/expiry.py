@@ -28,7 +28,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.auth.namespace import NOWHERE, Namespace
 from cfs.fs.gateway.s3.objects.buckets import Buckets, Listed
-from cfs.fs.gateway.s3.objects.listing import Entry, Lister, ListQuery, Page
+from cfs.fs.gateway.s3.objects.listing import ListedObject, Lister, ListQuery, Page
 from cfs.fs.gateway.s3.objects.metadata import (
     ObjectMetadata,
     arrival_ns,
@@ -160,7 +160,7 @@ class Expiry:
             query = query._replace(after=page.last)
 
     async def _remove(self, bucket: Bucket, rule: ExpiryRule, now_ms: int) -> int:
-        async def check(key: bytes, file: ObjectFile | Entry) -> None:
+        async def check(key: bytes, file: ObjectFile | ListedObject) -> None:
             attr = file.attr
             if not stat.S_ISREG(attr.mode):
                 raise _NotExpired

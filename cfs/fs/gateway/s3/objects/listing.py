@@ -31,7 +31,7 @@ from cfs.net.tasks import run_all
 CONCURRENCY = 64
 
 
-class Entry(NamedTuple):
+class ListedObject(NamedTuple):
     """An S3 object as a listing shows it."""
 
     key: bytes
@@ -47,7 +47,7 @@ class Entry(NamedTuple):
 class Page(NamedTuple):
     """One page of an S3 object listing."""
 
-    entries: list[Entry]
+    entries: list[ListedObject]
     common: list[bytes]
     last: bytes
     """The key or common prefix after which the next page begins; empty: this is the last one."""
@@ -89,7 +89,7 @@ class Lister:
         entries = await self._described(bucket, [item for item in items if item.is_current])
         return Page(entries, common, more, tuple(item.key for item in items if item.has_history))
 
-    async def _described(self, bucket: Bucket, items: list[Item]) -> list[Entry]:
+    async def _described(self, bucket: Bucket, items: list[Item]) -> list[ListedObject]:
         """Load the attributes and metadata of listed objects, omitting any deleted meanwhile."""
         by_inode = await describe(self._files, [item.ino for item in items if item.ino], XATTR)
         by_key = {
@@ -107,7 +107,7 @@ class Lister:
         await run_all(load, unknown, at_once=CONCURRENCY)
         caller = bucket.principal.caller
         return [
-            Entry(item.key, result[0], listed_metadata(*result, caller))
+            ListedObject(item.key, result[0], listed_metadata(*result, caller))
             for item in items
             if (result := by_key.get(item.key)) is not None
         ]

@@ -1,6 +1,6 @@
 """S3 bucket settings, stored as JSON in extended attributes of the bucket's directory.
 
-    trusted.s3.NAME   a field of `Settings`
+    trusted.s3.NAME   a field of `BucketConfiguration`
 
 Each setting has its own attribute, so concurrent changes to different settings both persist. A
 setting can grant access, so only root can set it on a mount (`trusted.`). Clones, restores and
@@ -102,7 +102,7 @@ class LockConfiguration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     years: int = 0
 
 
-class Settings(msgspec.Struct, kw_only=True):
+class BucketConfiguration(msgspec.Struct, kw_only=True):
     """All S3 settings of a bucket. Empty fields are not configured."""
 
     cors: list[CorsRule] = []
@@ -122,19 +122,20 @@ class Settings(msgspec.Struct, kw_only=True):
     """When the S3 bucket's lifecycle rules were last applied, in Unix milliseconds."""
 
 
-_DEFAULTS = Settings()
+_DEFAULTS = BucketConfiguration()
 _DECODERS = {
-    field.name: msgspec.json.Decoder(field.type) for field in msgspec.structs.fields(Settings)
+    field.name: msgspec.json.Decoder(field.type)
+    for field in msgspec.structs.fields(BucketConfiguration)
 }
 
 
-async def read_settings(files: Files, ino: int) -> Settings:
+async def read_settings(files: Files, ino: int) -> BucketConfiguration:
     """Read the S3 settings from a bucket's directory.
 
     Raises Corrupt for an undecodable setting, because an ignored policy would deny nothing.
     """
     attributes = await files.listxattr(ino)
-    settings = Settings()
+    settings = BucketConfiguration()
     for name, decoder in _DECODERS.items():
         if PREFIX + name.encode() in attributes:
             value = await files.find_xattr(ino, PREFIX + name.encode())
@@ -149,7 +150,7 @@ async def read_settings(files: Files, ino: int) -> Settings:
     return settings
 
 
-async def show_settings(files: Files, bucket: Bucket) -> Settings:
+async def show_settings(files: Files, bucket: Bucket) -> BucketConfiguration:
     """Return a bucket's settings if the requester may read it. Raises AccessDenied."""
     attr, caller = await files.getattr(bucket.ino), bucket.principal.caller
     if bucket.principal.uid != attr.uid:

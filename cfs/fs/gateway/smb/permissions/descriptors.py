@@ -46,7 +46,7 @@ _SAMBA_3, _SAMBA_3_BYTES = struct.pack("<HH", 3, 3), 80
 """Samba writes version 3, which has a hash in its header, and also reads version 1."""
 
 
-class Entry(NamedTuple):
+class Ace(NamedTuple):
     """An access control entry. Its SID is empty if it applies under an unknown condition."""
 
     sid: str
@@ -55,12 +55,12 @@ class Entry(NamedTuple):
     allows: bool = True
 
 
-def entries_of(descriptor: bytes) -> tuple[Entry, ...]:
+def entries_of(descriptor: bytes) -> tuple[Ace, ...]:
     """Return the entries that decide access, in order. Raises EINVAL."""
     try:
         _, control, *_, offset = _HEAD.unpack_from(descriptor)
         if not control & _DACL_PRESENT or not offset:
-            return (Entry(EVERYONE, FULL_CONTROL),)
+            return (Ace(EVERYONE, FULL_CONTROL),)
         return tuple(_entries(descriptor, offset))
     except struct.error as error:
         raise _undecodable(error) from None
@@ -79,7 +79,7 @@ def is_equivalent(first: bytes, second: bytes) -> bool:
         raise _undecodable(error) from None
 
 
-def passed_on(entries: Iterable[Entry], *, to_directory: bool) -> list[Entry]:
+def passed_on(entries: Iterable[Ace], *, to_directory: bool) -> list[Ace]:
     """Return the entries that a directory passes on to a child, with the flags they have there."""
     child = []
     for entry in entries:
@@ -90,7 +90,7 @@ def passed_on(entries: Iterable[Entry], *, to_directory: bool) -> list[Entry]:
     return child
 
 
-def encode(owner: str, group: str, entries: Sequence[Entry], control: int = 0) -> bytes:
+def encode(owner: str, group: str, entries: Sequence[Ace], control: int = 0) -> bytes:
     """Build a descriptor. If it would be too large, the last entries and their grants are lost."""
     first, second, body, count = _pack_sid(owner), _pack_sid(group), bytearray(), 0
     for entry in entries:
@@ -141,7 +141,7 @@ def _moved(descriptor: bytes, distance: int) -> bytes:
     return head + descriptor[_HEAD.size :]
 
 
-def _entries(descriptor: bytes, offset: int) -> Iterator[Entry]:
+def _entries(descriptor: bytes, offset: int) -> Iterator[Ace]:
     count = _ACL.unpack_from(descriptor, offset)[2]
     offset += _ACL.size
     for _ in range(count):
@@ -149,11 +149,9 @@ def _entries(descriptor: bytes, offset: int) -> Iterator[Entry]:
         for generic, specific in _GENERIC.items():
             rights = rights & ~generic | specific if rights & generic else rights
         if kind in {_ALLOW, _DENY}:
-            yield Entry(
-                _unpack_sid(descriptor, offset + _ENTRY.size), rights, flags, kind == _ALLOW
-            )
+            yield Ace(_unpack_sid(descriptor, offset + _ENTRY.size), rights, flags, kind == _ALLOW)
         elif kind in _OTHER_DENIALS:
-            yield Entry("", rights, flags, allows=False)
+            yield Ace("", rights, flags, allows=False)
         offset += size
 
 

@@ -39,7 +39,7 @@ from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult
 from cfs.fs.gateway.smb.permissions import descriptors, former_defaults, inheritance
-from cfs.fs.gateway.smb.permissions.descriptors import DELETE, INHERITED, Entry
+from cfs.fs.gateway.smb.permissions.descriptors import DELETE, INHERITED, Ace
 from cfs.fs.gateway.smb.permissions.former_defaults import FormerDefault
 from cfs.fs.gateway.smb.permissions.posix_view import PosixView
 from cfs.fs.gateway.smb.permissions.translation import MARK, Permissions
@@ -192,7 +192,7 @@ class WindowsPermissions:
         ino = self._parents.get(attr.ino) or attr.parent
         return await self._files.getattr(ino) if ino and ino != attr.ino else None
 
-    async def _entries_above(self, directory: Attr) -> Sequence[Entry]:
+    async def _entries_above(self, directory: Attr) -> Sequence[Ace]:
         """Return a directory's Windows entries, or those it would have if SMB had created it."""
         for depth in range(DEPTH_MAX):
             if descriptor := await self._in_effect(directory):

@@ -31,7 +31,7 @@ from cfs.fs.gateway.smb.permissions.descriptors import (
     INHERITED,
     INSPECT,
     TO_BOTH,
-    Entry,
+    Ace,
 )
 from cfs.fs.gateway.smb.permissions.inheritance import Origin, Row, default_of
 from cfs.fs.gateway.smb.permissions.trustees import GROUP_KINDS, USER_KINDS, Trustees
@@ -76,15 +76,15 @@ class PosixView:
         self._trustees = trustees
         self._is_directory = stat.S_ISDIR(attr.mode)
         self._owner, self._group = trustees.user_sid(attr.uid), trustees.group_sid(attr.gid)
-        self._from_above: list[tuple[_Rank, Entry]] = []
+        self._from_above: list[tuple[_Rank, Ace]] = []
         """The entries for the rights that POSIX lacks."""
 
-    def inherit_deletion(self, parent: Iterable[Entry]) -> None:
+    def inherit_deletion(self, parent: Iterable[Ace]) -> None:
         """Adopt what the directory's entries say about deleting the inode."""
         entries = self._received(parent, DELETE)
         self._adopt([e._replace(flags=0) for e in entries if not e.flags & INHERIT_ONLY])
 
-    async def inherit_administration(self, parent: Iterable[Entry]) -> None:
+    async def inherit_administration(self, parent: Iterable[Ace]) -> None:
         """Adopt what the directory's entries say about changing the permissions and the owner.
 
         A user gets those rights only for an inode that the user can read. Otherwise moving a file
@@ -105,7 +105,7 @@ class PosixView:
                 flags = entry.flags * with_default | INHERITED * origin.inherits
                 ranked.append((rank, entry._replace(flags=flags)))
 
-        def position(item: tuple[_Rank, Entry]) -> tuple[bool, _Rank]:
+        def position(item: tuple[_Rank, Ace]) -> tuple[bool, _Rank]:
             rank, entry = item
             return bool(entry.flags & INHERITED) or rank >= _Rank.GROUP_DENIAL, rank
 
@@ -114,7 +114,7 @@ class PosixView:
         entries = [entry for _, entry in sorted(ranked, key=position)]
         return descriptors.encode(self._owner, self._group, entries, control)
 
-    def _received(self, parent: Iterable[Entry], rights: int) -> Iterator[Entry]:
+    def _received(self, parent: Iterable[Ace], rights: int) -> Iterator[Ace]:
         """Yield the entries that the inode would inherit, limited to some rights."""
         creators = {descriptors.CREATOR_OWNER: self._owner, descriptors.CREATOR_GROUP: self._group}
         for sid, all_rights, flags, allows in descriptors.passed_on(
@@ -125,9 +125,9 @@ class PosixView:
             if not sid:  # a denial under an unknown condition overrides all later grants
                 return
             kept = all_rights & (rights | INSPECT * allows)
-            yield Entry(creators.get(sid, sid), kept, flags * (sid not in creators), allows)
+            yield Ace(creators.get(sid, sid), kept, flags * (sid not in creators), allows)
 
-    def _adopt(self, entries: Iterable[Entry]) -> None:
+    def _adopt(self, entries: Iterable[Ace]) -> None:
         rank = _Rank.USER_DENIAL
         for entry in entries:
             rank = _Rank.LAST if entry.allows else rank
@@ -189,13 +189,13 @@ class PosixView:
             groups.append(_Holder(trustees.group_sid(gid), rights(bits), (acl.GROUP, stored, gid)))
         return _Holders(list(users.values()), groups, rights(effective.other))
 
-    def _ranked(self, holders: _Holders, flags: int) -> Iterator[tuple[_Rank, Entry]]:
+    def _ranked(self, holders: _Holders, flags: int) -> Iterator[tuple[_Rank, Ace]]:
         """Yield the entries that stand for one POSIX ACL."""
         origin, (users, groups, other) = self.origin, holders
 
-        def entry(one: _Holder, rights: int, rows: Container[Row], *, allows: bool) -> Entry:
+        def entry(one: _Holder, rights: int, rows: Container[Row], *, allows: bool) -> Ace:
             inherited = origin.inherits and (one.row is None or one.row in rows)
-            return Entry(one.sid, rights, flags | INHERITED * inherited, allows)
+            return Ace(one.sid, rights, flags | INHERITED * inherited, allows)
 
         everyone = [_Holder(descriptors.EVERYONE, other)]
         classes = (_Rank.USER_GRANT, users), (_Rank.GROUP_GRANT, groups), (_Rank.LAST, everyone)

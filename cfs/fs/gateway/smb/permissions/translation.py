@@ -29,7 +29,7 @@ from cfs.fs.gateway.smb.permissions.descriptors import (
     READ_DATA,
     TO_BOTH,
     WRITE_DATA,
-    Entry,
+    Ace,
 )
 from cfs.fs.gateway.smb.permissions.trustees import GROUP_KINDS, USER_KINDS, Kind, Trustee
 
@@ -59,9 +59,7 @@ class _Subject(NamedTuple):
 class Permissions:
     """The entries of an inode's descriptor, with their SIDs mapped."""
 
-    def __init__(
-        self, attr: Attr, entries: Sequence[Entry], trustees: Mapping[str, Trustee]
-    ) -> None:
+    def __init__(self, attr: Attr, entries: Sequence[Ace], trustees: Mapping[str, Trustee]) -> None:
         self._attr = attr
         self._own: list[_Rule] = []
         self._passed_on: list[_Rule] = []

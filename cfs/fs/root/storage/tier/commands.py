@@ -19,7 +19,7 @@ from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.paths import Paths, is_directory
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.tier.nodes import StorageNodes
-from cfs.fs.root.storage.tier.settings import Settings, require_active, require_tier
+from cfs.fs.root.storage.tier.settings import TierSettings, require_active, require_tier
 from cfs.fs.store.tier.objects import OWNER
 from cfs.net.ports import Entropy
 
@@ -31,7 +31,7 @@ class TierCommands:
         self,
         *,
         replica: RootReplica,
-        settings: Settings,
+        settings: TierSettings,
         nodes: StorageNodes,
         paths: Paths,
         jobs: Jobs,
@@ -59,7 +59,7 @@ class TierCommands:
 
     async def _add(self, request: admin.TierAdd, _by: str) -> admin.Done:
         url = "s3://" + "/".join(filter(None, parse_url(request.target.url)))
-        target, policy = replace(request.target, url=url), _checked(request.policy)
+        target, policy = replace(request.target, url=url), _validate_policy(request.policy)
 
         def is_added(config: TierConfig) -> bool:
             if self._jobs.active(tier.REMOVE_JOB):
@@ -101,7 +101,7 @@ class TierCommands:
             return {name: value for name, value in values.items() if value is not None}
 
         def change(config: TierConfig) -> TierConfig:
-            policy = _checked(replace(require_tier(config).policy, **given(TierPolicy)))
+            policy = _validate_policy(replace(require_tier(config).policy, **given(TierPolicy)))
             target = replace(config.target, **given(Target))
             restored = config.restored and not request.take_over
             return replace(config, policy=policy, target=target, restored=restored)
@@ -193,7 +193,7 @@ def _absolute(path: str) -> str:
     return "/" + path.strip("/")
 
 
-def _checked(policy: TierPolicy) -> TierPolicy:
+def _validate_policy(policy: TierPolicy) -> TierPolicy:
     if not 0 <= policy.low_percent < policy.high_percent <= 100:
         raise Refused(
             f"the low watermark ({policy.low_percent}%) must be below the high one "

@@ -29,7 +29,7 @@ from cfs.fs.root.storage.tier.audit import Audit
 from cfs.fs.root.storage.tier.moves import Moved, Moves
 from cfs.fs.root.storage.tier.nodes import Located, StorageNodes
 from cfs.fs.root.storage.tier.pins import PinBinding
-from cfs.fs.root.storage.tier.settings import Settings, require_active, require_tier
+from cfs.fs.root.storage.tier.settings import TierSettings, require_active, require_tier
 from cfs.fs.root.storage.tier.trees import SegmentFilter, TreeWalk
 from cfs.net.tasks import run_all
 
@@ -54,7 +54,7 @@ class TierJobs:
         self,
         *,
         replica: RootReplica,
-        settings: Settings,
+        settings: TierSettings,
         detector: Detector,
         shards: Shards,
         nodes: StorageNodes,

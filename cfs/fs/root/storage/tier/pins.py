@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cfs.core.api.tier import Pin, TierConfig
 from cfs.core.errors import Malformed, NotFound, suppress_errno
 from cfs.fs.root.runtime.paths import CONCURRENCY, Paths, is_directory
-from cfs.fs.root.storage.tier.settings import Settings
+from cfs.fs.root.storage.tier.settings import TierSettings
 from cfs.net.tasks import run_until_error
 
 _GONE = (errno.ENOENT, errno.ESTALE, errno.ENOTDIR)
@@ -23,7 +23,7 @@ _GONE = (errno.ENOENT, errno.ESTALE, errno.ENOTDIR)
 class PinBinding:
     """Checks the directories of the pins on the root leader."""
 
-    def __init__(self, settings: Settings, paths: Paths) -> None:
+    def __init__(self, settings: TierSettings, paths: Paths) -> None:
         self._settings = settings
         self._paths = paths
 

@@ -31,7 +31,7 @@ from cfs.fs.root.storage.tier.moves import Moved, Moves
 from cfs.fs.root.storage.tier.nodes import BUCKET_TIMEOUT_S, Located, StorageNodes
 from cfs.fs.root.storage.tier.pins import PinBinding
 from cfs.fs.root.storage.tier.policy import Policy
-from cfs.fs.root.storage.tier.settings import CONFIG, Settings
+from cfs.fs.root.storage.tier.settings import CONFIG, TierSettings
 from cfs.fs.store.tier.heat import SegmentQueue
 from cfs.net.handlers import Context, handles
 from cfs.net.periodic import run_periodically
@@ -68,7 +68,7 @@ class Tiering:
         self._replica = replica
         self._jobs = jobs
         self._has_tier = False
-        self._settings = settings = Settings(replica, vault)
+        self._settings = settings = TierSettings(replica, vault)
         self._nodes = nodes = StorageNodes(view, calls, detector)
         sweep = Sweep(view=view, shards=shards, calls=calls)
         self._moves = moves = Moves(replica, nodes, sweep, self._count_upload)

@@ -25,7 +25,7 @@ _FORMAT = Format("the tier's configuration", "what needs it is refused", levels=
 CONFIG = StoredTable("tier", TierConfig, _FORMAT, feature="tiering")
 
 
-class Settings:
+class TierSettings:
     """Reads and changes the tier's configuration on the root leader."""
 
     def __init__(self, replica: RootReplica, vault: Vault) -> None:

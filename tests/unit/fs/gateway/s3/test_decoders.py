@@ -28,7 +28,7 @@ from hypothesis import strategies as st
 from cfs.core.errors import Corrupt
 from cfs.fs.gateway.s3.auth.signature import parse_query, signing_key
 from cfs.fs.gateway.s3.objects import metadata, uploads, writing
-from cfs.fs.gateway.s3.objects.settings import PREFIX, Settings, read_settings
+from cfs.fs.gateway.s3.objects.settings import PREFIX, BucketConfiguration, read_settings
 from cfs.fs.gateway.s3.protocol import checking
 from cfs.fs.gateway.s3.protocol.documents import parse
 from cfs.fs.gateway.s3.protocol.payload import run_hashing
@@ -611,7 +611,7 @@ def test_stray_entries_among_uploads_and_parts(client: Client) -> None:
 
 def test_corrupt_bucket_settings(gateway: Served) -> None:
     @few
-    @given(st.sampled_from(Settings.__struct_fields__), stored_values.map(json.dumps))
+    @given(st.sampled_from(BucketConfiguration.__struct_fields__), stored_values.map(json.dumps))
     @example("policy", "{")
     @example("expiry", json.dumps([{"date_ms": 10**20}]))
     @example("cors", '[{"x":' + "[" * 50_000)

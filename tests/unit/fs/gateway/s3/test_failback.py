@@ -8,9 +8,9 @@ import trio
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.objects.metadata import ObjectMetadata, read_metadata
 from cfs.fs.gateway.s3.objects.settings import (
+    BucketConfiguration,
     LockConfiguration,
     PublicAccessBlock,
-    Settings,
     read_settings,
     write_setting,
 )
@@ -91,7 +91,7 @@ def test_a_merge_adopts_only_bucket_settings_that_protect(*, both_changed: bool)
         assert "block, policy" in conflicts[b"bucket:/b"].reason
         if both_changed:
             await sites.apply(b"/b")
-        assert await read_settings(sites.b, bucket.ino) == Settings(
+        assert await read_settings(sites.b, bucket.ino) == BucketConfiguration(
             block=PublicAccessBlock(configured=True, restrict=True, block_acls=True),
             versioning=ENABLED,
             lock=LockConfiguration() if both_changed else None,

@@ -26,7 +26,7 @@ from cfs.fs.root.sites.differences import Tree, is_within
 from cfs.fs.root.sites.install import Installer
 from cfs.fs.root.sites.merge_plan import AREA, Options
 from cfs.fs.root.sites.merging import Merging, SnapshotAccess
-from cfs.fs.root.sites.set_aside import Entry, KeptTree, SetAside, snapshot_names
+from cfs.fs.root.sites.set_aside import KeptTree, SetAside, UnmergedChange, snapshot_names
 from tests.unit.fs.client.world import World, open_world
 
 SLOT = 1
@@ -85,7 +85,9 @@ class Sites:
             took=lambda _count: None,
         )
 
-    async def merge(self, options: Options | None = None, here: Any = None) -> dict[bytes, Entry]:
+    async def merge(
+        self, options: Options | None = None, here: Any = None
+    ) -> dict[bytes, UnmergedChange]:
         """Run a failback merge of the former primary site's changes; return the conflicts."""
         snapshot_access = SnapshotAccess(SNAPSHOTS, self.find, self.take)
         await self.merging(here or self.b).run(options or Options(), snapshot_access)
