@@ -14,16 +14,15 @@ import socket
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import structlog
 import trio
 
 from cfs.core.errors import CfsError, cause_of
 from cfs.fs.node.address import is_free
+from cfs.net.log import LOG
 
 if TYPE_CHECKING:
     from cfs.fs.node.client_node import ClientNode
 
-_LOG = structlog.get_logger()
 ADDRESS = "s3"
 BACKLOG = 128
 BIND_RETRY_S = 0.5
@@ -89,7 +88,7 @@ class EmbeddedGateway:
             try:
                 await serving.serve_embedded(self._node, sock, self._stopped)
             except* CfsError as group:
-                _LOG.error("s3_not_served", error=str(cause_of(group)))
+                LOG.error("s3_not_served", error=str(cause_of(group)))
 
     async def _listen(self, address: tuple[str, int]) -> socket.socket | None:
         """Return a listening socket once the port is free, or None if stopped first."""

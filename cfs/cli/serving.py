@@ -12,13 +12,11 @@ import signal
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-import structlog
 import trio
 
 from cfs.fs.gateway import supervisor
 from cfs.fs.gateway.fuse import user_table
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 MOUNTPOINT_FILE = "mountpoint"
 """The file in a client's directory that records its last mount point."""
@@ -73,10 +71,10 @@ async def _defer_signals(
             serving.cancel()  # in case it is not serving yet; write-back is shielded
             interrupts += number == signal.SIGINT
             if interrupts > 1:
-                _LOG.error("storing_given_up", signal=signal.Signals(number).name)
+                LOG.error("storing_given_up", signal=signal.Signals(number).name)
                 give_up()
             else:
-                _LOG.warning("storing_goes_on", signal=signal.Signals(number).name)
+                LOG.warning("storing_goes_on", signal=signal.Signals(number).name)
 
 
 def announce(directory: Path, point: str, source: str) -> None:

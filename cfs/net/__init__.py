@@ -40,7 +40,7 @@ grpc/         a gRPC server, for Kubernetes
 oncrpc/       ONC RPC, the transport of NFS
 interfaces    moves IP addresses between machines
 histogram     latency histograms
-log           a logger that does not import structlog
+log           the logger, which does not import structlog
 usage         recent request statistics by method, client, user and directory
 pages         large buffers in huge pages
 system        the real clock, entropy source and thread pool

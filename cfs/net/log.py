@@ -1,4 +1,4 @@
-"""A logger for modules that short commands also import.
+"""The logger for all modules, which does not import structlog itself.
 
 Commands report errors directly, and importing structlog would take a tenth of their startup time.
 Events go to structlog once `cfs.fs.node.logs` has configured it, and are discarded otherwise. A

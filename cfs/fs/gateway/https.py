@@ -9,18 +9,16 @@ import ssl
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 
-import structlog
 import trio
 
 from cfs.core.api.root import MakeWebCertificate, WebCertificate
 from cfs.core.errors import Malformed
 from cfs.net.certificates import WEB_VALID_S, make_request, new_key
 from cfs.net.identity import load_certificate
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 RENEW_S = WEB_VALID_S // 4
 """Renewal interval: a quarter of the shortest lifetime, leaving time for outages."""
@@ -44,9 +42,9 @@ class FileCertificate:
             self._seen = stamps
             try:
                 self._context = self._read()
-                _LOG.info("certificate_read", file=str(self._files[0]))
+                LOG.info("certificate_read", file=str(self._files[0]))
             except Malformed as error:
-                _LOG.error(
+                LOG.error(
                     "certificate_not_read",
                     error=str(error),
                     advice="the previous certificate stays in use",
@@ -128,6 +126,6 @@ class ClusterCertificate:
         self._renew_at_s = self._now_s() + RENEW_S
         self.omitted = issued.omitted
         if issued.omitted:
-            _LOG.warning(
+            LOG.warning(
                 "https_names_omitted", names=issued.omitted, advice="see cfs gateway domains"
             )

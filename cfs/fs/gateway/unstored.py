@@ -17,16 +17,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.errors import CfsError
 from cfs.fs.gateway.unstored_query import GIVE_UP, REPLY_TIMEOUT_S, SOCKET, Unstored, reachable
+from cfs.net.log import LOG
 
 if TYPE_CHECKING:
     from cfs.fs.client.client import Client
 
-_LOG = structlog.get_logger()
 
 FILES_MAX = 1000
 """Maximum number of dirty files listed by path in a report."""
@@ -105,7 +104,7 @@ class UnstoredServer:
                     try:
                         await self._answer(connection)
                     except OSError as error:
-                        _LOG.info("unstored_not_told", error=str(error))
+                        LOG.info("unstored_not_told", error=str(error))
 
     async def _answer(self, connection: trio.socket.SocketType) -> None:
         command = await connection.recv(1)
@@ -114,7 +113,7 @@ class UnstoredServer:
         while view:
             view = view[await connection.send(view) :]
         if command == GIVE_UP:
-            _LOG.error(
+            LOG.error(
                 "storing_given_up",
                 bytes=report.size,
                 files=report.count,

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core import levels
@@ -119,12 +118,11 @@ from cfs.fs.meta.transactions.coordinator import Transactions
 from cfs.fs.meta.transactions.leaders import CALL_S
 from cfs.fs.meta.transactions.participant import NO_SESSION
 from cfs.net.handlers import Context, Handler, handles
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.tasks import open_tasks
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 ROOT_SHARD = 0
 SECONDARY_POLL_S = 1.0
@@ -238,7 +236,7 @@ class MetaService:
                     try:
                         self._follow(nursery, group)
                     except Unavailable as error:  # damaged: the host reports it and stops
-                        _LOG.warning("shard_not_led", group=number, error=str(error))
+                        LOG.warning("shard_not_led", group=number, error=str(error))
                 with trio.move_on_after(1.0):
                     await self._wake.wait()
 
@@ -264,7 +262,7 @@ class MetaService:
         if current and not (leads and current[0].term == group.term):
             del self._shard_leaders[shard]
             current[1].cancel()
-            _LOG.info("shard_left", shard=shard, leader=group.leader)
+            LOG.info("shard_left", shard=shard, leader=group.leader)
             current = None
         if leads and current is None:
             scope = trio.CancelScope()
@@ -280,7 +278,7 @@ class MetaService:
             )
             self._shard_leaders[shard] = (leader, scope)
             nursery.start_soon(self._serve_term, leader, scope)
-            _LOG.info("shard_led", shard=shard, term=group.term)
+            LOG.info("shard_led", shard=shard, term=group.term)
 
     async def _serve_term(self, leader: ShardLeader, scope: trio.CancelScope) -> None:
         with scope:
@@ -292,7 +290,7 @@ class MetaService:
                 await leader.run(*self._workers)
             except CfsError as error:
                 # As a rule, leadership has ended or is about to; `_follow` checks again.
-                _LOG.info("shard_term_ended", shard=leader.shard, error=str(error))
+                LOG.info("shard_term_ended", shard=leader.shard, error=str(error))
                 if self._shard_leaders.get(leader.shard, (None,))[0] is leader:
                     del self._shard_leaders[leader.shard]
 

@@ -11,8 +11,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-import structlog
-
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import Status
 from cfs.core.errors import CfsError
@@ -23,12 +21,12 @@ from cfs.fs.metrics.metric import GAUGE, ExportedBy, Metric
 from cfs.fs.metrics.page import Page
 from cfs.fs.root.reports.declarations import PROBLEM_KINDS
 from cfs.fs.root.runtime.problems import Problem
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 
 if TYPE_CHECKING:
     from cfs.fs.root.server import RootServer
 
-_LOG = structlog.get_logger()
 
 POLL_S = 5.0
 HEALTH_STATES = ("ok", "degraded", "down")
@@ -160,7 +158,7 @@ class ClusterMetrics:
             await root_server.replica.read()
             status = await root_server.status.build()
         except CfsError as error:  # this node has lost the leadership
-            _LOG.debug("cluster_not_looked_at", error=str(error))
+            LOG.debug("cluster_not_looked_at", error=str(error))
             return None
         self._problems = root_server.status.problems
         return status

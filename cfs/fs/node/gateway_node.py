@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.api.cluster import Role
@@ -42,9 +41,8 @@ from cfs.fs.node.version import VERSION
 from cfs.net.certificates import is_web_name
 from cfs.net.http.proxies import Network, TrustedProxies
 from cfs.net.http.service import Service as HttpService
+from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 STOP_S = 60.0
 """How long in-flight requests may take to finish at shutdown."""
@@ -307,7 +305,7 @@ async def serve_s3(
         nursery.start_soon(gateway.migration.run)
         await nursery.start(partial(listen, service))
         where = [f"{host}:{port}" for host, port in service.addresses]
-        _LOG.info("s3_served", addresses=where)
+        LOG.info("s3_served", addresses=where)
         ready(service)
         await stopped.wait()
         await service.stop(stop_s)

@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path
 
 import lmdb
-import structlog
 import trio
 
 from cfs.core import levels
@@ -68,11 +67,10 @@ from cfs.fs.root.server import RootServer
 from cfs.fs.root.storage.segments.dispatcher import Dispatcher
 from cfs.fs.root.storage.segments.rewriter import DataPath
 from cfs.net.handlers import Handler, handles
+from cfs.net.log import LOG
 from cfs.net.peer import Peer
 from cfs.net.retry import any_error, retry
 from cfs.net.supervision import keep_running
-
-_LOG = structlog.get_logger()
 
 SESSION_RETRY_S = 0.5
 
@@ -296,7 +294,7 @@ class MetaNode:
         nursery.start_soon(keep_running, self.exporter.run)
         nursery.start_soon(keep_running, partial(self._keys.follow, self._uploader))
         nursery.start_soon(keep_running, self.journals.run, self.leaders)
-        _LOG.info("node_serving", role="meta", host=process.member.host, port=server.port)
+        LOG.info("node_serving", role="meta", host=process.member.host, port=server.port)
         supervisor.notify_ready()
         await server.run()
 
@@ -378,7 +376,7 @@ class MetaNode:
             open_session,
             pause_s=SESSION_RETRY_S,
             when=any_error,
-            on_error=lambda error: _LOG.info("packer_waits", error=str(error)),
+            on_error=lambda error: LOG.info("packer_waits", error=str(error)),
         )
 
 

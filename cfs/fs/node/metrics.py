@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 
-import structlog
 import trio
 
 from cfs.core.errors import Unavailable
@@ -23,8 +22,7 @@ from cfs.fs.node.quantity import parse_address
 from cfs.fs.node.version import VERSION
 from cfs.net.http.message import Request, Response
 from cfs.net.http.service import Service
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 RETRY_S = 0.2
 _INDEX = b"/metrics  metrics for Prometheus\n/health   health check of this process\n"
@@ -126,7 +124,7 @@ async def serve(
             if not timeout_s:
                 raise ProcessError(message) from None
             if trio.current_time() >= deadline:
-                _LOG.error("metrics_not_served", error=message)
+                LOG.error("metrics_not_served", error=message)
                 return
             await trio.sleep(RETRY_S)
         else:

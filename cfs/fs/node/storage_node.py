@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import structlog
 import trio
 
 from cfs.core import levels
@@ -36,10 +35,9 @@ from cfs.fs.store.sorter import DiskSorter
 from cfs.fs.store.tier.link import Link
 from cfs.fs.store.tier.service import TierService
 from cfs.fs.store.transfer import Transfers
+from cfs.net.log import LOG
 from cfs.net.supervision import keep_running
 from cfs.net.tls import TlsTransport
-
-_LOG = structlog.get_logger()
 
 
 class StorageNode:
@@ -181,7 +179,7 @@ class StorageNode:
         nursery.start_soon(keep_running, sorter.run)
         if self.fragment_server is not None:
             nursery.start_soon(self.fragment_server.run)
-        _LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)
+        LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)
         supervisor.notify_ready()
         await server.run()
 

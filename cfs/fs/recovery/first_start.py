@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import closing
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -35,10 +34,9 @@ from cfs.fs.recovery.newer_map import adopt_map
 from cfs.fs.recovery.newer_state import Source, adopt_access
 from cfs.fs.recovery.restore import edit_group
 from cfs.fs.root.runtime.vault import Vault
+from cfs.net.log import LOG
 from cfs.net.pool import Pool
 from cfs.net.tasks import open_tasks, run_all
-
-_LOG = structlog.get_logger()
 
 WAIT_S = 60.0
 """How long the node waits for enough storage nodes before it refuses to start."""
@@ -79,9 +77,9 @@ def _adopt(process: Process, state: Writer, sources: list[Source], backup: Posit
         records.put_counters(state, counters)
     vault = Vault(process.node_directory.master_key(), process.entropy)
     review = adopt_access(state, vault, sources, backup, now_ms)
-    _LOG.info("newer_state_taken", nodes=len(sources), epoch=newest and newest.epoch)
+    LOG.info("newer_state_taken", nodes=len(sources), epoch=newest and newest.epoch)
     if review is not None:
-        _LOG.warning("credentials_restored", count=review.count, reason=review.reason)
+        LOG.warning("credentials_restored", count=review.count, reason=review.reason)
 
 
 class _Survey:

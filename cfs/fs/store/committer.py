@@ -15,7 +15,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeVar, TypeVarTuple
 
-import structlog
 import trio
 
 from cfs.core.errors import Unavailable
@@ -23,11 +22,10 @@ from cfs.fs.disk.latency import Latency
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.jobs import Delete, Put
 from cfs.net.histogram import Histogram
+from cfs.net.log import LOG
 from cfs.net.ports import Threads
 from cfs.net.supervision import keep_running
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 GROUP_BYTES_MAX = 32 << 20
 """The most fragment bytes that a disk writes and syncs in one group commit.
@@ -165,7 +163,7 @@ class Committer:
             if self.is_hung == self.latency.is_hung:
                 continue
             self.is_hung = not self.is_hung
-            _LOG.warning("disk_hung" if self.is_hung else "disk_answers_again", disk=self.disk.name)
+            LOG.warning("disk_hung" if self.is_hung else "disk_answers_again", disk=self.disk.name)
             if self.is_hung:
                 self._fail_queued(self._hung_error())
                 for job, done in self._running:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -26,10 +25,9 @@ from cfs.fs.store.engine import Disk
 from cfs.fs.store.identity import identify, read_disk_id
 from cfs.fs.store.layout import DiskHandle, DiskPath
 from cfs.fs.store.ledger import DiskProbe, Ledger, OwnedDisk, Verdict, check_disks
+from cfs.net.log import LOG
 from cfs.net.ports import Entropy, Threads, WallClock
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 
 class DiskOpener:
@@ -91,7 +89,7 @@ class DiskOpener:
             removed = {d.path: d for d in listed or () if d.removed and d.path in self._paths}
             for path in removed.keys() - self.removed.keys():
                 advice = "delete it from storage.disks, or run cfs node replace-disk"
-                _LOG.warning("disk_was_drained", path=path, advice=advice)
+                LOG.warning("disk_was_drained", path=path, advice=advice)
             self.removed = removed if self._ledger else self.removed
             paths = [path for path in self._paths.values() if path.path not in self.removed]
             return await self._open_paths(paths)
@@ -114,7 +112,7 @@ class DiskOpener:
                 raise Unavailable(f"the list of disks cannot be written: {error}") from error
             self.removed[path] = entry
             await self._close(path)
-            _LOG.info("disk_removed", disk=entry.disk_id, path=path)
+            LOG.info("disk_removed", disk=entry.disk_id, path=path)
 
     async def _open_paths(self, paths: list[DiskPath]) -> list[Disk]:
         handles: dict[str, DiskHandle] = {}
@@ -260,11 +258,11 @@ class DiskOpener:
             return
         if verdict.lost:
             for lost in verdict.lost:
-                _LOG.warning("disk_given_up", disk=lost.disk_id, path=lost.path)
+                LOG.warning("disk_given_up", disk=lost.disk_id, path=lost.path)
             try:
                 next(iter(self._disks.values())).note_loss()
             except (OSError, CfsError) as error:
-                _LOG.error("loss_not_noted", error=str(error), advice="restart this node")
+                LOG.error("loss_not_noted", error=str(error), advice="restart this node")
                 return
         listed = self._ledger.read()
         current = [self._entry(path) for path in self._disks]

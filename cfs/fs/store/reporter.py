@@ -10,14 +10,12 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Protocol
 
-import structlog
 import trio
 
 from cfs.core.api.methods import ROOT_FINDINGS, Method, ReplyT, RequestT
 from cfs.core.api.scrub import Finding, ReportFindings
+from cfs.net.log import LOG
 from cfs.net.retry import any_error, retry
-
-_LOG = structlog.get_logger()
 
 QUEUE_MAX = 1000
 BATCH_MAX = 100
@@ -46,7 +44,7 @@ class Reporter:
     def add(self, findings: Iterable[Finding]) -> None:
         """Log scrub findings and queue them for the cluster leader."""
         for finding in findings:
-            log = _LOG.warning if finding.repaired else _LOG.error
+            log = LOG.warning if finding.repaired else LOG.error
             log(
                 "scrub_finding",
                 kind=finding.kind,
@@ -70,5 +68,5 @@ class Reporter:
                 partial(self._leader.call, ROOT_FINDINGS, request, timeout_s=CALL_TIMEOUT_S),
                 pause_s=RETRY_S,
                 when=any_error,
-                on_error=lambda error: _LOG.info("findings_not_reported_yet", error=str(error)),
+                on_error=lambda error: LOG.info("findings_not_reported_yet", error=str(error)),
             )

@@ -17,7 +17,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.api import scrub
@@ -35,10 +34,9 @@ from cfs.fs.store.repairer import FragmentRepairer
 from cfs.fs.store.reporter import Reporter
 from cfs.fs.store.stripes import StripeVerifier
 from cfs.net.handlers import Context, Handler, handles
+from cfs.net.log import LOG
 from cfs.net.ports import Threads, WallClock
 from cfs.net.workers import Worker, listed
-
-_LOG = structlog.get_logger()
 
 PERIOD_DAYS = 14.0
 BYTES_PER_S_MIN = 1 << 20
@@ -245,7 +243,7 @@ class Scrubber:
                 self._scrubbing.last_error = ""
             except CfsError as error:
                 self._scrubbing.last_error = str(error)
-                _LOG.info("scrub_waits", error=str(error))
+                LOG.info("scrub_waits", error=str(error))
                 await trio.sleep(RETRY_S)
 
     async def _step(self) -> None:
@@ -257,7 +255,7 @@ class Scrubber:
         progress.segment, progress.index = reply.last, reply.last_index
         progress.verified += reply.bytes_read
         if reply.end:
-            _LOG.info("scrub_passed", verified=progress.verified, damaged=progress.damaged)
+            LOG.info("scrub_passed", verified=progress.verified, damaged=progress.damaged)
             progress.done_ms, progress.began_ms = progress.began_ms, 0
             progress.segment, progress.index, progress.verified = b"", 0, 0
             progress.passes += 1
@@ -282,7 +280,7 @@ class Scrubber:
                         if not all(finding.repaired for finding in findings):
                             self._unrepaired[segment, index] = trio.current_time()
                 except CfsError as error:
-                    _LOG.info("scrub_waits", error=str(error))
+                    LOG.info("scrub_waits", error=str(error))
                     self._repairing.last_error = str(error)
                     await trio.sleep(RETRY_S)
                     continue
@@ -348,7 +346,7 @@ class Scrubber:
             progress = self._first().disk.index.scrub_progress()
             self._progress = _decode(progress) if progress else ScrubProgress()
         except (CfsError, *UNREADABLE) as error:
-            _LOG.info("scrub_begins_anew", error=str(error))
+            LOG.info("scrub_begins_anew", error=str(error))
 
     def _save(self) -> None:
         self._first().disk.index.save_scrub_progress(_encode(self._progress))

@@ -14,7 +14,6 @@ import itertools
 from collections.abc import Iterable, Mapping
 
 import msgspec
-import structlog
 
 from cfs.core.api.cluster import FRAGMENTS_MAX, Profile
 from cfs.core.api.scrub import Chunk, Finding, Stripe
@@ -24,9 +23,8 @@ from cfs.core.errors import CfsError, Corrupt, NotFound, Tiered
 from cfs.core.levels import Newer
 from cfs.core.segment import container
 from cfs.fs.store.peers import Peers, stub_among
+from cfs.net.log import LOG
 from cfs.net.ports import Threads
-
-_LOG = structlog.get_logger()
 
 Location = tuple[int, int]
 """A fragment location: (node, fragment index)."""
@@ -60,7 +58,7 @@ class StripeVerifier:
         try:
             result = await self._verify(stripe, repair=repair)
         except Newer as error:  # any client can write such a table, so the scrub must go on
-            _LOG.warning("stripe_not_verified", segment=stripe.segment.hex(), error=str(error))
+            LOG.warning("stripe_not_verified", segment=stripe.segment.hex(), error=str(error))
             return StripeResult()
         if repair and any(finding.kind == "stripe" for finding in result.findings):
             await self._peers.forget_entries(stripe.segment)  # new writes must not depend on it

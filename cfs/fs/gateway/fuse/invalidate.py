@@ -25,12 +25,10 @@ import math
 import mmap
 from collections.abc import Awaitable, Callable, Sequence
 
-import structlog
 import trio
 
 from cfs.fs.gateway.fuse.known_inodes import Inodes
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 THREADS = 8
 PAGE = mmap.PAGESIZE
@@ -167,7 +165,7 @@ class Invalidator:
                 with contextlib.suppress(FileNotFoundError):
                     self._notify(ino, True)
         except OSError as error:
-            _LOG.warning("invalidate_failed", inos=len(inos), error=str(error))
+            LOG.warning("invalidate_failed", inos=len(inos), error=str(error))
 
     async def store(self, ino: int, offset: int, data: bytes) -> None:
         """Insert file data into the kernel's page cache.
@@ -356,4 +354,4 @@ class Invalidator:
         except FileNotFoundError:
             pass  # the kernel has evicted the inode
         except OSError as error:
-            _LOG.warning("invalidate_failed", ino=ino, error=str(error))
+            LOG.warning("invalidate_failed", ino=ino, error=str(error))

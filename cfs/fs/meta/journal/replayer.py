@@ -15,7 +15,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager
 from typing import Any
 
-import structlog
 import trio
 
 from cfs.core import levels
@@ -27,11 +26,10 @@ from cfs.core.meta.results import Failed
 from cfs.core.raft.membership import voters_of
 from cfs.core.raft.quorum import Outcome, joint_vote, unanimous
 from cfs.fs.meta.replicas.group import Group
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 EVERY_SESSION = 0
 POLL_S = 1.0
@@ -160,7 +158,7 @@ class Replayer:
             _, (result,) = await self._propose(command)
             if isinstance(result, Failed):  # the journal stays open, and so does its lease
                 raise Unavailable(f"inode {command.journal.ino}: {from_wire(result.error)}")
-            _LOG.info("journal_replayed", ino=command.journal.ino, records=len(command.commits))
+            LOG.info("journal_replayed", ino=command.journal.ino, records=len(command.commits))
 
     async def _unblock_abandoned(self) -> None:
         if abandoned := self._abandoned.copy():
@@ -194,7 +192,7 @@ class Replayer:
                 await trio.sleep(COLLECT_S)
                 if self._group.config != config:
                     raise Unavailable(f"the voters of group {group} have changed")
-                _LOG.warning(
+                LOG.warning(
                     "journals_wait_for_voters",
                     group=group,
                     action="start these metadata nodes",

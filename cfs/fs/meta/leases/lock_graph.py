@@ -11,7 +11,6 @@ are ignored.
 
 from __future__ import annotations
 
-import structlog
 import trio
 
 from cfs.core.api.locking import LockEdge, LockGraph, LockGraphReply
@@ -20,8 +19,7 @@ from cfs.core.errors import DeadlineExceeded, Retryable
 from cfs.core.ids import ShardId, group_of
 from cfs.fs.meta.leases.lock_queue import LockQueue
 from cfs.fs.meta.transactions.leaders import Leaders
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 PERIOD_S = 1.0
 WAITED_S = 1.0
@@ -92,7 +90,7 @@ async def report_waits(shard: int, queue: LockQueue, leaders: Leaders) -> None:
             group_of(ShardId(0)), META_LOCKGRAPH, request, timeout_s=PERIOD_S
         )
     except (Retryable, DeadlineExceeded) as error:
-        _LOG.info("lock_graph_failed", shard=shard, error=str(error))
+        LOG.info("lock_graph_failed", shard=shard, error=str(error))
         return
     assert isinstance(reply, LockGraphReply)
     queue.refuse(reply.victims)

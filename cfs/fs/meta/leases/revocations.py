@@ -20,7 +20,6 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-import structlog
 import trio
 
 from cfs.core import levels
@@ -28,9 +27,8 @@ from cfs.core.errors import Retryable
 from cfs.core.kv import Reader
 from cfs.core.meta import commands, read
 from cfs.fs.meta.leases.leases import TERM_MS, LeaseTable
+from cfs.net.log import LOG
 from cfs.net.tasks import run_all
-
-_LOG = structlog.get_logger()
 
 RESTART_S = 15.0
 """How long a killed mount daemon's locks wait for its successor, which needs a few seconds."""
@@ -117,7 +115,7 @@ class Revocations:
             if entry is not None:
                 self._table.lapse(entry, inos)
                 await trio.sleep_until(entry.trusted_until())
-            _LOG.info("leases_revoke", shard=self._shard, session=session, inodes=len(inos))
+            LOG.info("leases_revoke", shard=self._shard, session=session, inodes=len(inos))
             await self._propose(commands.RevokeLeases(session=session, inos=tuple(inos)))
             if entry is not None:
                 self._table.drop_reads(entry)
@@ -145,7 +143,7 @@ class Revocations:
                 entry.doomed = True
                 if when_untrusted:
                     await trio.sleep_until(entry.trusted_until())
-            _LOG.info("session_expire", shard=self._shard, session=session)
+            LOG.info("session_expire", shard=self._shard, session=session)
             await self._propose(commands.ExpireSession(session=session))
             was_absent = session in self._table.absent
             if self._table.forget(session) or was_absent:

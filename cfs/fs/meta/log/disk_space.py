@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-import structlog
 import trio
 
 from cfs.core.errors import NoSpace
@@ -21,9 +20,8 @@ from cfs.core.raft.message import Transfer
 from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.fs.meta.replicas.group import Group
 from cfs.fs.meta.state.state import State
+from cfs.net.log import LOG
 from cfs.net.ports import Threads
-
-_LOG = structlog.get_logger()
 
 SILENT_MS = 3000
 """How long a Raft voter may be silent before its free disk space no longer counts."""
@@ -99,9 +97,9 @@ class DiskSpace:
         if bool(reason) != self._logged_full:
             self._logged_full = bool(reason)
             if reason:
-                _LOG.error("disk_full", error=reason, advice="free space on this node's disk")
+                LOG.error("disk_full", error=reason, advice="free space on this node's disk")
             else:
-                _LOG.info("disk_has_room")
+                LOG.info("disk_has_room")
         if not reason:
             return
         for group in groups:

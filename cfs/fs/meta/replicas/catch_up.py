@@ -21,7 +21,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-import structlog
 import trio
 
 from cfs.core.errors import Corrupt, NoSpace, Unavailable
@@ -31,9 +30,8 @@ from cfs.fs.meta.log.backlog import Backlog
 from cfs.fs.meta.log.disk_space import DiskSpace
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.replicas.group import Group
+from cfs.net.log import LOG
 from cfs.net.ports import Threads
-
-_LOG = structlog.get_logger()
 
 TIMEOUT_S = 30.0
 """How long a leader retains its log for a peer that is silent or accepts no entries."""
@@ -296,7 +294,7 @@ class CatchUp:
             raise NoSpace("the disk of the write-ahead log has too little free space")
 
     async def _abandon(self, group: Group, error: Exception) -> None:
-        _LOG.warning(
+        LOG.warning(
             "backlog_dropped",
             group=group.group,
             error=str(error),

@@ -8,11 +8,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-import structlog
-
 from cfs.fs.meta.replicas.group import Group
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 WARN_INTERVAL_S = 5.0
 """Minimum interval between warnings about the same Raft group."""
@@ -29,7 +26,7 @@ class TornLogReport:
 
         `torn` is None if the loss happened before this start.
         """
-        _LOG.warning("group_doubtful", group=group.group, term=group.term, torn=torn)
+        LOG.warning("group_doubtful", group=group.group, term=group.term, torn=torn)
 
     def check(self, groups: Iterable[Group], now_s: float) -> None:
         """Warn periodically about voters missing from an election that needs all of them."""
@@ -37,7 +34,7 @@ class TornLogReport:
             missing = group.machine.waits_for
             if missing and now_s - self._warned_s.get(group.group, -math.inf) >= WARN_INTERVAL_S:
                 self._warned_s[group.group] = now_s
-                _LOG.warning(
+                LOG.warning(
                     "group_waits_for_all_voters",
                     group=group.group,
                     missing=list(missing),

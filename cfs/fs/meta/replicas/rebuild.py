@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from typing import Protocol
 
-import structlog
 import trio
 
 from cfs.core.api.journal import JournalRecord
@@ -26,8 +25,7 @@ from cfs.fs.meta.replicas.host import Host
 from cfs.fs.meta.state.group_record import meta_key
 from cfs.fs.meta.state.snapshot import wipe
 from cfs.fs.meta.state.state import State
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 EMPTY = SnapshotMeta(index=0, term=0, config=Config())
 
@@ -59,7 +57,7 @@ def begin_empty(log: Wal, state: State, terms: dict[int, int]) -> None:
         log.replayed[group] = _empty(hard, replayed.journals)
         if state.groups.pop(group, None) is not None:
             state.store.write([(meta_key(group), None)], sync=True)
-        _LOG.warning("replica_begins_empty", group=group, term=hard.term)
+        LOG.warning("replica_begins_empty", group=group, term=hard.term)
 
 
 async def rebuild(host: Host, number: int, marker: RebuildMarker) -> None:
@@ -113,7 +111,7 @@ async def _replace(host: Host, group: Group, marker: RebuildMarker) -> None:
     await host.threads.run(marker.write_rebuilding, terms)
     await host.threads.run(wipe, store, slot)
     host.state.reserved.discard(slot)
-    _LOG.warning("replica_begins_empty", group=number, term=hard.term)
+    LOG.warning("replica_begins_empty", group=number, term=hard.term)
 
 
 def _empty(hard: HardState, journals: dict[int, JournalRecord]) -> Replayed:

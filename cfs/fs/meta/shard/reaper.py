@@ -11,14 +11,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-import structlog
 import trio
 
 from cfs.core.errors import Retryable
 from cfs.core.meta import commands, read, results
 from cfs.fs.meta.shard.leader import ORPHANS_MAX, ShardLeader
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 STEP_RECORDS = 128
 """The most metadata records of unlinked inodes that one Raft log entry removes.
@@ -55,7 +53,7 @@ async def reap(leader: ShardLeader) -> None:
             while _trimming(leader):
                 await leader.work()  # every entry trims some truncated or deleted data
         except Retryable as error:
-            _LOG.info("reap_failed", shard=leader.shard, error=str(error))
+            LOG.info("reap_failed", shard=leader.shard, error=str(error))
             await trio.sleep(1)
         with trio.move_on_at(min(rescan_at, _due_at(leader))):
             await leader.reap.wait()

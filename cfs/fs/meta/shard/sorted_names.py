@@ -8,15 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import structlog
-
 from cfs.core.api.sorted_names import SortedNames, SortedNamesReply
 from cfs.core.errors import CfsError
 from cfs.core.meta import commands, mirror, name_index, results
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.leader import ShardLeader
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 PAGE_MAX = 1024
 BUILDS_MAX = 4
@@ -61,7 +58,7 @@ class NameIndexes:
                 if isinstance(result, results.Failed):  # the directory is gone
                     return
         except CfsError as error:
-            _LOG.info("name_index_interrupted", ino=command.ino, error=str(error))
+            LOG.info("name_index_interrupted", ino=command.ino, error=str(error))
         finally:
             self._building.discard(command.ino)
 

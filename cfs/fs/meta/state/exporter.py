@@ -18,7 +18,6 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
-import structlog
 import trio
 import zstandard
 
@@ -29,9 +28,8 @@ from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.state import recovery_point
 from cfs.fs.meta.state.snapshot import Outgoing
 from cfs.net.handlers import Context, Handler, handles
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
-
-_LOG = structlog.get_logger()
 
 STREAMS_MAX = 256
 IDLE_S = 120.0
@@ -84,7 +82,7 @@ class Exporter:
                 try:
                     await self._copy(stream)
                 except (CfsError, OSError) as error:
-                    _LOG.warning("export_ended", group=stream.group, error=str(error))
+                    LOG.warning("export_ended", group=stream.group, error=str(error))
                     if token in self._streams:
                         self._close(token)
 

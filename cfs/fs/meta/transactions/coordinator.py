@@ -19,7 +19,6 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.api import meta
@@ -45,9 +44,8 @@ from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.fs.meta.transactions import participant
 from cfs.fs.meta.transactions.leaders import Leaders
 from cfs.fs.meta.transactions.plan import NOREPLACE, Plan, home_of_directory, plan
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
-
-_LOG = structlog.get_logger()
 
 STEP_S = 30.0
 RESOLVE_AFTER_S = 2.0
@@ -216,7 +214,7 @@ class Transactions:
 
         Unreachable shards resolve it later.
         """
-        _LOG.debug("transaction_abort", txid=txid.hex(), cause=str(cause))
+        LOG.debug("transaction_abort", txid=txid.hex(), cause=str(cause))
         if not prepared:
             return
         with contextlib.suppress(CfsError):
@@ -264,7 +262,7 @@ class Transactions:
         token = next((p.token for p in parts if p.txid == txid), 0)
         finish = commands.TxnFinish(txid=txid, commit=decided.commit, token=token)
         await participant.finish(leader, finish)
-        _LOG.info("transaction_resolve", txid=txid.hex(), commit=decided.commit)
+        LOG.info("transaction_resolve", txid=txid.hex(), commit=decided.commit)
 
     async def recover(self, leader: ShardLeader) -> None:
         """Periodically resolve transactions that their coordinator abandoned."""
@@ -282,7 +280,7 @@ class Transactions:
                 try:
                     await self._recover_one(leader, open_)
                 except (Retryable, DeadlineExceeded) as error:
-                    _LOG.info("transaction_recover_failed", error=str(error))
+                    LOG.info("transaction_recover_failed", error=str(error))
                     still.add(open_.txid)
             seen = still
 

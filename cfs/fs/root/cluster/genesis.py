@@ -6,7 +6,6 @@ directory, and then removes the file.
 
 from __future__ import annotations
 
-import structlog
 import trio
 
 from cfs.core import levels
@@ -14,9 +13,8 @@ from cfs.core.errors import CfsError
 from cfs.core.root import commands, records
 from cfs.fs.root.cluster import event_texts as texts
 from cfs.fs.root.runtime.runtime import Runtime
+from cfs.net.log import LOG
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 RETRY_S = 0.2
 
@@ -39,7 +37,7 @@ async def create_cluster(runtime: Runtime, worker: Worker) -> None:
             await trio.sleep(RETRY_S)
             continue
         await runtime.threads.run(runtime.node_directory.remove_genesis)
-        _LOG.info("cluster_made")
+        LOG.info("cluster_made")
         break
     while records.get_counters(replica.state).next_node == 1:
         worker.last_error = "the root group holds no cluster, and this node has no genesis file"
@@ -52,4 +50,4 @@ async def announce_leader(runtime: Runtime) -> None:
     try:
         await runtime.replica.note(texts.LEADER(runtime.member.name))
     except CfsError as error:
-        _LOG.info("leader_not_announced", error=str(error))
+        LOG.info("leader_not_announced", error=str(error))

@@ -18,7 +18,6 @@ import dataclasses
 import math
 from collections.abc import Iterator
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -34,12 +33,11 @@ from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.feature import Duty, Feature
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls
 from cfs.net.rpc import Peer
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 CHECK_S = 0.4
 """The timeout for asking which process runs at an address; a heartbeat waits for the answer."""
@@ -193,7 +191,7 @@ class Incarnations:
         advice = "find that copy of the machine, and empty its directory and disks"
         self._copies[node.node_id] = now, Problem(kinds.NODE_COPIED, f"{event.text}: {advice}")
         if now - last_at >= REPORTED_S:
-            _LOG.warning("node_copy_refused", node=node.name, address=address)
+            LOG.warning("node_copy_refused", node=node.name, address=address)
             self._events[node.node_id] = event
             self._changed.set()
 
@@ -201,7 +199,7 @@ class Incarnations:
         self, node: Node, holder: _Holder, peer: Peer, report: IncarnationReport
     ) -> Verdict:
         await self._replica.propose(commands.MarkUnverified(node_ids=(node.node_id,)))
-        _LOG.warning("node_gone_back", node=node.name)
+        LOG.warning("node_gone_back", node=node.name)
         await self._replica.note(event_texts.GONE_BACK(node.name))
         return self._accept(node, holder, peer, report)
 

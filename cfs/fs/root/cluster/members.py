@@ -22,7 +22,6 @@ from types import MappingProxyType
 from typing import Any
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.api.cluster import NodeState, ShardPlacement
@@ -32,9 +31,8 @@ from cfs.core.errors import CfsError, NoSpace
 from cfs.core.raft.message import Config
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.ports import Group, Host
+from cfs.net.log import LOG
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 PERIOD_S = 0.25
 STEP_S = 10.0
@@ -176,11 +174,11 @@ class Members:
                     self._host.create(wanted.group, founders)
                 except NoSpace as error:  # retried in the next pass
                     if not self._disk_full:
-                        _LOG.warning("disk_full", group=wanted.group, error=str(error))
+                        LOG.warning("disk_full", group=wanted.group, error=str(error))
                     self._disk_full = True
                     return
                 self._disk_full = False
-                _LOG.info("replica_created", group=wanted.group)
+                LOG.info("replica_created", group=wanted.group)
                 created += 1
                 if created == CREATES_AT_ONCE:
                     return
@@ -202,7 +200,7 @@ class Members:
             obsolete = self._obsolete.pop(number, None) == self._view.epoch
             if number not in wanted and (left or obsolete):
                 await self._host.remove(number)
-                _LOG.info("replica_removed", group=number)
+                LOG.info("replica_removed", group=number)
 
     def _due(self) -> list[tuple[int, Step]]:
         due: list[tuple[int, Step]] = []
@@ -250,10 +248,10 @@ class Members:
                 return
             with trio.move_on_after(STEP_S):
                 if step.transfer:
-                    _LOG.info("leadership_transfer", group=number, to=step.transfer)
+                    LOG.info("leadership_transfer", group=number, to=step.transfer)
                     await group.transfer(step.transfer)
                 else:
-                    _LOG.info(
+                    LOG.info(
                         "members_change", group=number, voters=step.voters, learners=step.learners
                     )
                     await group.change_config(step.voters, step.learners)
@@ -262,7 +260,7 @@ class Members:
             self._worker.last_error = f"group {number}: {error}"
             if step.transfer:
                 self._refused_at[number] = trio.current_time()
-            _LOG.info("members_change_failed", group=number, error=str(error))
+            LOG.info("members_change_failed", group=number, error=str(error))
         finally:
             self._busy.discard(number)
 

@@ -11,7 +11,6 @@ nodes, two must agree, so that a single one cannot put the cluster on hold.
 
 from __future__ import annotations
 
-import structlog
 import trio
 
 from cfs.core import levels
@@ -24,11 +23,10 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster import event_texts
 from cfs.fs.root.runtime.feature import Duty, Feature
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Entropy
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 PAUSE_S = 0.2
 WITNESSES = 2
@@ -98,7 +96,7 @@ class RollbackWatch:
             self._heard = trio.Event()
             return
         now_ms = self._replica.now_ms()
-        _LOG.error("metadata_gone_back", witnesses=sorted(self._witnesses))
+        LOG.error("metadata_gone_back", witnesses=sorted(self._witnesses))
         await self._replica.propose(
             commands.NoteRollback(epoch=next_epoch(epoch, now_ms * 1000), now_ms=now_ms)
         )

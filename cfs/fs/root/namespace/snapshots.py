@@ -18,7 +18,6 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 
-import structlog
 import trio
 
 from cfs.core import levels
@@ -33,9 +32,8 @@ from cfs.fs.meta.shard.freezer import FLUSH_S
 from cfs.fs.root.namespace.schedule_binding import ScheduleBinding
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.log import LOG
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 ATTEMPTS = 3
 STAGE_S = 20.0
@@ -117,14 +115,14 @@ class Snapshots:
                     settled = commands.SettleSnapshot(epoch=epoch, ready=True)
                     await self._replica.propose(settled)
                 except CfsError as error:
-                    _LOG.info("snapshot_failed", name=name, epoch=epoch, error=str(error))
+                    LOG.info("snapshot_failed", name=name, epoch=epoch, error=str(error))
                     await self._replica.propose(commands.SettleSnapshot(epoch=epoch, ready=False))
                     self._wake.set()
                     if attempt + 1 == ATTEMPTS:
                         raise
                 else:
                     stalled_ms = round((trio.current_time() - started) * 1000)
-                    _LOG.info("snapshot_taken", name=name, epoch=epoch, stalled_ms=stalled_ms)
+                    LOG.info("snapshot_taken", name=name, epoch=epoch, stalled_ms=stalled_ms)
                     return snapshots.require(self._replica.state, epoch).snapshot
                 finally:
                     self._in_progress.discard(epoch)
@@ -217,7 +215,7 @@ class Snapshots:
             except CfsError as error:
                 self._worker.last_error = str(error)
                 if not isinstance(error, Retryable):
-                    _LOG.warning("snapshots_failed", error=str(error))
+                    LOG.warning("snapshots_failed", error=str(error))
                 pause_s = RETRY_S
             self._worker.state = "idle"
             with trio.move_on_after(pause_s):
@@ -341,7 +339,7 @@ class Snapshots:
                 finally:
                     await self._thaw(number)
                     held_ms = round((trio.current_time() - began) * 1000)
-                    _LOG.info("moment_held", number=number, held_ms=held_ms)
+                    LOG.info("moment_held", number=number, held_ms=held_ms)
                 await trio.sleep(REMEMBER_PAUSE_S * (attempt + 1))
 
     async def mark_while_frozen(self, number: int) -> None:
@@ -371,7 +369,7 @@ class Snapshots:
             try:
                 await self._all.stage(epoch, Stage.THAW, timeout_s=THAW_S)
             except CfsError as error:  # the shards also thaw on a timeout
-                _LOG.info("thaw_failed", epoch=epoch, error=str(error))
+                LOG.info("thaw_failed", epoch=epoch, error=str(error))
 
 
 def time_stamp(now_ms: int) -> str:

@@ -27,7 +27,6 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Protocol
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core import levels
@@ -60,9 +59,8 @@ from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.handlers import Context, Handler, handles
+from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 ABORT = "abort"
 KINDS = ("clone", "restore", ABORT)
@@ -372,7 +370,7 @@ class TreeJobs:
                     await files.close()
                 nursery.cancel_scope.cancel()
         except CfsError as error:
-            _LOG.info("job_client_lost", error=str(error))
+            LOG.info("job_client_lost", error=str(error))
             if not started:
                 task_status.started(error)
             lost.cancel()

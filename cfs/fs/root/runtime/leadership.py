@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import ExitStack
 
-import structlog
 import trio
 
 from cfs.core.root import sites
 from cfs.fs.root.runtime.feature import Duty, Run, Scope
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.log import LOG
 from cfs.net.supervision import keep_running
 from cfs.net.workers import listed
-
-_LOG = structlog.get_logger()
 
 POLL_S = 0.5
 
@@ -42,11 +40,11 @@ class RootLeadership:
         """Lead in every term that this node wins, until cancelled."""
         while True:
             term = await self._replica.until_leader()
-            _LOG.info("root_led", term=term)
+            LOG.info("root_led", term=term)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._replica.until_lost, term, nursery.cancel_scope.cancel)
                 nursery.start_soon(keep_running, self._lead)
-            _LOG.info("root_left", term=term)
+            LOG.info("root_left", term=term)
 
     async def _lead(self) -> None:
         with ExitStack() as stack:

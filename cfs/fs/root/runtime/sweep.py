@@ -15,8 +15,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 
-import structlog
-
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.methods import (
     META_INTERNAL,
@@ -32,10 +30,9 @@ from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import queries, results
 from cfs.fs.membership.view import ClusterView
+from cfs.net.log import LOG
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
-
-_LOG = structlog.get_logger()
 
 AGE_MIN_S = 300
 PAGE = 1000
@@ -119,7 +116,7 @@ class Sweep:
                 for request in requests:
                     await self._calls.call(node, STORE_FORGET, request, timeout_s=FORGET_S)
             except CfsError as error:
-                _LOG.info("withhold_failed", node=node, error=str(error))
+                LOG.info("withhold_failed", node=node, error=str(error))
 
         async with open_tasks() as nursery:
             for node in self._view.map.nodes:

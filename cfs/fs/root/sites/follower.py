@@ -24,7 +24,6 @@ from functools import partial
 from typing import TypeVar
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core import levels
@@ -75,12 +74,11 @@ from cfs.fs.root.sites.state import SiteState
 from cfs.fs.root.storage.classes import kinds
 from cfs.fs.root.storage.segments.locator import Locator
 from cfs.fs.root.storage.segments.rewriter import DataPath
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.retry import retry
 from cfs.net.tasks import open_tasks, run_until_error
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 RETRY_S = 2.0
 POLL_S = 0.5
@@ -269,7 +267,7 @@ class Follower:
             except CfsError as error:
                 self._site_state.observed.peer = None
                 self._report(str(error))
-                _LOG.info("site_pass_failed", error=str(error))
+                LOG.info("site_pass_failed", error=str(error))
                 failed = not isinstance(error, Refused | Corrupt)  # those errors persist
             self._worker.state = "idle"
             await self._pause(trio.current_time(), failed=failed)
@@ -336,7 +334,7 @@ class Follower:
         observed.full = True
         self._report("")
         self._worker.state = "full"
-        _LOG.warning("site_full", retry_s=self._retry_s)
+        LOG.warning("site_full", retry_s=self._retry_s)
         until, fitted = trio.current_time() + self._retry_s, None
         while trio.current_time() < until and not self._woken and self._is_secondary():
             try:
@@ -504,7 +502,7 @@ class Follower:
         published = await self.finish()
         self._losses = Losses()
         self.busy = self._site_state.observed.full = False
-        _LOG.info("moment_shown", number=point.number, records=copied.records, data=copied.carried)
+        LOG.info("moment_shown", number=point.number, records=copied.records, data=copied.carried)
         self._worker.progress = (
             f"the last recovery point brought {copied.records} records and {copied.carried} "
             "bytes of data"

@@ -23,7 +23,6 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from typing import NamedTuple, TypeVar
 
 import msgspec
-import structlog
 
 from cfs.core.api.locking import OFFSET_MAX, LockKind
 from cfs.core.api.meta import Attr
@@ -49,8 +48,7 @@ from cfs.fs.root.sites.differences import (
     spelled,
 )
 from cfs.fs.root.sites.merge_plan import AREA
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 LOCKS_MAX = 256
 """The most files locked while applying one set of failback changes.
@@ -398,7 +396,7 @@ class Installer:
             except FsError as error:
                 if error.errno not in REFUSALS:
                     raise
-                _LOG.warning("failback_leftover", path=spelled(step.path), error=str(error))
+                LOG.warning("failback_leftover", path=spelled(step.path), error=str(error))
                 reason = _refusal(error)
                 with suppress(FsError):
                     await self._rescue(step, copying.temporary_name(step.temporary))
@@ -431,7 +429,7 @@ class Installer:
             number += 1
             name = step.name[:200] + b".before-failback-%d" % number
         await self._files.rename(step.ino, temporary, step.ino, name, RENAME_NOREPLACE)
-        _LOG.warning("failback_kept", path=spelled(parent_of(step.path) + b"/" + name))
+        LOG.warning("failback_kept", path=spelled(parent_of(step.path) + b"/" + name))
 
     # --- helpers
 

@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.api import meta, site
@@ -27,10 +26,9 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.state import SiteState
 from cfs.net.handlers import Context, Handler, handles
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 COMMAND_S = 15.0
 WATCH_S = 2.0
@@ -293,7 +291,7 @@ class Source:
         async with self._site_state.role_lock:
             if not self._is_primary(term):  # a planned failover finished meanwhile
                 return
-            _LOG.error("site_taken_over", by=remote.name, term=remote.term)
+            LOG.error("site_taken_over", by=remote.name, term=remote.term)
             self._shards_open = False
             try:
                 await self._snapshots.while_frozen(self._next(), act)

@@ -18,7 +18,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.errors import CfsError, Retryable
@@ -32,8 +31,7 @@ from cfs.fs.root.namespace.snapshots import Snapshots
 from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites import event_texts as texts
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 COMMAND_S = 15.0
 
@@ -111,7 +109,7 @@ class SiteState:
             opening=PromotionPhase.ALONE if alone and not diverged else PromotionPhase.DECIDED,
         )
         await self.change(was, record)
-        _LOG.warning("site_took_over", term=term, from_=was.peer)
+        LOG.warning("site_took_over", term=term, from_=was.peer)
         return await self.open()
 
     async def open(self) -> SiteRecord:

@@ -14,16 +14,13 @@ import errno
 import stat
 from struct import Struct
 
-import structlog
-
 from cfs.core.errors import FsError, Malformed, Refused
 from cfs.fs.gateway.fuse.callers import Capability
 from cfs.fs.gateway.fuse.control_requests import ORDER_BYTES_MAX
 from cfs.fs.gateway.fuse.kernel import file_flags
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.replies import HandlerResult, Handlers
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 SYNC = 0xCF01
 _LENGTH = Struct("=I")
@@ -85,7 +82,7 @@ class Controls(Handlers):
             except Refused as error:
                 if error.detail.get("reason") != "level":
                     raise
-                _LOG.warning("chattr_refused", error=str(error))
+                LOG.warning("chattr_refused", error=str(error))
                 raise FsError(errno.EOPNOTSUPP, str(error)) from error
         return _OUT.pack(0, 0, 0, 0)
 

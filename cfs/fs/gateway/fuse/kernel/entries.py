@@ -25,12 +25,10 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
-import structlog
 import trio
 
+from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 ENTRY_S = 1.0
 """The maximum time for which the kernel may cache a directory entry.
@@ -226,7 +224,7 @@ class Entries:
                 self._expire, parent, names, limiter=self._limiter, abandon_on_cancel=True
             )
         except OSError as error:
-            _LOG.warning("expire_failed", ino=parent, error=str(error))
+            LOG.warning("expire_failed", ino=parent, error=str(error))
             await trio.sleep_forever()  # until the entries time out
 
     def _pause(self, parent: int, now: float) -> None:

@@ -23,7 +23,6 @@ from struct import Struct
 from typing import Any, TypeVar
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.errors import CfsError, Refused
@@ -32,8 +31,7 @@ from cfs.fs.client.handover import ClientState
 from cfs.fs.gateway.supervisor import name_successor
 from cfs.fs.gateway.unstored import listen
 from cfs.fs.gateway.unstored_query import reachable
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 SOCKET = "mount.sock"
 _FORMAT = Format("the state of a mount", "the current daemon continues to serve the mount")
@@ -143,7 +141,7 @@ class HandoverSocket:
                         successor.close()
                         continue
                 except (OSError, EOFError, trio.TooSlowError, *UNREADABLE) as error:
-                    _LOG.warning("handover_malformed", error=str(error))
+                    LOG.warning("handover_malformed", error=str(error))
                     successor.close()
                     continue
                 self._successor, self._hello = successor, hello
@@ -159,7 +157,7 @@ class HandoverSocket:
             try:
                 state = await prepare(self._hello)
             except CfsError as error:
-                _LOG.warning("handover_refused", error=str(error))
+                LOG.warning("handover_refused", error=str(error))
                 with contextlib.suppress(OSError):
                     await _send(successor, Reply(refused=str(error)))
                 return
@@ -168,10 +166,10 @@ class HandoverSocket:
                     await _send(successor, Reply(state=state), *descriptors)
                     confirmed = await successor.recv(1)
             except (OSError, trio.TooSlowError) as error:
-                _LOG.warning("handover_failed", error=str(error))
+                LOG.warning("handover_failed", error=str(error))
                 return
             if confirmed:
-                _LOG.info("mount_handed_over", files=len(state.files.files))
+                LOG.info("mount_handed_over", files=len(state.files.files))
                 with contextlib.suppress(FileNotFoundError):
                     (self._directory / SOCKET).unlink()
                 peer = successor.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)

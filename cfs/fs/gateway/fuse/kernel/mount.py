@@ -11,7 +11,6 @@ import math
 import signal
 from collections.abc import Callable, Collection
 
-import structlog
 import trio
 
 from cfs.core.errors import Refused
@@ -45,8 +44,7 @@ from cfs.fs.gateway.fuse.kernel.revival import KeeperLink, at_most_once
 from cfs.fs.gateway.fuse.kernel.session import IDMAP, LOCKS, WANTED
 from cfs.fs.gateway.fuse.kernel.syncing import SyncingSession
 from cfs.fs.gateway.fuse.known_inodes import Inodes
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 SHUTDOWN_GRACE_S = 2.0
 """Grace period for in-flight FUSE requests when the mount shuts down."""
@@ -208,7 +206,7 @@ async def _end_on_signal(
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         task_status.started()
         async for number in signals:
-            _LOG.info("mount_ends", signal=signal.Signals(number).name)
+            LOG.info("mount_ends", signal=signal.Signals(number).name)
             if keeper is not None:
                 keeper.end()  # a SIGKILL that follows is meant to end the mount too
             with trio.move_on_after(WRITE_BACK_S):

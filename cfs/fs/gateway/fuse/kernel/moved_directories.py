@@ -18,7 +18,6 @@ import os
 import stat
 from collections import Counter
 
-import structlog
 import trio
 
 from cfs.core.api.meta import Attr
@@ -30,9 +29,8 @@ from cfs.fs.client.numbers import SNAPSHOT_BIT, inode_of
 from cfs.fs.gateway.fuse.attachment import call_own_mount, device_of
 from cfs.fs.gateway.fuse.kernel.aliases import Aliases
 from cfs.fs.gateway.fuse.working_directories import working_directories
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
-
-_LOG = structlog.get_logger()
 
 POLL_S = 1.0
 """The interval at which the paths of working directories are checked."""
@@ -87,7 +85,7 @@ class MovedDirectories:
                 parent = (await self._files.getattr(ino)).parent
                 followed = await self._look_up(await self._ancestry(ino))
         except CfsError as error:  # it was removed, or has left a subdirectory mount
-            _LOG.debug("directory_not_followed", ino=ino, error=str(error))
+            LOG.debug("directory_not_followed", ino=ino, error=str(error))
         finally:
             del self._following[ino]
             done.set()
@@ -118,7 +116,7 @@ class MovedDirectories:
         try:
             moved = await self._files.changed_entries(entries)
         except CfsError as error:
-            _LOG.debug("entries_not_checked", error=str(error))
+            LOG.debug("entries_not_checked", error=str(error))
             return
         for ino in moved | unknown:
             if not self._is_paused(ino):
@@ -163,7 +161,7 @@ class MovedDirectories:
                 ):
                     return all(map(self._aliases.name_of, names))
         except OSError as error:
-            _LOG.warning("directory_not_followed", error=str(error))
+            LOG.warning("directory_not_followed", error=str(error))
         finally:
             self._aliases.relocating -= Counter(names.keys())
         return False

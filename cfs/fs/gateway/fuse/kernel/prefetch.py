@@ -17,15 +17,13 @@ from __future__ import annotations
 import os
 from collections import Counter
 
-import structlog
 import trio
 
 from cfs.core.errors import CfsError
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.invalidate import Invalidator
+from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 REGION_BYTES = 4 << 20
 SMALL_BYTES = 64 << 10
@@ -128,7 +126,7 @@ class RegionPrefetcher:
         try:
             await self._fill(ino, fh, offset)
         except CfsError as error:  # the file was closed, or its reader will get the same error
-            _LOG.debug("region_not_filled", ino=ino, error=str(error))
+            LOG.debug("region_not_filled", ino=ino, error=str(error))
         finally:
             self._filling[ino] -= 1
             if not self._filling[ino]:

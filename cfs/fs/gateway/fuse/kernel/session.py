@@ -21,7 +21,6 @@ import select
 from collections.abc import Awaitable, Callable
 from struct import Struct
 
-import structlog
 import trio
 
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed
@@ -33,8 +32,7 @@ from cfs.fs.gateway.fuse.kernel.message import HEAD_BYTES, WRITE_BYTES_MAX, Requ
 from cfs.fs.gateway.fuse.kernel.opcodes import UNANSWERED, Opcode
 from cfs.fs.gateway.fuse.kernel.replies import DONE, Handler, HandlerResult, PendingReply
 from cfs.fs.gateway.fuse.kernel.signals import is_killed
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 MAJOR, MINOR_MIN, MINOR = 7, 31, 45
 PAGES_MAX = WRITE_BYTES_MAX // mmap.PAGESIZE
@@ -260,7 +258,7 @@ class Session:
         try:
             request = decode(self._head, count, tail)
         except Malformed as error:
-            _LOG.warning("fuse_malformed", error=str(error))
+            LOG.warning("fuse_malformed", error=str(error))
             if unique := error.detail.get("unique"):
                 self._write(message.error_reply(unique, errno.EINVAL))
             return
@@ -311,10 +309,10 @@ class Session:
         if isinstance(error, CfsError):
             number = errno_of(error)
             if number in LOGGED_ERRNOS:
-                _LOG.warning("fuse_error", operation=_name(opcode), error=str(error))
+                LOG.warning("fuse_error", operation=_name(opcode), error=str(error))
         else:
             number = errno.EIO
-            _LOG.error("fuse_defect", operation=_name(opcode), exc_info=error)
+            LOG.error("fuse_defect", operation=_name(opcode), exc_info=error)
         if opcode not in UNANSWERED:
             if number in LOGGED_ERRNOS:
                 self._on_io_error()
@@ -329,7 +327,7 @@ class Session:
         except OSError as error:
             # the caller or the mount is gone; the read loop detects the latter
             if error.errno not in _DISCONNECTED and error.errno not in _READ_AGAIN:
-                _LOG.warning("fuse_answer_refused", error=str(error), size=sum(map(len, parts)))
+                LOG.warning("fuse_answer_refused", error=str(error), size=sum(map(len, parts)))
 
     # --- connection-level requests
 
@@ -338,7 +336,7 @@ class Session:
         body, agreed = negotiate(request.fields, request.data, self._wanted)
         self._agreed(agreed)
         os.write(self._device, message.success_reply(request.unique, body))
-        _LOG.info("fuse_init", kernel=f"{request.fields[0]}.{request.fields[1]}")
+        LOG.info("fuse_init", kernel=f"{request.fields[0]}.{request.fields[1]}")
         return None
 
     def _interrupt(self, request: Request) -> HandlerResult:

@@ -12,7 +12,6 @@ import math
 import signal
 
 import pyfuse3
-import structlog
 import trio
 
 from cfs.fs.client.client import NoKernel
@@ -27,10 +26,10 @@ from cfs.fs.gateway.fuse.attachment import (
 )
 from cfs.fs.gateway.fuse.libfuse.control_requests import ControlHandlers
 from cfs.fs.gateway.fuse.libfuse.read_only import ReadOnlyHandlers
+from cfs.net.log import LOG
 
 __all__ = ["MountOptions", "serve_mount"]
 
-_LOG = structlog.get_logger()
 
 IDLE_TASKS = 2
 """Number of pyfuse3 worker tasks kept while the mount is idle."""
@@ -90,6 +89,6 @@ async def _end_on_signal(
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         task_status.started()
         async for number in signals:
-            _LOG.info("mount_ends", signal=signal.Signals(number).name)
+            LOG.info("mount_ends", signal=signal.Signals(number).name)
             signalled.set()
             pyfuse3.terminate()

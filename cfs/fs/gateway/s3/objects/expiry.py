@@ -19,8 +19,6 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 
-import structlog
-
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import CfsError, Refused, suppress_errno
 from cfs.core.times import past_ms
@@ -41,6 +39,7 @@ from cfs.fs.gateway.s3.objects.tree import Bucket, ObjectFile, Principal, Tree
 from cfs.fs.gateway.s3.objects.uploads import Uploads
 from cfs.fs.gateway.s3.objects.versions import Versions
 from cfs.fs.gateway.squashing import NOBODY
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.workers import Worker
@@ -48,8 +47,6 @@ from cfs.net.workers import Worker
 POLL_S = 600.0
 SWEEP_MS = DAY_MS
 ROOT = Principal(0, 0, None)
-
-_LOG = structlog.get_logger()
 
 
 class _NotExpired(Exception):
@@ -97,7 +94,7 @@ class Expiry:
             except Exception as error:  # a tenant can store any bytes, and must not end the gateway
                 if not namespace.volume:
                     raise
-                _LOG.warning("s3_expiry_failed", volume=namespace.name, error=str(error))
+                LOG.warning("s3_expiry_failed", volume=namespace.name, error=str(error))
 
     async def _sweep_all(self, namespace: Namespace) -> None:
         now_ms = self._clock.time_ns() // 1_000_000
@@ -105,7 +102,7 @@ class Expiry:
             try:
                 await self._sweep(listed, now_ms)
             except CfsError as error:
-                _LOG.warning("s3_expiry_failed", bucket=listed.name, error=str(error))
+                LOG.warning("s3_expiry_failed", bucket=listed.name, error=str(error))
 
     async def _sweep(self, listed: Listed, now_ms: int) -> None:
         settings = await read_settings(self._files, listed.ino)
@@ -118,9 +115,9 @@ class Expiry:
             try:
                 removed += await self._apply(listed, rule, now_ms)
             except CfsError as error:
-                _LOG.warning("s3_expiry_failed", bucket=listed.name, rule=rule.id, error=str(error))
+                LOG.warning("s3_expiry_failed", bucket=listed.name, rule=rule.id, error=str(error))
         await self._files.sync_names()
-        _LOG.info("s3_bucket_swept", bucket=listed.name, removed=removed)
+        LOG.info("s3_bucket_swept", bucket=listed.name, removed=removed)
 
     async def _apply(self, listed: Listed, rule: ExpiryRule, now_ms: int) -> int:
         namespace = self._access.namespaces.get(listed.attr.volume, NOWHERE)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 from dataclasses import replace
 
-import structlog
 import trio
 
 from cfs.core.api.meta import Caller
@@ -23,14 +22,13 @@ from cfs.fs.gateway.s3.objects.relocation import RACED, Relocation
 from cfs.fs.gateway.s3.objects.routes import Area, DirEntry, Principal
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket, Tree
 from cfs.net import workers
+from cfs.net.log import LOG
 from cfs.net.tasks import run_all
 
 POLL_S = 5.0
 """Interval for polling the cluster's feature level, which needs no request."""
 REPEAT_S = 600.0
 CONCURRENCY = 16
-
-_LOG = structlog.get_logger()
 
 
 class Migration:
@@ -55,7 +53,7 @@ class Migration:
                     worker.last_error = ""
                 except CfsError as error:
                     worker.last_error = str(error)
-                    _LOG.warning("s3_migration_failed", error=str(error))
+                    LOG.warning("s3_migration_failed", error=str(error))
                 while annexes.available == available and trio.current_time() < due:  # noqa: ASYNC110
                     await trio.sleep(POLL_S)
 
@@ -66,9 +64,9 @@ class Migration:
             try:
                 has_legacy = await self._tree.areas.legacy.find(bucket) is not None
                 if has_legacy and await _BucketMigration(self._tree).migrate(bucket):
-                    _LOG.info("s3_bucket_migrated", bucket=bucket.name)
+                    LOG.info("s3_bucket_migrated", bucket=bucket.name)
             except CfsError as error:
-                _LOG.warning("s3_migration_failed", bucket=bucket.name, error=str(error))
+                LOG.warning("s3_migration_failed", bucket=bucket.name, error=str(error))
 
 
 class _BucketMigration:
@@ -116,7 +114,7 @@ class _BucketMigration:
                 route = await self._tree.check_writable(bucket, key)
                 await self._relocation.move(legacy, section, key, bucket, route)
             except CfsError as error:  # the key stays readable, and the next pass tries again
-                _LOG.warning("s3_key_not_migrated", bucket=bucket.name, error=str(error))
+                LOG.warning("s3_key_not_migrated", bucket=bucket.name, error=str(error))
 
         await run_all(move, batch, at_once=CONCURRENCY)
         batch.clear()

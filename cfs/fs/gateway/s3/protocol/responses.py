@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
-import structlog
 import trio
 
 from cfs.core.errors import CfsError
@@ -16,11 +15,10 @@ from cfs.fs.gateway.s3.protocol.documents import HEADING, error_document
 from cfs.fs.gateway.s3.protocol.errors import S3Error, translated
 from cfs.fs.gateway.s3.protocol.request import XML
 from cfs.net.http.message import Pieces, Request, Response
+from cfs.net.log import LOG
 
 KEEPALIVE_S = 5.0
 """Interval between the keep-alive spaces of a slow response."""
-
-_LOG = structlog.get_logger()
 
 
 def refusal(error: S3Error, path: str, request_id: str) -> Response:
@@ -64,7 +62,7 @@ def slow_response(
 def _logged(error: CfsError, request: Request) -> S3Error:
     s3_error = translated(error)
     if s3_error.name == "InternalError":
-        _LOG.error("s3_request_failed", id=request.id, error=str(error))
+        LOG.error("s3_request_failed", id=request.id, error=str(error))
     return s3_error
 
 

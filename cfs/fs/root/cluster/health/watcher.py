@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-import structlog
 import trio
 
 from cfs.core.errors import Retryable
@@ -13,10 +12,9 @@ from cfs.core.root import commands
 from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 POLL_S = 0.5
 
@@ -50,7 +48,7 @@ class NodeWatcher:
         self._detector.in_maintenance = self._in_maintenance()
         changes = self._detector.poll(trio.current_time(), self._replica.nodes(), domains_needed)
         for change in changes:
-            _LOG.info("node_state", node=change.node_id, old=change.old, new=change.new)
+            LOG.info("node_state", node=change.node_id, old=change.old, new=change.new)
         if changes:  # together, so that a failed rack causes one new map
             with suppress(Retryable):  # a state has changed meanwhile
                 await self._replica.propose(commands.SetStates(changes=changes))

@@ -18,7 +18,6 @@ import hashlib
 from collections.abc import Mapping
 from typing import Any
 
-import structlog
 import trio
 
 from cfs.core.api.cluster import Node, NodeState
@@ -33,13 +32,12 @@ from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.vault import Vault
 from cfs.net.handlers import Context, Handler, handles
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Calls, Entropy, Threads
 from cfs.net.tasks import run_all
 from cfs.net.workers import Worker
 from cfs.net.wrapping import MASTER_KEY_BYTES
-
-_LOG = structlog.get_logger()
 
 KIND = "master-key"
 POLL_S = 1.0
@@ -157,7 +155,7 @@ class MasterKey:
             await self._threads.run(self._node_directory.promote_master_key)
             self._vault.master_key, self._vault.next_key = next_key, b""
         self._rewrapped_since = None
-        _LOG.info("master_key_replaced", key=fingerprint(next_key))
+        LOG.info("master_key_replaced", key=fingerprint(next_key))
 
     async def _fetch_from_peers(self, name: str, blob: bytes) -> None:
         """Fetch the key that unwraps a secret from another metadata node. Raises Unavailable."""

@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.api.admin import Job
@@ -24,10 +23,9 @@ from cfs.fs.root.runtime.jobs.jobs import JobContext, JobKind
 from cfs.fs.root.runtime.jobs.pace import ClusterPace
 from cfs.fs.root.runtime.jobs.progress import progress_text
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
-
-_LOG = structlog.get_logger()
 
 POLL_S = 0.25
 SAVE_S = 1.0
@@ -128,7 +126,7 @@ class Jobs:
                 now_ms=self._now_ms(),
             )
         )
-        _LOG.info("job_start", job=number, kind=kind_name, by=started_by)
+        LOG.info("job_start", job=number, kind=kind_name, by=started_by)
         self._wake.set()
         return number
 
@@ -145,7 +143,7 @@ class Jobs:
                 number=number, now_ms=self._now_ms(), state=state, rate=rate, node_rate=node_rate
             )
         )
-        _LOG.info("job_control", job=number, state=state, rate=rate)
+        LOG.info("job_control", job=number, state=state, rate=rate)
         self._wake.set()
         return self.find(number)
 
@@ -254,7 +252,7 @@ class Jobs:
                 result = await kind.run(_as_of_now(record, context), context) or {}
             except (Retryable, DeadlineExceeded) as error:
                 context.last_error = str(error)
-                _LOG.info("job_again", job=record.number, error=str(error))
+                LOG.info("job_again", job=record.number, error=str(error))
                 if isinstance(error, NotLeader) and not self._replica.leads:
                     return
                 pause_s = RETRY_S_MIN if context.done > began else min(2 * pause_s, RETRY_S_MAX)
@@ -263,17 +261,17 @@ class Jobs:
                 continue
             except CfsError as error:
                 context.last_error = str(error)
-                _LOG.warning("job_failed", job=record.number, error=str(error))
+                LOG.warning("job_failed", job=record.number, error=str(error))
             except Exception as error:  # noqa: BLE001 - it would crash the next leader too
                 context.last_error = f"internal error: {error!r}"
-                _LOG.exception("job_broken", job=record.number)
+                LOG.exception("job_broken", job=record.number)
             else:
                 end = JobState.DONE
                 context.total = context.done  # replace the estimate
                 context.last_error = context.message = ""
             while not await self._save(running, end=end, result=result):  # noqa: ASYNC110 - a retry
                 await trio.sleep(RETRY_S_MIN)
-            _LOG.info("job_end", job=record.number, state=end, result=result)
+            LOG.info("job_end", job=record.number, state=end, result=result)
             return
 
     async def _save_periodically(self, running: _Running) -> None:
@@ -304,7 +302,7 @@ class Jobs:
         except (Retryable, DeadlineExceeded):
             return False
         except CfsError as error:  # paused or cancelled meanwhile
-            _LOG.info("job_not_saved", job=context.number, error=str(error))
+            LOG.info("job_not_saved", job=context.number, error=str(error))
             return True
         running.saved = progress_fields
         return True

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections import Counter
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.api.cluster import NodeState, ShardPlacement
@@ -19,10 +18,9 @@ from cfs.core.api.methods import META_DIGEST, META_REBUILD
 from cfs.core.api.scrub import DigestOf, DigestReply, Finding, RebuildReplica
 from cfs.core.errors import CfsError, DeadlineExceeded
 from cfs.fs.membership.view import ClusterView
+from cfs.net.log import LOG
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks
-
-_LOG = structlog.get_logger()
 
 CALL_TIMEOUT_S = 300.0
 RECOUNT_TIMEOUT_S = 4 * 3600.0
@@ -88,7 +86,7 @@ class Replicas:
             try:
                 replies[node] = await self._call_digest(node, request, timeout_s)
             except CfsError as error:
-                _LOG.info("digest_unknown", group=group.group, node=node, error=str(error))
+                LOG.info("digest_unknown", group=group.group, node=node, error=str(error))
 
         async with open_tasks() as nursery:
             for node in group.voters:
@@ -124,7 +122,7 @@ class Replicas:
         }, agreed
 
     async def _rebuild(self, group: ShardPlacement, node: int) -> None:
-        _LOG.warning("replica_rebuild", group=group.group, node=node)
+        LOG.warning("replica_rebuild", group=group.group, node=node)
         request = RebuildReplica(group=group.group)
         await self._calls.call(node, META_REBUILD, request, timeout_s=CALL_TIMEOUT_S)
         peer = next(v for v in group.voters if v != node and self._up(v))

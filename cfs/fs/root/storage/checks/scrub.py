@@ -20,7 +20,6 @@ from collections.abc import Sequence
 from typing import Any
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.api.cluster import NodeState, Role
@@ -41,8 +40,6 @@ from cfs.fs.root.storage.checks.stripes import Stripes
 from cfs.fs.root.storage.placement.gaps import WRITTEN_S, Gaps
 from cfs.net.ports import Calls, WallClock
 from cfs.net.tasks import run_all
-
-_LOG = structlog.get_logger()
 
 RATE = 100 << 20
 """The default scrub rate limit in bytes per second, which grows with the cluster."""

@@ -9,7 +9,6 @@ an operator can stop.
 
 from __future__ import annotations
 
-import structlog
 import trio
 
 from cfs.core.api.cluster import NodeState, Role
@@ -19,10 +18,9 @@ from cfs.core.root.settings import read_settings
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.plans import Plans
 from cfs.fs.root.storage.placement.repair_scheduler import RepairScheduler
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 POLL_S = 5.0
 SETTLED_S = 60.0
@@ -66,6 +64,6 @@ class Balancer:
     async def _rebalance_if_uneven(self, share: float) -> None:
         plan = await self._plans.rebalance()
         if plan.moves and (plan.uneven > share or plan.crowded):
-            _LOG.info("data_uneven", furthest=round(plan.uneven, 2), crowded=plan.crowded)
+            LOG.info("data_uneven", furthest=round(plan.uneven, 2), crowded=plan.crowded)
             rate = default_rate(self._replica.state, "quiet_rate")
             await self._scheduler.start("rebalance", {}, rate=rate)

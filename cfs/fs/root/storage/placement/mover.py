@@ -29,7 +29,6 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from contextlib import asynccontextmanager
 from typing import NamedTuple, Protocol
 
-import structlog
 import trio
 
 from cfs.core import levels
@@ -43,9 +42,8 @@ from cfs.core.root.records import MoveRecord, PlacementRecord
 from cfs.fs.root.runtime.jobs.jobs import JobContext
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.fragments import Fragments, Wanted
+from cfs.net.log import LOG
 from cfs.net.tasks import run_all
-
-_LOG = structlog.get_logger()
 
 SOURCES_AT_ONCE = 16
 """The number of nodes whose moved fragments are verified at once, each with its own listing."""
@@ -249,13 +247,13 @@ class Mover:
                 abandoned.append(group)  # both nodes are unavailable: the repair starts over
                 incomplete.add(move.target)  # it stays a member, and may return
         if abandoned:
-            _LOG.info("moves_given_up", groups=len(abandoned))
+            LOG.info("moves_given_up", groups=len(abandoned))
             if incomplete and self._replica.require().level >= levels.INVENTORIES:
                 await self._replica.propose(commands.MarkUnverified(node_ids=tuple(incomplete)))
             groups = tuple(abandoned)
             await self._replica.propose(commands.EndMoves(groups=groups, unproven=groups))
         if reverted:
-            _LOG.info("moves_turned", groups=len(reverted))
+            LOG.info("moves_turned", groups=len(reverted))
             await self._replica.propose(commands.TurnMoves(groups=tuple(reverted)))
 
     async def _finish(self, context: JobContext, switched: _Moves) -> None:
@@ -311,7 +309,7 @@ class Mover:
             if await self._fragments.evict(context, source, members):
                 needed += sorted(await self._fragments.occupied(source, members))
         if needed:
-            _LOG.info("members_needed", groups=len(needed))
+            LOG.info("members_needed", groups=len(needed))
             await self._replica.propose(commands.TurnMoves(groups=tuple(needed)))
         done = tuple(g for g in leaving if g not in needed)
         if done:

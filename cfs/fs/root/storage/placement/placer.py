@@ -11,8 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 
-import structlog
-
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Role, ShardPlacement, StorageClass
 from cfs.core.errors import Retryable
 from cfs.core.place import classes, planner, replicas
@@ -21,11 +19,10 @@ from cfs.core.root import commands, records
 from cfs.core.root.map import read_map
 from cfs.core.root.settings import read_settings
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Threads
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 POLL_S = 0.25
 
@@ -81,14 +78,14 @@ class Placer:
         # loop. A concurrent change makes the state machine reject the plan.
         lists = await self._threads.run(plan_lists, cluster_map, counters.written)
         if lists:
-            _LOG.info("placement_change", lists=len(lists))
+            LOG.info("placement_change", lists=len(lists))
             await self._replica.propose(commands.Place(placement_epoch=epoch, lists=lists))
             epoch = records.get_counters(self._replica.state).placement_epoch
         groups = await self._threads.run(plan_groups, cluster_map, wanted_count)
         # All voters of a new group must create it with the same membership.
         groups = tuple(g for g in groups if not cluster_map.is_pending(g.group))
         if groups:
-            _LOG.info("replicas_change", groups=len(groups))
+            LOG.info("replicas_change", groups=len(groups))
             await self._replica.propose(commands.PlaceGroups(placement_epoch=epoch, groups=groups))
         if not lists and not groups:
             self._planned = epoch, wanted_count

@@ -9,7 +9,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-import structlog
 import trio
 
 from cfs.core.api.cluster import NodeState, Role
@@ -25,11 +24,10 @@ from cfs.fs.root.cluster.health.detector import Detector, lacks_fragments
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.mover import Mover
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 HELD_S = 600
 RETRY_S = 60
@@ -197,7 +195,7 @@ class RepairScheduler:
         try:
             await self._jobs.start(kind, spec, started_by=STARTED_BY, rate=rate)
         except Refused as error:
-            _LOG.info("job_not_started", kind=kind, error=str(error))
+            LOG.info("job_not_started", kind=kind, error=str(error))
 
     def _delays_next(self, job: JobRecord) -> bool:
         """Return whether a background job ended too recently to restart it automatically."""

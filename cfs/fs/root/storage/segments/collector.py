@@ -31,7 +31,6 @@ from collections.abc import Callable, Collection, Iterable
 from itertools import islice
 from typing import TypeVar
 
-import structlog
 import trio
 
 from cfs.core.api import store
@@ -50,11 +49,11 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import CONCURRENT_QUERIES, Shards, Sweep
 from cfs.fs.root.storage.segments.legacy_orphans import LegacyOrphanScan
 from cfs.fs.root.storage.segments.orphan_search import OrphanSearch
+from cfs.net.log import LOG
 from cfs.net.ports import Calls
 from cfs.net.tasks import open_tasks, run_all
 from cfs.net.workers import Worker
 
-_LOG = structlog.get_logger()
 _R = TypeVar("_R")
 
 SEGMENTS_PER_ROUND = 512
@@ -188,7 +187,7 @@ class Collector:
                     passes += 1
             except CfsError as error:
                 self._worker.last_error = str(error)
-                _LOG.info("collect_failed", error=str(error))
+                LOG.info("collect_failed", error=str(error))
                 pause_s = RETRY_S
             self._worker.state = "waiting" if self._held() else "idle"
             await self._sleep(pause_s)
@@ -393,7 +392,7 @@ class Collector:
         answers = await self._on_all_shards(command, results.Gone)
         lost = {segment for answer in answers for segment in answer.live}
         if lost:
-            _LOG.error("segments_deleted_in_use", round=record.number, count=len(lost))
+            LOG.error("segments_deleted_in_use", round=record.number, count=len(lost))
             raise Refused(
                 f"round {record.number} deleted {len(lost)} segments that a shard refers to: "
                 "run cfs admin fsck and report this"

@@ -25,7 +25,6 @@ from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Protocol
 
-import structlog
 import trio
 
 from cfs.core.api.cluster import Profile
@@ -45,11 +44,10 @@ from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.storage.segments.rechunker import Rechunker
 from cfs.fs.root.storage.segments.relocator import Relocator
 from cfs.fs.root.storage.segments.survey import SegmentUsage, Survey
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import run_all
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 PERIOD_S = 15.0
 """Interval between full compaction scans. A scan is skipped if no shard has changed."""
@@ -196,11 +194,11 @@ class Compactor:
                 pause_s = UPGRADE_S
             except CfsError as error:
                 self._worker.last_error = str(error)
-                _LOG.info("compaction_again", error=str(error))
+                LOG.info("compaction_again", error=str(error))
                 pause_s = RETRY_S
             except Exception as error:  # noqa: BLE001 - compaction must not crash the node
                 self._worker.last_error = f"internal error: {error!r}"
-                _LOG.exception("compaction_broken")
+                LOG.exception("compaction_broken")
                 pause_s = UPGRADE_S
             self._report()
 
@@ -388,7 +386,7 @@ class Compactor:
             thin = self._thin[ino]
             thin.since, thin.tries = trio.current_time(), min(TRIES_MAX, thin.tries + 1)
         written = await self._rechunker.rewrite(files, pace)
-        _LOG.info("rechunked", files=len(files), bytes=written)
+        LOG.info("rechunked", files=len(files), bytes=written)
 
     async def _compact(self, batches: list[list[bytes]], pace: ClusterPace) -> None:
         """Rewrite the live chunks of some segments, skipping those that changed meanwhile."""
@@ -419,7 +417,7 @@ class Compactor:
         )
         for source in copied.unreadable:
             self._back_off(source.segment)  # it was deleted meanwhile, or the status will report it
-            _LOG.info("not_compacted", segment=source.segment.hex(), error=source.error)
+            LOG.info("not_compacted", segment=source.segment.hex(), error=source.error)
         chunks, refs = copied.refs, copied.all_refs()
         if not chunks:
             return
@@ -429,7 +427,7 @@ class Compactor:
             await self._relocator.switch(copied, lambda segment: chosen[segment].shards)
             self._free(chunks)
             self._freed += sum(self._candidates[name].dead for name in chunks)
-            _LOG.info("compacted", segments=len(chunks), chunks=len(refs))
+            LOG.info("compacted", segments=len(chunks), chunks=len(refs))
         else:
             self._free({ref.segment for ref in refs})
         for name in chunks:

@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core import levels
@@ -30,9 +29,8 @@ from cfs.core.place import classes
 from cfs.core.segment import container
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.root.runtime.jobs.pace import NodePace
+from cfs.net.log import LOG
 from cfs.net.ports import Calls
-
-_LOG = structlog.get_logger()
 
 AT_ONCE_MAX = 128
 """The most segments under construction in the cluster, which bounds the leader's memory."""
@@ -153,7 +151,7 @@ class Dispatcher:
                 return await self._attempt(request, pace)
             except Unavailable as error:
                 reason = str(error)
-                _LOG.info("repack_failed", segment=plan.segment.hex(), error=reason)
+                LOG.info("repack_failed", segment=plan.segment.hex(), error=reason)
         raise Unavailable(f"a new segment cannot be written now: {reason}")
 
     async def _attempt(self, request: Repack, pace: NodePace) -> Repacked:

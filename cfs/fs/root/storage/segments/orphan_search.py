@@ -16,7 +16,6 @@ from functools import partial
 from itertools import islice
 
 import msgspec
-import structlog
 import trio
 from sortedcontainers import SortedDict
 
@@ -30,12 +29,11 @@ from cfs.core.meta.referenced import ListReferenced, ReferencedPage
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime import sweep
 from cfs.fs.root.runtime.jobs.pace import Pace
+from cfs.net.log import LOG
 from cfs.net.ports import Calls
 from cfs.net.retry import any_error, retry
 from cfs.net.tasks import run_all
 from cfs.net.workers import Worker, listed
-
-_LOG = structlog.get_logger()
 
 NODE_FRAGMENTS_PER_S = 5000
 """The rate at which each storage node compares its fragments."""
@@ -140,7 +138,7 @@ class OrphanSearch:
             try:
                 reply = await self._compare(node, window)
             except CfsError as error:
-                _LOG.info("orphan_search_skipped", node=node, error=str(error))
+                LOG.info("orphan_search_skipped", node=node, error=str(error))
                 self._skipped.add(node)
                 self._report()
                 return

@@ -15,8 +15,6 @@ import os
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 
-import structlog
-
 from cfs.core.api import meta
 from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.api.methods import META_LAYOUT
@@ -28,8 +26,7 @@ from cfs.fs.root.runtime.jobs.pace import Pace
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.storage.segments.retained import NoRoom, Replacing
 from cfs.fs.root.storage.segments.survey import SegmentUsage
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 WINDOW_BYTES = 16 << 20
 PIECE_BYTES = 4 << 20
@@ -73,9 +70,9 @@ class Rechunker:
                 try:
                     written += await self._file(files, ino, pace)
                 except _OF_ONE_FILE as error:
-                    _LOG.info("not_rechunked", ino=ino, error=str(error))
+                    LOG.info("not_rechunked", ino=ino, error=str(error))
                 except NoRoom as error:
-                    _LOG.info("not_rechunked", ino=ino, error=str(error))
+                    LOG.info("not_rechunked", ino=ino, error=str(error))
                     break
         return written
 

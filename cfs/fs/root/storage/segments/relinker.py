@@ -31,7 +31,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-import structlog
 import trio
 
 from cfs.core.api import scrub, store
@@ -76,11 +75,11 @@ from cfs.fs.root.runtime.sweep import CONCURRENT_QUERIES, Shards
 from cfs.fs.root.storage.checks import losses
 from cfs.fs.root.storage.segments import kinds
 from cfs.fs.root.storage.segments.relocator import DataPath, Relocator
+from cfs.net.log import LOG
 from cfs.net.ports import Calls
 from cfs.net.retry import retry
 from cfs.net.tasks import open_tasks, run_all
 
-_LOG = structlog.get_logger()
 _T = TypeVar("_T")
 
 KIND = RELINK
@@ -237,7 +236,7 @@ class Relinker:
                         f"directory {BEFORE_RESTORE} of a storage node that knows the class"
                     )
                 for name in left:
-                    _LOG.warning("segment_missing", segment=name.hex())
+                    LOG.warning("segment_missing", segment=name.hex())
                 lost = [name for name in left if not name.startswith(MISSING)]
                 await losses.record(self._replica, lost, LOSS_DETAIL)
                 context.findings += len(left)

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from itertools import filterfalse
 from typing import Any
 
-import structlog
 import trio
 
 from cfs.core.api.cluster import Profile
@@ -41,7 +40,6 @@ from cfs.net.tasks import run_until_error
 
 __all__ = ["DataPath", "Rewriter", "batches", "profile_for"]
 
-_LOG = structlog.get_logger()
 
 BATCH_BYTES = 4 << 20
 """Bytes of small data segments that are re-encoded together in one batch."""
