@@ -146,13 +146,6 @@ groups:
         annotations:
           summary: "A node's certificate expires within days and is not being renewed"
           description: "check the node's log and restart it; cfs status shows the details"
-      - alert: CfsProvisionerEnding
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="provisioner_ending"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="provisioner_ending"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: "The token of a Kubernetes driver expires within 30 days, or predates a CA rotation"
-          description: "create another with cfs node token --role provisioner, and update the Secret; cfs status shows the details"
       - alert: CfsNodeDown
         expr: (max by (job, cluster, name, role) (cfs_cluster_node{state="down"} or 0 * cfs_cluster_node) or last_over_time((max by (job, cluster, name, role) (cfs_cluster_node{state="down"} or 0 * cfs_cluster_node))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m
@@ -167,12 +160,6 @@ groups:
         annotations:
           summary: "A node is out, and its data has not been rebuilt elsewhere yet"
           description: "start it, or replace it; cfs status shows the details"
-      - alert: CfsMaintenance
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="maintenance"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="maintenance"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        labels: {severity: info}
-        annotations:
-          summary: "A machine is in maintenance, so its data is not rebuilt while it is down"
-          description: "when it is back, run cfs node maintenance NAME --end; cfs status shows the details"
       - alert: CfsNodeUnheard
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="node_unheard"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="node_unheard"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 5m
@@ -194,12 +181,6 @@ groups:
         annotations:
           summary: "A node is running, but other nodes cannot reach it"
           description: "check its listen address and the firewall; cfs status shows the details"
-      - alert: CfsNodeCopied
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="node_copied"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="node_copied"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: "A second process with the identity of a running node was refused"
-          description: "find the copy of the machine, and empty its directory and disks; cfs status shows the details"
       - alert: CfsClockWrong
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="clock_wrong"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="clock_wrong"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 5m
@@ -207,13 +188,6 @@ groups:
         annotations:
           summary: "A node's clock differs from those of most nodes"
           description: "timedatectl set-ntp true; cfs status shows the details"
-      - alert: CfsTimeLeaped
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="time_leaped"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="time_leaped"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "Most clocks have jumped, or the cluster was off for days, so expiry is delayed"
-          description: "correct the clocks, or run cfs admin clock --accept; cfs status shows the details"
       - alert: CfsTimeInFuture
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="time_in_future"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="time_in_future"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 5m
@@ -235,20 +209,6 @@ groups:
         annotations:
           summary: "Nodes run different versions"
           description: "finish the upgrade; cfs status shows the details"
-      - alert: CfsLevelBehind
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="level_behind"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="level_behind"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "A node has not reached the cluster's feature level after an upgrade"
-          description: "check the node's log; cfs status shows the details"
-      - alert: CfsUpgradeOpen
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="upgrade_open"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="upgrade_open"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 1d
-        labels: {severity: info}
-        annotations:
-          summary: "All nodes support a higher feature level than the cluster uses"
-          description: "once you no longer need to roll back, run cfs admin upgrade finish; cfs status shows the details"
       - alert: CfsSiteLate
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="site_late"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="site_late"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 5m
@@ -402,6 +362,114 @@ groups:
         annotations:
           summary: "A storage node holds no data"
           description: "fill it with cfs admin rebalance, or remove it with cfs node remove; cfs status shows the details"
+      - alert: CfsClientLosses
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="client_losses"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="client_losses"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A mount or gateway has lost unsynced changes or file locks within the last day"
+          description: "look for data_lost, operation_lost and locks_lost in its log, and check those files; cfs status shows the details"
+      - alert: CfsJobFailed
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="job_failed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="job_failed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job failed and is waiting for an operator"
+          description: "find the cause with cfs admin jobs, then run cfs admin job resume or cancel; cfs status shows the details"
+      - alert: CfsWorkerFailing
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="worker_failing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="worker_failing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A background worker keeps failing"
+          description: "see its error in cfs admin jobs --workers, and that node's log; cfs status shows the details"
+      - alert: CfsSnapshotsLate
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="snapshots_late"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="snapshots_late"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Scheduled snapshots are failing"
+          description: "see the error in cfs status; cfs status shows the details"
+      - alert: CfsTrashUntold
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="trash_untold"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="trash_untold"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The trash retention period has not reached every shard"
+          description: "see the error in cfs status; cfs status shows the details"
+      - alert: CfsQuotasUnwatched
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="quotas_unwatched"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="quotas_unwatched"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Soft quota limits are not being monitored"
+          description: "see the error in cfs status; cfs status shows the details"
+      - alert: CfsMaintenance
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="maintenance"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="maintenance"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        labels: {severity: info}
+        annotations:
+          summary: "A machine is in maintenance, so its data is not rebuilt while it is down"
+          description: "when it is back, run cfs node maintenance NAME --end; cfs status shows the details"
+      - alert: CfsNodeCopied
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="node_copied"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="node_copied"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A second process with the identity of a running node was refused"
+          description: "find the copy of the machine, and empty its directory and disks; cfs status shows the details"
+      - alert: CfsTimeLeaped
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="time_leaped"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="time_leaped"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Most clocks have jumped, or the cluster was off for days, so expiry is delayed"
+          description: "correct the clocks, or run cfs admin clock --accept; cfs status shows the details"
+      - alert: CfsLevelBehind
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="level_behind"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="level_behind"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A node has not reached the cluster's feature level after an upgrade"
+          description: "check the node's log; cfs status shows the details"
+      - alert: CfsUpgradeOpen
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="upgrade_open"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="upgrade_open"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1d
+        labels: {severity: info}
+        annotations:
+          summary: "All nodes support a higher feature level than the cluster uses"
+          description: "once you no longer need to roll back, run cfs admin upgrade finish; cfs status shows the details"
+      - alert: CfsRestoreHeld
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_held"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_held"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "After a metadata restore, replication and all deletions wait for an administrator"
+          description: "save any newer files from the second site or backups, then run cfs admin release; cfs status shows the details"
+      - alert: CfsVolumeNearlyFull
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="volume_nearly_full"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="volume_nearly_full"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A volume has used 90% of its quota, inodes or raw space"
+          description: "free space in it, or raise its limit with cfs volume set; cfs status shows the details"
+      - alert: CfsBackupKeepsSpace
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_keeps_space"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_keeps_space"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "Space is not freed, because the last metadata backup needs the old data"
+          description: "run cfs admin backup, or cfs admin forget-backup; cfs status shows the details"
+      - alert: CfsRestoreUnfinished
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_unfinished"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_unfinished"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "After a metadata restore, some files are unreadable until their data is located"
+          description: "start all storage nodes, and follow the progress with cfs admin jobs; cfs status shows the details"
+      - alert: CfsRestoreLosses
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_losses"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_losses"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Restored metadata refers to data that is permanently lost"
+          description: "list the affected files with cfs admin scrub --deep; cfs status shows the details"
       - alert: CfsClassWaiting
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="class_waiting"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="class_waiting"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1h
@@ -430,12 +498,6 @@ groups:
         annotations:
           summary: "Pinned data does not fit on the disks, or the tier's removal or takeover is unfinished"
           description: "follow the advice of cfs tier status; cfs status shows the details"
-      - alert: CfsClientLosses
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="client_losses"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="client_losses"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: "A mount or gateway has lost unsynced changes or file locks within the last day"
-          description: "look for data_lost, operation_lost and locks_lost in its log, and check those files; cfs status shows the details"
       - alert: CfsAddressUnserved
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="address_unserved"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 30s
@@ -478,6 +540,48 @@ groups:
         annotations:
           summary: "The allow list of an SMB share names an account that the domain does not have"
           description: "correct the list with cfs smb share add; cfs status shows the details"
+      - alert: CfsRestoreUnreviewed
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_unreviewed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_unreviewed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A restore or failover brought back credentials that may have been withdrawn"
+          description: "check them with cfs admin review; cfs status shows the details"
+      - alert: CfsProvisionerEnding
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="provisioner_ending"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="provisioner_ending"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The token of a Kubernetes driver expires within 30 days, or predates a CA rotation"
+          description: "create another with cfs node token --role provisioner, and update the Secret; cfs status shows the details"
+      - alert: CfsBackupStale
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_stale"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_stale"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last good backup is too old"
+          description: "see cfs backup status, then run cfs backup create; cfs status shows the details"
+      - alert: CfsBackupFailed
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_failed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_failed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup failed or is damaged"
+          description: "see the error in cfs backup status; cfs status shows the details"
+      - alert: CfsBackupDamaged
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_damaged"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_damaged"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A backup is damaged or lost, which can stop pruning"
+          description: "see cfs backup status; take a new backup, then remove the damaged one; cfs status shows the details"
+      - alert: CfsBackupRestoring
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_restoring"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_restoring"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1m
+        labels: {severity: info}
+        annotations:
+          summary: "The file system is read-only while a backup is restored"
+          description: "if cfs backup restore has stopped, run it again; cfs status shows the details"
       - alert: CfsFullSoon
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="full_soon"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="full_soon"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1h
@@ -512,107 +616,3 @@ groups:
         annotations:
           summary: "Alerts cannot be delivered to the webhook"
           description: "check the receiver, then run cfs admin webhook test; cfs status shows the details"
-      - alert: CfsJobFailed
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="job_failed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="job_failed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "A job failed and is waiting for an operator"
-          description: "find the cause with cfs admin jobs, then run cfs admin job resume or cancel; cfs status shows the details"
-      - alert: CfsBackupStale
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_stale"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_stale"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "The last good backup is too old"
-          description: "see cfs backup status, then run cfs backup create; cfs status shows the details"
-      - alert: CfsBackupFailed
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_failed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_failed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "The last backup failed or is damaged"
-          description: "see the error in cfs backup status; cfs status shows the details"
-      - alert: CfsBackupDamaged
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_damaged"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_damaged"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "A backup is damaged or lost, which can stop pruning"
-          description: "see cfs backup status; take a new backup, then remove the damaged one; cfs status shows the details"
-      - alert: CfsBackupKeepsSpace
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_keeps_space"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_keeps_space"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 1d
-        labels: {severity: warning}
-        annotations:
-          summary: "Space is not freed, because the last metadata backup needs the old data"
-          description: "run cfs admin backup, or cfs admin forget-backup; cfs status shows the details"
-      - alert: CfsBackupRestoring
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="backup_restoring"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="backup_restoring"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 1m
-        labels: {severity: info}
-        annotations:
-          summary: "The file system is read-only while a backup is restored"
-          description: "if cfs backup restore has stopped, run it again; cfs status shows the details"
-      - alert: CfsWorkerFailing
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="worker_failing"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="worker_failing"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "A background worker keeps failing"
-          description: "see its error in cfs admin jobs --workers, and that node's log; cfs status shows the details"
-      - alert: CfsSnapshotsLate
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="snapshots_late"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="snapshots_late"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "Scheduled snapshots are failing"
-          description: "see the error in cfs status; cfs status shows the details"
-      - alert: CfsTrashUntold
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="trash_untold"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="trash_untold"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "The trash retention period has not reached every shard"
-          description: "see the error in cfs status; cfs status shows the details"
-      - alert: CfsQuotasUnwatched
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="quotas_unwatched"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="quotas_unwatched"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: "Soft quota limits are not being monitored"
-          description: "see the error in cfs status; cfs status shows the details"
-      - alert: CfsVolumeNearlyFull
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="volume_nearly_full"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="volume_nearly_full"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "A volume has used 90% of its quota, inodes or raw space"
-          description: "free space in it, or raise its limit with cfs volume set; cfs status shows the details"
-      - alert: CfsRestoreUnfinished
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_unfinished"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_unfinished"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: "After a metadata restore, some files are unreadable until their data is located"
-          description: "start all storage nodes, and follow the progress with cfs admin jobs; cfs status shows the details"
-      - alert: CfsRestoreHeld
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_held"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_held"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: "After a metadata restore, replication and all deletions wait for an administrator"
-          description: "save any newer files from the second site or backups, then run cfs admin release; cfs status shows the details"
-      - alert: CfsRestoreUnreviewed
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_unreviewed"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_unreviewed"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        for: 1h
-        labels: {severity: warning}
-        annotations:
-          summary: "A restore or failover brought back credentials that may have been withdrawn"
-          description: "check them with cfs admin review; cfs status shows the details"
-      - alert: CfsRestoreLosses
-        expr: (max by (job, cluster) (cfs_cluster_problems{kind="restore_losses"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="restore_losses"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: "Restored metadata refers to data that is permanently lost"
-          description: "list the affected files with cfs admin scrub --deep; cfs status shows the details"
