@@ -615,8 +615,9 @@ def add_examples(app: typer.Typer, name: str = "cfs") -> None:
     """
     for group in app.registered_groups:
         assert group.typer_instance is not None
-        group.hidden = f"{name} {group.name}" in FORMER
-        add_examples(group.typer_instance, f"{name} {group.name}")
+        spelling = f"{name} {group.name}" if group.name else name  # unnamed ones join their parent
+        group.hidden = spelling in FORMER
+        add_examples(group.typer_instance, spelling)
     for command in app.registered_commands:
         assert command.callback is not None
         word = command.name or command.callback.__name__.replace("_", "-")

@@ -216,3 +216,11 @@ def test_every_query_command_has_a_json_option():
         if name.split()[-1] in shows and not any("--json" in p.opts for p in command.params)
     ]
     assert without == []
+
+
+def test_the_help_of_every_command_ends_with_an_example():
+    commands = [typer.main.get_command(tree())]
+    for command in commands:
+        commands.extend(getattr(command, "commands", {}).values())
+    leaves = [command for command in commands if not hasattr(command, "commands")]
+    assert [command.name for command in leaves if "cfs " not in command.epilog] == []
