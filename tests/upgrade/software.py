@@ -19,8 +19,8 @@ from tests.system.warm import Warm
 
 OLDEST = "b74563b"
 """The oldest commit whose clusters every later version must be able to upgrade."""
-PREVIOUS = {5: "ad30bd1f", 6: "fb1796fc", 7: "0d6da52f"}
-"""The last commit at each recent feature level, beside whose nodes this version must run."""
+PREVIOUS = {2: "db78445", 3: "21860db", 4: "9c31c3a4", 5: "ad30bd1f", 6: "fb1796fc", 7: "0d6da52f"}
+"""The last commit at each later feature level, beside whose nodes this version must run."""
 ROOT = Path(__file__).parents[2]
 
 

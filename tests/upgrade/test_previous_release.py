@@ -16,6 +16,7 @@ from tests.system.test_site_resume import SMALLEST, catch_up, write
 from tests.system.test_snapshots import admin
 from tests.upgrade.contents import differences, fill, pictures
 from tests.upgrade.fleet import Fleet
+from tests.upgrade.software import PREVIOUS
 from tests.upgrade.test_upgrade import assert_whole
 
 FIRST, REST = ("meta1", "storage1", "mnt"), ("meta2", "meta3", "storage2", "storage3", "mnt2")
@@ -91,7 +92,8 @@ def test_a_new_feature_level_has_a_new_version(previous, new):
 
 
 def test_a_rolling_upgrade_and_growth_keep_everything(clusters, level, previous, new, tmp_path):
-    cluster = clusters("a", previous, "--newest-level", "--groups", 32, "--shards", 3)
+    cluster = clusters("a", previous, "--groups", 32, "--shards", 3)
+    cluster.cfs("admin", "upgrade", "finish", *admin(cluster))
     assert upgrade_status(cluster)["level"] == level
     mounts = [cluster.mount, cluster.second_mount(tmp_path / "a/mnt2")]
     fleet = Fleet(cluster, mounts, None)
@@ -124,7 +126,9 @@ def test_a_rolling_upgrade_and_growth_keep_everything(clusters, level, previous,
 
 
 @pytest.mark.acceptance
+@pytest.mark.parametrize("level", [level for level in PREVIOUS if level >= 4], indirect=True)
 def test_sites_and_backups_work_across_the_levels(clusters, level, previous, new, tmp_path):
+    """Releases below level 4 have no full backups."""
     a = clusters("a", previous, "--newest-level", "--shards", 1, *SMALLEST)
     data = random.Random(1).randbytes(3 << 20)
     (a.mount / "data").write_bytes(data)
