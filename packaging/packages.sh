@@ -24,7 +24,7 @@ if [ "${1:-}" = cross ]; then
 fi
 [ "${1:-}" = network ] && packages="fio iperf3 iproute2 iputils-ping nftables postgresql vde-switch vde-wirefilter"
 [ "${1:-}" = lintian ] && packages=lintian
-[ "${1:-}" = acceptance ] && packages="podman skopeo postgresql runc stress-ng libacl1-dev"
+[ "${1:-}" = acceptance ] && packages="firefox-esr podman skopeo postgresql runc stress-ng libacl1-dev"
 [ "${1:-}" = test ] && packages="$packages chromium cpio util-linux-extra"
 samba="samba samba-vfs-modules libnss-wrapper smbclient"
 [ "${1:-}" = test ] && packages="$packages $samba python3-samba libnfs-utils"

@@ -7,7 +7,7 @@ VERSION :=
 ARCHITECTURES :=
 release release-tools: ARCHITECTURES := amd64 arm64
 
-.PHONY: dist-tools release-tools actionlint seaweedfs minio suites old-glibc dist lintian release publish download verify ci
+.PHONY: dist-tools release-tools actionlint seaweedfs minio firefox suites old-glibc dist lintian release publish download verify ci
 
 dist-tools: setup docs
 	@sh packaging/packages.sh dist
@@ -28,6 +28,11 @@ seaweedfs: setup
 
 minio: setup
 	@sh packaging/conda-tool.sh minio 2025.01.20.14.49.07 minio-server
+
+# The second browser of the console's tests.
+firefox: setup
+	@sh packaging/packages.sh acceptance
+	@sh packaging/conda-tool.sh geckodriver 0.37.1
 
 # The file system test suites of the acceptance tests. Debian 12 packages neither.
 suites: setup

@@ -21,6 +21,7 @@ from tests.system.cluster import FULL, LENIENT, cfs, cfs_json, run, until
 from tests.system.conftest import running
 from tests.system.console import Api, chromium, confirm, show, sign_in_link, visit
 from tests.system.databases import check_databases, create_databases, delete_databases
+from tests.system.firefox import firefox
 
 GROUPS = 16
 SMALL = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1)
@@ -323,6 +324,25 @@ def test_every_view_shows_hostile_names_as_text_and_fits_a_phone(cluster, api):
         assert page.locator(":focus").inner_text() == "Start scrub"
         page.get_by_role("button", name="Sign out").click()
         recorded(api, action="api_token_revoke", user="cat", via="console", outcome="ok")
+
+
+@pytest.mark.acceptance
+def test_firefox_shows_every_view_and_restores_a_file(cluster, api):
+    name = "<img src=x onerror=alert(1)>"
+    file = cluster.mount / PRIVATE / name / name
+    file.write_text("second")
+    with firefox(sign_in_link(cluster, "fox", "administrator")["link"]) as window:
+        for view in (*VIEWS, "snapshots"):
+            window.click(f'nav a[href="#/{view}"]')
+            window.find(f"#{view} > :not(.loading)")
+            assert "Not available" not in window.evaluate("return document.body.innerText"), view
+        window.click(f'//a[.="{PRIVATE}"]')
+        window.click(f'//a[contains(., "{name}")]')
+        window.find("span.file")
+        window.click("td button")
+        window.find("dialog code:not(:empty)")
+        window.click("dialog footer button:last-child")
+        until(lambda: file.read_text() == "first", seconds=90, what="the restore")
 
 
 def test_an_operator_restores_a_file_while_a_viewer_sees_a_node_die(cluster, api):
