@@ -114,9 +114,18 @@ def test_create_succeeds_under_a_quota_while_others_remove_the_name(cluster, oth
         cfs("quota", "remove", views[0], "--dir", cluster.state / "admin")
 
 
+@pytest.fixture(scope="module", params=["kernel", "pyfuse3"])
+def reader(request, cluster, other):
+    if request.param == "kernel":
+        yield other
+        return
+    with cluster.mounted(cluster.mount.with_name("races-pyfuse3"), "--binding", "pyfuse3") as mount:
+        yield mount
+
+
 @pytest.mark.parametrize("kind", ["file", *rare("link", "directory")])
-def test_a_name_that_is_replaced_under_a_quota_is_never_missing(cluster, other, kind):
-    here, there = (mount / f"replaced-{kind}" for mount in (cluster.mount, other))
+def test_a_name_that_is_replaced_under_a_quota_is_never_missing(cluster, reader, kind):
+    here, there = (mount / f"{reader.name}-replaced-{kind}" for mount in (cluster.mount, reader))
     make, calls = {
         "file": (Path.touch, (os.stat, Path.read_bytes, os.listxattr, lambda p: p.chmod(0o600))),
         "link": (lambda path: path.symlink_to("."), (os.lstat, os.readlink, os.stat)),

@@ -13,6 +13,7 @@ control_requests  the requests that `cfs` commands send to a mount
 control_service   executes those requests within their caller's view of the mount
 page_reads     reads data for the page cache under a lease
 permissions    decides which requests are checked again after the kernel's check
+replaced_files  repeats a call whose file was replaced after its lookup
 seal           makes the directory below a mount immutable
 user_table     the mount's entry in /run/mount/utab, for umount(8) and systemd
 warmup         loads files into the disk cache for `cfs warmup`

@@ -130,19 +130,21 @@ def _waits(
 
 
 async def _decided(leader: ShardLeader, command: commands.TxnDecide) -> results.Result:
+    steps = (*command.steps, *_prepared_steps(leader, command.txid))
     result = await _propose(leader, command)
     _closed(leader, command.txid)
     if isinstance(result, results.Decided):
-        _note_orphans(leader, result.attrs)
+        _note_orphans(leader, result.attrs, steps)
     return result
 
 
 async def finish(leader: ShardLeader, command: commands.TxnFinish) -> results.Result:
     """Commit or abort this shard's part of a cross-shard transaction."""
+    steps = _prepared_steps(leader, command.txid)
     result = await _propose(leader, command)
     _closed(leader, command.txid)
     if isinstance(result, results.Finished):
-        _note_orphans(leader, result.attrs)
+        _note_orphans(leader, result.attrs, steps)
     return result
 
 
@@ -155,10 +157,20 @@ def _closed(leader: ShardLeader, txid: bytes) -> None:
         event.set()
 
 
-def _note_orphans(leader: ShardLeader, attrs: Sequence[Attr | None]) -> None:
+def _prepared_steps(leader: ShardLeader, txid: bytes) -> tuple[commands.Step, ...]:
+    part = intents.intent(leader.group.state, txid)
+    return () if part is None else part.steps
+
+
+def _note_orphans(
+    leader: ShardLeader, attrs: Sequence[Attr | None], steps: Sequence[commands.Step]
+) -> None:
+    """Report the inodes that have lost their last name. A replaced directory always lingers."""
+    # Only rmdir records a name for the trash.
+    replaced = {s.ino for s in steps if isinstance(s, commands.Empty) and not s.thrown_from[0]}
     for attr in attrs:
         if attr is not None and attr.nlink == 0:
-            leader.orphaned(attr.ino, lingers=leader.may_linger(attr))
+            leader.orphaned(attr.ino, lingers=attr.ino in replaced or leader.may_linger(attr))
 
 
 async def _propose(leader: ShardLeader, command: commands.Command) -> results.Result:

@@ -17,6 +17,7 @@ from cfs.core.api import meta
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import commands
+from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.fs.meta.transactions.coordinator import Transactions, _NamespaceReader
 from cfs.fs.meta.transactions.plan import EXCHANGE, NOREPLACE, ancestry, home_of_directory, plan
 from tests.unit.fs.meta.test_outliving import hold_finishes
@@ -302,5 +303,26 @@ def test_planning_a_move_waits_for_a_directory_being_created():
             assert not moved.is_set()
             answer.set()
         assert (await world.lookup(a, 1, homes[1], b"moved")).entry.kind == stat.S_IFDIR
+
+    run(test)
+
+
+def test_under_a_quota_a_replaced_directory_lingers_and_a_removed_one_does_not(monkeypatch):
+    monkeypatch.setattr(ShardLeader, "may_linger", lambda *_: False)
+
+    async def test(world, a, _b):
+        names = [b"dir%d" % number for number in range(12)]
+        made = [await world.mutate(a, 1, 0, create(1, n, stat.S_IFDIR | 0o755)) for n in names]
+        inos = {name: attrs[0].ino for name, attrs in zip(names, made, strict=True)}
+        moved = next(name for name in names if shard_of(Ino(inos[name])))
+        del inos[moved]
+        for name in inos:
+            await world.mutate(a, 1, 0, rename(1, moved, 1, name))
+            moved = name
+        await world.mutate(a, 1, 0, meta.Rmdir(parent=1, name=moved))
+        await trio.sleep(0.5)
+        leaders = [world.service.shard_leader(shard) for shard in range(4)]
+        assert all(leader.lingering for leader in leaders)
+        assert {ino for leader in leaders for ino in leader.lingering} == set(inos.values())
 
     run(test)

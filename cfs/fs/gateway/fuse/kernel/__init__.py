@@ -27,7 +27,6 @@ entries       timeouts and expiry of the kernel's cached directory entries
 aliases       evicts the old entry of a directory that another client moved
 moved_directories  moves the entry of such a directory while it is in use
 revalidation  holds path walks while a shard changes cached directory entries
-replaced_files  repeats a call whose file was replaced after its lookup
 session       INIT, the read loop, blocked requests and interrupts
 relay         carries blocked lock requests across a handover
 turns         shares /dev/fuse with the native engine, which answers reads

@@ -13,8 +13,7 @@ from collections.abc import Awaitable, Callable
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
-from cfs.fs.client.names import LOOKUP_ATTEMPTS_MAX, RENAME_EXCHANGE, RENAME_NOREPLACE, is_gone
-from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.client.names import LOOKUP_ATTEMPTS_MAX, RENAME_EXCHANGE, RENAME_NOREPLACE
 from cfs.fs.gateway.fuse.kernel import message, whiteout
 from cfs.fs.gateway.fuse.kernel.message import FORGET_ONE, Request
 from cfs.fs.gateway.fuse.kernel.replies import DONE, HandlerResult, Handlers
@@ -31,7 +30,7 @@ class Names(Handlers):
         parent, name = request.node, request.names[0]
         caller = self.caller(request)
         if self.replaced.needs_pins(request.pid):
-            find = functools.partial(self._find_and_pin, request.pid)
+            find = functools.partial(self.replaced.find_and_pin, request.pid)
             return self._lookup(find, parent, name, caller, request.pid)
         if self.aliases.expects_retry(request.pid):
             return self._lookup(self.files.lookup, parent, name, caller, request.pid)
@@ -50,22 +49,6 @@ class Names(Handlers):
             return self._lookup(self.files.lookup, parent, name, caller, request.pid)
         entry = functools.partial(self.entry, attr, parent, name, thread=request.pid)
         return self.sized_reply(attr, entry)
-
-    async def _find_and_pin(
-        self, thread: int, parent: int, name: bytes, *, caller: Caller | None
-    ) -> Attr:
-        """Look a name up, and keep a file from being reclaimed before it is used."""
-        for _ in range(LOOKUP_ATTEMPTS_MAX):
-            attr = await self.files.lookup(parent, name, caller=caller)
-            if stat.S_ISDIR(attr.mode) or attr.ino >= SNAPSHOT_BIT:
-                break
-            try:
-                await self.replaced.pin(thread, attr.ino)
-                return await self.files.getattr(attr.ino)
-            except FsError as error:
-                if not is_gone(error):
-                    raise
-        return attr
 
     async def _lookup(
         self,

@@ -23,7 +23,6 @@ from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.names import Names
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.programs import forget_ended, with_programs
-from cfs.fs.gateway.fuse.kernel.replaced_files import AFTER_LOOKUP
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingReply, Replies
 from cfs.fs.gateway.fuse.kernel.revalidation import with_revalidation
 from cfs.fs.gateway.fuse.kernel.spans import Spans
@@ -32,6 +31,20 @@ from cfs.net.tasks import open_tasks, try_start
 
 _KEEPS_SIZES = Init.HAS_RESEND | Init.WRITEBACK_CACHE
 """With either flag, the death of a daemon alone makes the kernel truncate nothing wrongly."""
+
+AFTER_LOOKUP = (
+    Opcode.GETATTR,
+    Opcode.STATX,
+    Opcode.SETATTR,
+    Opcode.READLINK,
+    Opcode.OPEN,
+    Opcode.STATFS,
+    Opcode.GETXATTR,
+    Opcode.LISTXATTR,
+    Opcode.SETXATTR,
+    Opcode.REMOVEXATTR,
+)
+"""The requests that a system call sends to the inode at the end of its path."""
 
 
 class Operations:
@@ -160,7 +173,8 @@ class Operations:
             try:
                 return await work
             except FsError as error:
-                raise await self.replies.replaced.error_for(request, error) from None
+                asked = request.node, request.pid, request.opcode
+                raise await self.replies.replaced.error_for(*asked, error) from None
 
         def handle(request: Request) -> HandlerResult:
             reply = handler(request)

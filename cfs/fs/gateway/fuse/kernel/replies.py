@@ -29,9 +29,9 @@ from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.moved_directories import MovedDirectories
 from cfs.fs.gateway.fuse.kernel.overlay import Overlay
 from cfs.fs.gateway.fuse.kernel.prefetch import RegionPrefetcher
-from cfs.fs.gateway.fuse.kernel.replaced_files import ReplacedFiles
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.fs.gateway.fuse.permissions import Permissions
+from cfs.fs.gateway.fuse.replaced_files import ReplacedFiles
 
 PendingReply = Coroutine[Any, Any, bytes]
 HandlerResult = bytes | PendingReply | None

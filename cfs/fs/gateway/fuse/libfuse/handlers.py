@@ -45,6 +45,7 @@ from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.fs.gateway.fuse.libfuse.listing import Listing
 from cfs.fs.gateway.fuse.page_reads import read_pages
 from cfs.fs.gateway.fuse.permissions import Permissions
+from cfs.fs.gateway.fuse.replaced_files import ReplacedFiles
 from cfs.fs.gateway.subtree import inode_in
 
 _LOG = structlog.get_logger()
@@ -83,6 +84,22 @@ def translate_errors(
     return handler  # type: ignore[return-value]  # wraps hides that `self` is positional
 
 
+def _after_lookup(
+    method: Callable[Concatenate[_G, _P], Coroutine[Any, Any, _R]],
+) -> Callable[Concatenate[_G, _P], Coroutine[Any, Any, _R]]:
+    """Wrap a handler whose inode may have been replaced; its last argument is the context."""
+
+    @functools.wraps(method)
+    async def handler(self: _G, node: int, *args: Any) -> _R:
+        try:
+            return await method(self, node, *args)  # type: ignore[arg-type, call-arg]
+        except FsError as error:
+            asked = self._inode_of(node), args[-1].pid, method
+            raise await self.replaced.error_for(*asked, error) from None
+
+    return handler  # type: ignore[return-value]  # wraps hides that `self` is positional
+
+
 class FuseHandlers(pyfuse3.Operations):
     """The FUSE request handlers of a pyfuse3 mount."""
 
@@ -104,6 +121,9 @@ class FuseHandlers(pyfuse3.Operations):
         self.supports_dot_lookup = root == files.client.root
         self._listings: dict[int, Listing] = {}
         self._failed_writes = FailedWrites(files)
+        self._directories = {root}
+        """The directories among the kernel's inodes."""
+        self.replaced = ReplacedFiles(files, self._directories.__contains__)
 
     # --- node ids
 
@@ -151,14 +171,22 @@ class FuseHandlers(pyfuse3.Operations):
     async def _entry(self, attr: Attr) -> pyfuse3.EntryAttributes:
         """Return a directory entry for the kernel and increment its lookup count."""
         await self.invalidator.before_size(attr.ino, attr.size)
-        self.inodes.looked_up(attr.ino)
+        self._looked_up(attr)
         self.inodes.reported(attr)
         return self._attributes(attr)
+
+    def _looked_up(self, attr: Attr) -> None:
+        self.inodes.looked_up(attr.ino)
+        if stat.S_ISDIR(attr.mode):
+            self._directories.add(attr.ino)
 
     @translate_errors
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any) -> pyfuse3.EntryAttributes:
         parent = self._inode_of(parent_inode)
-        attr = await self.files.lookup(parent, name, caller=self._caller(ctx))
+        if self.replaced.needs_pins(ctx.pid):
+            attr = await self.replaced.find_and_pin(ctx.pid, parent, name, caller=self._caller(ctx))
+        else:
+            attr = await self.files.lookup(parent, name, caller=self._caller(ctx))
         entry = await self._entry(attr)
         if attr.ino == self.root != pyfuse3.ROOT_INODE:  # `..`, for a file handle
             entry.st_ino, entry.generation, entry.attr_timeout = pyfuse3.ROOT_INODE, 0, 0
@@ -166,8 +194,11 @@ class FuseHandlers(pyfuse3.Operations):
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
         self.inodes.forget((inode_of(node), count) for node, count in inode_list)
+        inos = (inode_of(node) for node, _ in inode_list)
+        self._directories.difference_update(i for i in inos if not self.inodes.is_cached(i))
 
     @translate_errors
+    @_after_lookup
     async def getattr(self, inode: int, ctx: Any) -> pyfuse3.EntryAttributes:
         inode = self._inode_of(inode)
         if self.invalidator.pending(inode):
@@ -175,6 +206,7 @@ class FuseHandlers(pyfuse3.Operations):
         return await self._report(await self.files.getattr(inode))
 
     @translate_errors
+    @_after_lookup
     async def setattr(
         self, inode: int, attr: Any, fields: Any, fh: int | None, ctx: Any
     ) -> pyfuse3.EntryAttributes:
@@ -225,6 +257,7 @@ class FuseHandlers(pyfuse3.Operations):
         return bool(max(abs(attr.st_atime_ns - now), abs(attr.st_mtime_ns - now)) < _PRESENT_NS)
 
     @translate_errors
+    @_after_lookup
     async def readlink(self, inode: int, ctx: Any) -> bytes:
         return await self.files.readlink(self._inode_of(inode))
 
@@ -348,7 +381,7 @@ class FuseHandlers(pyfuse3.Operations):
                     entry = await self._report(attr)
                     if not pyfuse3.readdir_reply(token, listed.name, entry, listed.cookie):
                         return
-                    self.inodes.looked_up(attr.ino)
+                    self._looked_up(attr)
                 cookie = listed.cookie
                 listing.index += 1
             inside = False
@@ -385,11 +418,13 @@ class FuseHandlers(pyfuse3.Operations):
         )
 
     @translate_errors
+    @_after_lookup
     async def open(self, inode: int, flags: int, ctx: Any) -> pyfuse3.FileInfo:
         inode, caller = self._inode_of(inode), self._caller(ctx)
         truncates = bool(flags & os.O_TRUNC)
         drop_ids = truncates and not self.permissions.has_capability(ctx, Capability.FSETID)
         fh = await self.files.open(inode, flags, caller=caller, drop_ids=drop_ids)
+        self.replaced.opened(ctx.pid)
         return self._info(fh, inode, flags)
 
     @translate_errors
@@ -457,16 +492,19 @@ class FuseHandlers(pyfuse3.Operations):
         return data
 
     @translate_errors
+    @_after_lookup
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> bytes:
         return await self.files.getxattr(self._inode_of(inode), name, caller=self._caller(ctx))
 
     @translate_errors
+    @_after_lookup
     async def listxattr(self, inode: int, ctx: Any) -> Sequence[bytes]:
         return sorted(
             self.permissions.visible(ctx, await self.files.listxattr(self._inode_of(inode)))
         )
 
     @translate_errors
+    @_after_lookup
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
         access.check_namespace(name)
         ino = self._inode_of(inode)
@@ -479,6 +517,7 @@ class FuseHandlers(pyfuse3.Operations):
         )
 
     @translate_errors
+    @_after_lookup
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:
         ino = self._inode_of(inode)
         await self.permissions.change_xattr(

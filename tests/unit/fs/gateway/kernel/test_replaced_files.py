@@ -11,7 +11,7 @@ import trio
 
 from cfs.fs.gateway.fuse.kernel.flags import Fattr
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
-from cfs.fs.gateway.fuse.kernel.replaced_files import PINS_MAX
+from cfs.fs.gateway.fuse.replaced_files import PINS_MAX
 from tests.unit.fs.client.world import reclaim_at_once
 from tests.unit.fs.gateway.kernel.test_session import ENTRY, init, run
 

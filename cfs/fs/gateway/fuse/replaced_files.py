@@ -12,41 +12,29 @@ So do calls on open files, and on directories, which linger when a rename replac
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
+import stat
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
 import trio
 
-from cfs.core.errors import FsError
+from cfs.core.api.meta import Attr, Caller
+from cfs.core.errors import FsError, suppress_errno
 from cfs.fs.client.files import Files
-from cfs.fs.client.names import is_gone
-from cfs.fs.gateway.fuse.kernel.message import Request
-from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from cfs.fs.client.names import LOOKUP_ATTEMPTS_MAX, is_gone
+from cfs.fs.client.numbers import SNAPSHOT_BIT
 
 RETRY_S = 5.0
 """How long a busy machine may take to retry a system call that failed with ESTALE."""
 PINS_MAX = 16
 """The lookups of files and symbolic links that count as the retry, whose end is not visible."""
 THREADS_MAX = 4096
-AFTER_LOOKUP = (
-    Opcode.GETATTR,
-    Opcode.STATX,
-    Opcode.SETATTR,
-    Opcode.READLINK,
-    Opcode.OPEN,
-    Opcode.STATFS,
-    Opcode.GETXATTR,
-    Opcode.LISTXATTR,
-    Opcode.SETXATTR,
-    Opcode.REMOVEXATTR,
-)
-"""The requests that a system call sends to the inode at the end of its path."""
 
 
 @dataclass(slots=True)
 class _Retry:
     ino: int
-    opcodes: frozenset[int]
+    kinds: frozenset[Hashable]
     """The requests that were refused. The kernel ignores the errors of some, and goes on."""
     until: float
     pins_left: int = PINS_MAX
@@ -60,18 +48,17 @@ class ReplacedFiles:
         self._is_directory = is_directory
         self._retries: dict[int, _Retry] = {}
 
-    async def error_for(self, request: Request, error: FsError) -> FsError:
-        """Return the error with which to answer a failed request of `AFTER_LOOKUP`."""
-        ino, thread = request.node, request.pid
+    async def error_for(self, ino: int, thread: int, kind: Hashable, error: FsError) -> FsError:
+        """Return the error for a failed request of some kind on the inode at the end of a path."""
         if not is_gone(error) or not await self._is_removed_file(ino):
             return error
         earlier = self._retry_of(thread)
-        opcodes = earlier.opcodes if earlier is not None and earlier.ino == ino else frozenset()
-        if request.opcode in opcodes:
+        kinds = earlier.kinds if earlier is not None and earlier.ino == ino else frozenset()
+        if kind in kinds:
             return error
         self._retries.pop(thread, None)
         until = trio.current_time() + RETRY_S
-        self._retries[thread] = _Retry(ino, opcodes | {request.opcode}, until)
+        self._retries[thread] = _Retry(ino, kinds | {kind}, until)
         if len(self._retries) > THREADS_MAX:
             del self._retries[next(iter(self._retries))]
         return FsError(errno.ESTALE, f"inode {ino} was removed after its lookup")
@@ -81,11 +68,20 @@ class ReplacedFiles:
         retry = self._retry_of(thread)
         return retry is not None and retry.pins_left > 0
 
-    async def pin(self, thread: int, ino: int) -> None:
-        """Keep a file that a retry has looked up from being reclaimed. Raises ENOENT."""
-        await self._files.keep(ino, RETRY_S)
-        if (retry := self._retries.get(thread)) is not None:
-            retry.pins_left -= 1
+    async def find_and_pin(
+        self, thread: int, parent: int, name: bytes, *, caller: Caller | None
+    ) -> Attr:
+        """Look a name up for a retry, and keep a file from being reclaimed before it is used."""
+        for _ in range(LOOKUP_ATTEMPTS_MAX):
+            attr = await self._files.lookup(parent, name, caller=caller)
+            if stat.S_ISDIR(attr.mode) or attr.ino >= SNAPSHOT_BIT:
+                break
+            with suppress_errno(errno.ENOENT):
+                await self._files.keep(attr.ino, RETRY_S)
+                if (retry := self._retries.get(thread)) is not None:
+                    retry.pins_left -= 1
+                return await self._files.getattr(attr.ino)
+        return attr
 
     def opened(self, thread: int) -> None:
         """Note that a thread has opened a file, which ends any retry."""
