@@ -55,6 +55,8 @@ class Message(Value):
     revocations: int = 0
     downgrades: bool = False
     renews: bool = False
+    terms_ago: int = 0
+    """The elections since a reassertion was copied. Its sender answers each new challenge."""
     is_stale: bool = False
     is_awaited: bool = True
 
@@ -221,6 +223,9 @@ def _choices(world: World, allowed: frozenset[str]) -> Steps:
         spent = replace(world, faults_left=world.faults_left - 1)
         if "timeout" in allowed:
             yield from _timeouts(spent)
+        if "copy" in allowed:
+            for message in (m for m in world.network if m.kind == "reassert"):
+                yield ("copy of", message), spent.send(replace(message, is_awaited=False))
         if "stall" in allowed:
             yield from _stalls(spent)
         if "election" in allowed:
@@ -479,6 +484,9 @@ def _on_reassert(world: World, request: Message) -> Iterator[World]:
     known = world.sessions[session]
     if any(entry.kind == "revoke" and entry.session == session for entry in world.log):
         return
+    if known.status in {UNASSERTED, ABSENT} and not rules.is_fresh((request.terms_ago,), (0,)):
+        yield world
+        return
     is_informed = request.revocations == known.revocations
     if is_informed and known.status == UNASSERTED:
         theirs.reasserted(session, request.modes)
@@ -490,7 +498,8 @@ def _on_reassert(world: World, request: Message) -> Iterator[World]:
         renews=is_informed,
     )
     status, generation = SERVED if is_informed else LAPSED, max(known.generation, request.number)
-    yield world.leader(theirs).session(session, status=status, generation=generation).send(reply)
+    world = world.leader(theirs).session(session, status=status, generation=generation)
+    yield world.send(reply) if request.is_awaited else world
 
 
 def _apply(world: World, entry: Message) -> World:
@@ -583,7 +592,11 @@ def _election(world: World) -> World:
     repeated += [entry for entry in world.log if entry.kind in {"release", "hand back"}]
     for session in range(len(world.clients)):
         world = _disown_recall(world, session).session(session, status=UNASSERTED, generation=0)
-    network = tuple(sorted((*world.network, *repeated)))
+    delayed = (
+        replace(m, terms_ago=m.terms_ago + 1) if m.kind == "reassert" and not m.is_awaited else m
+        for m in world.network
+    )
+    network = tuple(sorted((*delayed, *repeated)))
     return replace(world, network=network, changes=(), log=()).leader(LeaderLease())
 
 

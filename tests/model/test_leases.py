@@ -47,7 +47,9 @@ STALLS = Bounds((BOTH, 0), 2, 1, "acquire read stall timeout")
 ELECTIONS = Bounds((0, 0), 2, 1, "read acquire election")
 IDLE = Bounds((WRITE, 0), 3, 0, "idle acquire")
 IDLE_FAULTS = Bounds((WRITE, 0), 2, 1, "idle change election stall")
+COPIES = Bounds((0,), 2, 3, "read copy election")
 SMALL = (
+    COPIES,
     IDLE,
     IDLE_FAULTS,
     RELEASES,
@@ -158,6 +160,7 @@ MISTAKES = {
         "_is_changed_by_another",
         lambda *_: False,
     ),
+    "a delayed reassertion counts": (COPIES, leader, "is_fresh", lambda *_: True),
     "a revoked lease is reasserted": (STALLS, LeaderLease, "is_lost", lambda *_: False),
     "a reply overtakes a reassertion": (
         ELECTIONS,

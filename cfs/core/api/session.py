@@ -21,9 +21,10 @@ class Held(msgspec.Struct, frozen=True, array_like=True):
 class OpenSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Open a client session in a metadata shard, or reassert its leases with a new leader.
 
-    Replaces the leader's view of this session: exactly `held` (volatile READ and OPEN; WRITE is
-    replicated and only confirmed). Raises SessionExpired when the leader gave the session's
-    leases away: drop every cache of the shard, then call again with `held` empty and `renewed`.
+    A new leader records `held` (volatile READ and OPEN; WRITE is replicated and only confirmed).
+    Raises SessionExpired when the leader gave the session's leases away: drop every cache of the
+    shard, then call again with `held` empty and `renewed`. Raises SessionUnknown with the detail
+    `challenge`: call again with that.
     """
 
     shard: int
@@ -36,6 +37,11 @@ class OpenSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Whether no caller relies on the client's buffered changes, so that others need not wait."""
     generation: int = 0
     """See `Renew.generation`."""
+    challenge: tuple[int, ...] | None = None
+    """The value with which the leader has just refused this request, or empty at first.
+
+    It proves that the request is not a delayed copy. Older clients send None, and are not asked.
+    """
 
 
 class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

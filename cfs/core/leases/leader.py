@@ -156,6 +156,15 @@ def is_late(generation: int, newest: int) -> bool:
     return 0 < generation < newest
 
 
+def is_fresh(quoted: tuple[int, ...] | None, challenge: tuple[int, ...]) -> bool:
+    """Return whether a request may register a session with a leader that does not know it.
+
+    The challenge changes with the leader's term and with the session's expiry. A request from
+    before either would omit later leases, or hide the expiry. Older clients quote None.
+    """
+    return quoted is None or quoted == challenge
+
+
 def acquired(holder: Holder | None, session: int, number: int) -> Holder:
     """Return the record of the WRITE lease after an `Acquire`; another session's is unchanged."""
     if holder is None or (holder.session == session and holder.number < number):

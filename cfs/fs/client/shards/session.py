@@ -17,6 +17,7 @@ import math
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import meta
@@ -394,12 +395,10 @@ class Session:
                 revocations=state.revocations,
                 no_grace=not self._limits.serves_programs,
                 generation=self.drops.generation,
+                challenge=(),
             )
-            sent = trio.current_time()
             with self._replies.reasserting(state.shard), self._replies.request() as token:
-                reply = await self._router.call(
-                    group_of(ShardId(state.shard)), META_SESSION, request, deadline=deadline
-                )
+                sent, reply = await self._send_opening(request, deadline)
             if not renewed and reply.opened and state.opened not in {0, reply.opened}:
                 # With no lease to reassert, the leader has reopened it; but its locks are gone.
                 raise SessionExpired(f"session {self.id} had expired on shard {state.shard}")
@@ -421,6 +420,20 @@ class Session:
             self.drops.forget(state.shard, pins=False)
             self._holder.revoked(state.shard, state.data.maybe_applied(reply.applied_seq))
             held, renewed = tuple(self._held(state)), False
+
+    async def _send_opening(
+        self, request: meta.OpenSession, deadline: float
+    ) -> tuple[float, meta.OpenSessionReply]:
+        """Answer the leader's challenges; return when the last request was sent, and its reply."""
+        group = group_of(ShardId(request.shard))
+        while True:
+            sent = trio.current_time()
+            try:
+                reply = await self._router.call(group, META_SESSION, request, deadline=deadline)
+            except SessionUnknown as error:
+                request = replace(request, challenge=tuple(error.detail["challenge"]))
+            else:
+                return sent, reply
 
     # --- renewing
 

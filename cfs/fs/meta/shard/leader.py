@@ -42,9 +42,11 @@ from cfs.core.errors import (
     Refused,
     Retryable,
     SessionExpired,
+    SessionUnknown,
     Unavailable,
 )
 from cfs.core.ids import Ino, ShardId, serial_start, shard_of
+from cfs.core.leases.leader import is_fresh
 from cfs.core.meta import commands, keys, mirror, quota, read, reservations, visibility
 from cfs.core.meta.intents import Phase
 from cfs.core.meta.records import STATE
@@ -533,13 +535,15 @@ class ShardLeader:
         """Open a client session, or let it reclaim its leases from this new shard leader.
 
         With `volume`, it gets no lease on another volume's inode. See `meta.OpenSession`.
-        Raises SessionExpired, Refused.
+        Raises SessionExpired, SessionUnknown, Refused.
         """
         await self.group.read_barrier()
         table, session = self.table, request.session
         self.check_owner(session, peer)
+        self._check_fresh(request)
         visible = request.held if volume is None else await self._visible(request, volume)
         await self._conclude_revocations(session)
+        self._check_fresh(request)  # the session may have expired meanwhile
         status = read.session(self.group.state, session)
         is_open = status is not None and status.open
         registered = session in table.sessions
@@ -579,6 +583,16 @@ class ShardLeader:
             generation=entry.generation,
         )
 
+    def _check_fresh(self, request: meta.OpenSession) -> None:
+        """Raise SessionUnknown if a request that would register a session may be a delayed copy."""
+        record = read.session(self.group.state, request.session)
+        if record is None or request.session in self.table.sessions:
+            return
+        challenge = self.term, record.opened_hlc, int(record.open)
+        if not is_fresh(request.challenge, challenge):
+            message = f"session {request.session} must quote this leader's challenge; open it again"
+            raise SessionUnknown(message, challenge=challenge)
+
     async def _visible(self, request: meta.OpenSession, volume: int) -> tuple[Held, ...]:
         """Return the reasserted leases on inodes of a volume, or on reserved numbers."""
         visible: list[Held] = []
@@ -598,9 +612,6 @@ class ShardLeader:
         """Record a session's leases; only its pins count unless it knows of all revocations."""
         table, session = self.table, request.session
         is_new, was_absent = session not in table.sessions, session in table.absent
-        if request.renewed and not is_new:
-            table.forget(session)
-            is_new = True
         entry = table.open(session, peer, request.held if informed and not request.renewed else ())
         entry.generation = max(entry.generation, request.generation)
         for held in request.held:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 
+import pytest
 import trio
 
-from cfs.core.errors import FsError
+from cfs.core.errors import CfsError, FsError
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from tests.unit.fs.client.world import World, run
@@ -61,5 +63,33 @@ def test_a_file_that_is_opened_during_a_reassertion_survives_its_removal() -> No
         await trio.sleep(10)
         assert ino in read.orphans(world.shared.state, 0, 10)
         assert await reader.read(handle, 0, 10) == b"kept"
+
+    run(main)
+
+
+@pytest.mark.parametrize("since", ["elections", "expiry", "reopening"])
+@pytest.mark.parametrize("copied", [0, -1])
+def test_a_delayed_copy_of_an_opening_leaves_no_stale_cache(since: str, copied: int) -> None:
+    async def main(world: World) -> None:
+        reader, writer = await world.client("a"), await world.client("b", delegate=False)
+        directory = (await writer.mkdir(1, b"d", 0o755)).ino
+        await reader.getattr(1)
+        session, leader = reader.client.session.id, world.services[1].shard_leader(0)
+        peer = leader.table.sessions[session].peer
+        await leader.revocations.expire(session)
+        await trio.sleep(2.1)
+        sent = [r for method, name, r in world.log if (method, name) == ("meta.session", "a")]
+        assert sent[-1].renewed
+        assert not await exists(reader, directory, b"f")
+        if since == "expiry":
+            await leader.revocations.expire(session)
+        for node in (2, 1) if since == "elections" else ():
+            world.lead(node)
+            await trio.sleep(0.01)
+        with contextlib.suppress(CfsError):
+            await world.serve(1, "meta.session", sent[copied], peer)
+        await trio.sleep(10)
+        await writer.mknod(directory, b"f", 0o644)
+        assert await exists(reader, directory, b"f")
 
     run(main)
