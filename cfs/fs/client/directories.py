@@ -65,6 +65,7 @@ class Directories:
             raise FsError(errno.ENOTDIR)
         access.check(attr, caller, access.READ)
         self._prefetcher.opened(ino)
+        self.client.delegations.trees.opened(ino)
         self.client.turns.opened_directory(ino)
         return self._handles.open_directory(ino)
 

@@ -11,6 +11,7 @@ kept_entries   keeps a shared directory's entries from one turn to the next
 backoff        delays requesting a recalled lease again
 delegation     directories and other inodes that only this client may change
 entry_leases   acquires leases on directory entries in batches
+tree_leases    takes back the idle leases of a tree that is being removed
 predictor      predicts which entries a traversal visits next
 local_changes  applies operations locally under delegations
 spread_check   selects the mkdirs that the shard leader may spread

@@ -35,6 +35,7 @@ from cfs.fs.client.leases.entry_leases import EntryLeases
 from cfs.fs.client.leases.kept_entries import KeptEntries
 from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.states import Leases
+from cfs.fs.client.leases.tree_leases import TreeLeases
 from cfs.fs.client.leases.turns import Shared
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.shards.session import Session
@@ -82,6 +83,7 @@ class Delegations:
             owned=self.owned,
             keep=self.keep,
         )
+        self.trees = TreeLeases(cache, ownership, self._turns, self.entries.granted)
         self._numbers: dict[int, tuple[int, int]] = {}
         self._reserving: dict[int, trio.Lock] = {}
 
@@ -150,6 +152,7 @@ class Delegations:
 
         A directory's next change goes to the shard, which costs no more than acquiring the lease.
         """
+        self.trees.downgraded(inode)
         if inode.ino in self.retained:
             del self.retained[inode.ino]
             inode.uses = -1

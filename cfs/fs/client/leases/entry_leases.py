@@ -85,7 +85,7 @@ class EntryLeases:
             stride = directory.strides[kind] = Stride(entry, max(0, self._last_streak))
 
         def adopt(attr: Attr, token: int) -> None:
-            self._granted(attr, token)
+            self.granted(attr, token)
             if stride.guess is not None and stride.guess.ino == attr.ino:
                 stride.version = attr.version
 
@@ -233,7 +233,8 @@ class EntryLeases:
                 selected.append(name)
         return selected
 
-    def _granted(self, attr: Attr, token: int) -> None:
+    def granted(self, attr: Attr, token: int) -> None:
+        """Adopt a WRITE lease on an inode of any type."""
         if not stat.S_ISREG(attr.mode):
             if self._cache.store_attr(attr, Lease.WRITE, token) is not None:
                 self._keep(attr.ino)

@@ -56,6 +56,7 @@ class IdleWrites:
                 version = self._versions[inode.ino] = inode.attr.version if inode.attr else 0
                 if before.get(inode.ino) == version and self._session.trusted(inode.shard):
                     idle.append(inode)
+        idle = [inode for inode in idle if not self._delegations.trees.expects(inode.ino)]
         for inode in self._leases.downgrade(idle, nursery):
             del self._versions[inode.ino]
             self._delegations.downgraded(inode)

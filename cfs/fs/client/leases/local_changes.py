@@ -214,6 +214,8 @@ class LocalChanges:
         Raises as `Unlink`.
         """
         done = self.try_unlink(op)
+        if done is None and self._delegations.wanted:
+            await self._delegations.trees.take(op.parent, op.name, deadline)
         if done is None and await self._prepare((op.parent,), deadline):
             entry = self._find(self._inodes[op.parent], op.name)
             if entry is not None:
@@ -243,6 +245,8 @@ class LocalChanges:
         Raises as `Rmdir`.
         """
         done = self.try_rmdir(op)
+        if done is None and self._delegations.wanted:
+            await self._delegations.trees.take(op.parent, op.name, deadline)
         if done is None and await self._prepare((op.parent,), deadline):
             entry = self._find(self._inodes[op.parent], op.name)
             if entry is not None:
@@ -291,6 +295,7 @@ class LocalChanges:
         self._set_name(inode, op.name, 0, 0)
         self._count(inode, now, came=-1, subdirectories=subdirectories)
         self._drop_link(target, now)
+        self._delegations.trees.note_removal()
         return True
 
     # --- renaming

@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
-from cfs.core.api.meta import Mutate
+from cfs.core import levels
+from cfs.core.api.meta import Acquire, Mutate, Release
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
@@ -34,16 +36,18 @@ async def make_tree(files: Files) -> int:
     return top
 
 
-async def traverse(files: Files, directory: int, pattern: str) -> int:
+async def traverse(files: Files, directory: int, pattern: str, pause_s: float = 0) -> int:
     """Emulate `rm -r` or `chmod -R` on a directory; return the number of entries."""
     seen = 0
     handle = await files.opendir(directory)
     for entry in await files.readdir(handle, 0):
         seen += 1
+        if pause_s:
+            await trio.sleep(pause_s)
         if pattern == "mode":
             await files.setattr(entry.ino, mode=0o700)
         if entry.kind == stat.S_IFDIR:
-            seen += await traverse(files, entry.ino, pattern)
+            seen += await traverse(files, entry.ino, pattern, pause_s)
         if pattern == "remove" and entry.kind == stat.S_IFDIR:
             await files.rmdir(directory, entry.name)
         elif pattern == "remove":
@@ -242,3 +246,47 @@ def test_batched_lease_allows_writes() -> None:
             assert await a.read_file(f"/d/{i}") == b"0123456789!"
 
     run(scenario)
+
+
+async def idle_tree(world: World) -> tuple[Files, int]:
+    """Return a client whose leases on a new tree, and on a file beside it, have become idle."""
+    world.map = replace(world.map, level=levels.newest())
+    files = await world.client("a")
+    top = await make_tree(files)
+    await files.write_file("/beside", b"")
+    await trio.sleep(5)
+    world.log.clear()
+    return files, top
+
+
+def awaited_operations(world: World) -> list[Any]:
+    requests = [r for _, _, r in world.log if isinstance(r, Mutate) and not r.chained]
+    return [op for request in requests for op in request.ops if not isinstance(op, Release)]
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.005])
+def test_the_removal_of_an_idle_tree_waits_for_three_requests(pause_s: float) -> None:
+    async def scenario(world: World) -> None:
+        files, top = await idle_tree(world)
+        assert await traverse(files, top, "remove", pause_s) == 6 * DIRECTORIES
+        await files.sync()
+        assert len(awaited_operations(world)) == 3
+        assert read.listing(world.shared.state, top, 0, 10)[0] == ()
+        assert read.write_lease(world.shared.state, (await files.walk("/beside")).ino) is None
+
+    run(scenario, seeds=1)
+
+
+def test_an_unused_idle_lease_is_taken_back_only_once() -> None:
+    async def scenario(world: World) -> None:
+        files, top = await idle_tree(world)
+        listed = await files.readdir(await files.opendir(top), 0)
+        spared = (await files.lookup(listed[0].ino, b"x")).ino
+        for entry in listed[-3:]:
+            await files.opendir(top)
+            await traverse(files, entry.ino, "remove")
+            await trio.sleep(5)
+        batches = [op.more for op in awaited_operations(world) if isinstance(op, Acquire)]
+        assert sum(spared in batch for batch in batches) == 1
+
+    run(scenario, seeds=1)
