@@ -25,8 +25,9 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Directory, Handle, Handles
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.numbers import SNAPSHOT_BIT
-from cfs.fs.client.programs import UNTIL_END
+from cfs.fs.client.programs import UNTIL_END, Program
 from cfs.fs.client.recovery_log import SYNCED_THEN_LOST
+from cfs.fs.client.shards.queue_log import LoggedOp
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S
 from cfs.fs.client.snapshot_view import SnapshotFile
 
@@ -62,6 +63,7 @@ class LockState(msgspec.Struct, frozen=True, array_like=True):
     synced: bool = False
     lost: bool = False
     """Whether changes were lost since the fsync, so that the next change of these locks fails."""
+    program: Program = None
 
 
 class ClientState(msgspec.Struct, frozen=True, array_like=True):
@@ -99,6 +101,8 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     """See `Handles.barred`."""
     fenced_programs: tuple[tuple[int, int], ...] = ()
     """`Programs.fenced`, as (program, handle) pairs."""
+    operations: tuple[tuple[int, LoggedOp], ...] = ()
+    """`QueueLog.pending`, as pairs; a handover leaves none."""
 
 
 class Handover:
@@ -150,6 +154,7 @@ class Handover:
                     locks.unsure or locks.busy > 0,
                     locks.synced is not None,
                     locks.synced not in {None, client.queue.lost_count},
+                    locks.program,
                 )
                 for ino in client.locks.locked()
                 for (flock, owner), locks in client.locks.of(ino).items()
@@ -168,6 +173,7 @@ class Handover:
             fenced_programs=tuple(
                 (program, fh) for program, fhs in client.programs.fenced.items() for fh in fhs
             ),
+            operations=tuple(client.session.queue_log.pending.items()),
         )
 
     def keep_on(self) -> None:
@@ -181,6 +187,8 @@ class Handover:
         """
         client, handles = self.client, self._handles
         client.session.adopt(handed.numbering, handed.opened)
+        if handed.unstored is not None:
+            client.session.queue_log.inherit(handed.operations)
         handles.next = handed.next_handle
         self._locks.tickets = itertools.count(handed.next_ticket)
         for opened in handed.files:
@@ -200,7 +208,9 @@ class Handover:
             handles.directories[fh] = Directory(ino)
         self._inherit_losses(handed)
         for locked in handed.locks:
-            locks = client.locks.enter(locked.ino, (locked.flock, locked.owner))
+            locks = client.locks.enter(locked.ino, (locked.flock, locked.owner), locked.program)
+            for fh in handles.files.keys() & locked.fhs:
+                handles.files[fh].program = locks.program
             locks.ranges = locks.reported = locked.ranges
             locks.fhs = set(locked.fhs)
             locks.unsure = locked.unsure

@@ -37,7 +37,7 @@ from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Handles
-from cfs.fs.client.inodes.inode import Owner, OwnerLocks
+from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
 from cfs.fs.client.leases.lock_table import restoring
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.net.log import LOG

@@ -3,11 +3,13 @@
 The new process keeps the session, and so the locks and unlinked open files. Unlike after a
 handover, the old process may have left work behind, which is settled before any other operation:
 
+* Its queued operations are sent again (`queue_log`), before their leases are returned. If the shard
+  refuses one, that one and the later ones are lost and their programs are fenced, as after a stall.
 * One operation in each shard acknowledges all earlier sequence numbers, so that a delayed request
   of the old process is refused. It is a `Release`, before which the shard replays fsync journals.
 * Every owner's locks are reported again, because some were granted locally or were in flight. That
   waits for no other client. If the session has expired meanwhile, they are lost, as after a stall.
-* Changes that were not known to be durable are reported as lost, although some may have arrived.
+* Other changes that were not known to be durable count as lost, although some may have arrived.
   The program that made them goes on, so the next change in a directory that lost one fails, and
   so does the next rename or link of a file that did: it might replace a complete file.
 * The reports that the old process still owed for earlier losses stay due.
@@ -17,17 +19,24 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable
+from itertools import islice
 
 import msgspec
+import trio
 
 from cfs.core.api import meta
-from cfs.core.errors import FsError
+from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.core.ids import Ino, shard_of
+from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.client import Client
 from cfs.fs.client.handover import ClientState, LockState, OpenFileState
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.numbers import SNAPSHOT_BIT
+from cfs.fs.client.programs import CLAIMS
 from cfs.fs.client.recovery_log import NO_HANDLE, Event, Record
+from cfs.fs.client.shards.dependencies import describe
+from cfs.fs.client.shards.lane import PAUSE_MAX_S, TRANSIENT_CODES, first_versions
+from cfs.fs.client.shards.queue_log import LoggedOp
 from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
 
@@ -51,6 +60,7 @@ class _Replay:
         self.barred = dict(state.barred)
         self.fenced_programs = set(state.fenced_programs)
         self.dirty, self.queued = set(state.unstored or ()), set[int]()
+        self.operations = dict(state.operations)
         self.lost_at: dict[int, int] = {}
         """By inode, the position in the log of its latest loss."""
         self.seen_at: dict[int, int] = {}
@@ -90,7 +100,23 @@ class _Replay:
             case Event.BLANKET:
                 self.blankets.discard(subject)
             case _:
+                self._apply_operation(record)
                 self._apply_loss(at, record)
+
+    def _apply_operation(self, record: Record) -> None:
+        event, key, value, _, body = record
+        match event:
+            case Event.OPERATION:
+                self.operations[key] = msgspec.msgpack.decode(body, type=LoggedOp)
+            case Event.OPERATION_NUMBERED:
+                logged = self.operations[key]
+                logged.seq = value
+                self.numbering[logged.shard] = max(self.numbering[logged.shard], value + 1)
+            case Event.OPERATION_ENDED:
+                del self.operations[key]
+            case Event.OPERATIONS_DOUBTFUL:
+                for logged in self.operations.values():
+                    logged.is_doubtful = True
 
     def _apply_loss(self, at: int, record: Record) -> None:
         event, subject, value, flags, _ = record
@@ -135,6 +161,22 @@ class _Replay:
         if all(file.ino != closed.ino for file in self.files.values()):
             self.rolled_back.remove(closed.ino)
 
+    def select_operations(self) -> None:
+        """Keep the queued operations and the commits ahead of them, and number the unsent ones."""
+        pending = self.operations.items()
+        last = {x.shard: key for key, x in pending if not isinstance(x.op, meta.Commit)}
+        self.operations = {key: x for key, x in pending if key <= last.get(x.shard, 0)}
+        for logged in self.operations.values():
+            if not logged.seq:
+                logged.seq = self.numbering[logged.shard]
+                self.numbering[logged.shard] += 1
+
+    def unstored(self) -> set[int]:
+        """Return the inodes that count as having lost changes even if all operations are stored."""
+        if self.dirty:  # a program may be about to remove the original of a lost copy
+            return self.dirty | self.queued
+        return self.queued - {ino for logged in self.operations.values() for ino in logged.inos}
+
     def open_files(self) -> Iterable[OpenFileState]:
         for fh, file in self.files.items():
             unseen = self.lost_at.get(file.ino, -1) > self.seen_at.get(fh, -1)
@@ -146,6 +188,7 @@ def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
     now = _Replay(state)
     for at, record in enumerate(events):
         now.apply(at, record)
+    now.select_operations()
     for file in now.files.values():
         if file.ino < SNAPSHOT_BIT:
             now.numbering.setdefault(shard_of(Ino(file.ino)), 1)
@@ -163,7 +206,8 @@ def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
         next_ticket=state.next_ticket + TICKETS_MAX,
         losses=tuple(now.losses),
         unreported=tuple(now.unreported),
-        unstored=tuple(now.dirty | now.queued),
+        unstored=tuple(now.unstored()),
+        operations=tuple(now.operations.items()),
         blocked=tuple(now.blocked),
         due=tuple(now.due),
         rolled_back=tuple(now.rolled_back),
@@ -174,14 +218,18 @@ def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
 
 def distrust(client: Client, unstored: Iterable[int]) -> None:
     """Report the changes at risk as lost, and have all locks reported to the shards again."""
-    for ino in unstored:
+    _report_lost(client, unstored)
+    client.locks.inherit()
+
+
+def _report_lost(client: Client, inos: Iterable[int]) -> None:
+    for ino in inos:
         error = FsError(errno.EIO, f"inode {ino}: its daemon died before it had stored all changes")
         LOG.error("data_lost", ino=ino, error=str(error))
         client.ownership.losses.note(ino, error, blocks=True)
         if (file := client.inodes.file(ino)) is not None:
             file.fail(error)
             file.rolled_back = True
-    client.locks.inherit()
 
 
 async def settle(client: Client, locks: Locking) -> None:
@@ -195,9 +243,75 @@ async def settle(client: Client, locks: Locking) -> None:
         await client.locks.settle(ino, deadline)
         await locks.drop_orphaned(ino)
 
+    await _resend(client, deadline)
     async with open_tasks() as tasks:
         for shard in client.session.numbering():
             tasks.start_soon(cut_off, shard)
     async with open_tasks() as tasks:
         for ino in sorted({*client.locks.locked(), *client.locks.blanketed()}):
             tasks.start_soon(restore_locks, ino)
+
+
+async def _resend(client: Client, deadline: float) -> None:
+    """Store a prefix of the dead process's operations, and report the rest as lost."""
+    log = client.session.queue_log
+    for program in {logged.program for logged in log.pending.values()}:
+        await client.session.learn_of_losses(program, deadline)
+    while (batch := _next_batch(client)) and await _send(client, batch, deadline):
+        pass
+    log.doubt()
+    _report_lost(client, {ino for logged in log.pending.values() for ino in logged.inos})
+    for key, logged in list(log.pending.items()):
+        LOG.error("operation_lost", operation=type(logged.op).__name__, what=describe(logged.op))
+        client.queue.lost_count += 1
+        if logged.program is not None and isinstance(logged.op, CLAIMS):
+            client.programs.fence(logged.program)
+        log.ended(key)
+    log.resent()
+
+
+def _next_batch(client: Client) -> dict[int, LoggedOp]:
+    """Return the first inherited operations that may be sent in one request, by key."""
+    batch: dict[int, LoggedOp] = {}
+    size, expected = 0, None
+    for key, logged in islice(client.session.queue_log.pending.items(), client.limits.batch_ops):
+        size += OPERATIONS[type(logged.op)].weight(logged.op)
+        follows = (logged.shard, logged.chained, logged.seq) == expected
+        if logged.is_doubtful or logged.program in client.programs.fenced:
+            break
+        if batch and not (follows and size <= client.limits.batch_bytes):
+            break
+        batch[key], expected = logged, (logged.shard, logged.chained, logged.seq + 1)
+    return batch
+
+
+async def _send(client: Client, batch: dict[int, LoggedOp], deadline: float) -> bool:
+    """Send a batch once, and end the stored operations; return False after a final refusal."""
+    session, operations = client.session, list(batch.values())
+    first = operations[0]
+    await session.ensure(first.shard, deadline)
+    request = meta.Mutate(
+        shard=first.shard,
+        session=session.id,
+        first_seq=first.seq,
+        acked=first.seq,
+        ops=tuple(logged.op for logged in operations),
+        chained=first.chained,
+        versions=first_versions(operations),
+    )
+    try:
+        reply = await session.resend(request, deadline)
+    except DeadlineExceeded:
+        raise
+    except CfsError as error:
+        LOG.warning("resend_refused", shard=first.shard, error=str(error))
+        return False
+    for key, result in zip(batch, reply.results, strict=False):
+        if result.error is None:
+            session.queue_log.ended(key)
+        elif result.error[0] in TRANSIENT_CODES:
+            await trio.sleep(PAUSE_MAX_S)
+            break
+        else:
+            return False
+    return True

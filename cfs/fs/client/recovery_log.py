@@ -1,15 +1,15 @@
 """A log in shared memory from which a new process recovers a client whose process was killed.
 
-It holds no data, only what `handover.ClientState` needs and which inodes have changes at risk. It
-is a checkpoint followed by events, each written before its effect is acknowledged or sent. Only a
-mount starts the log; until then, recording does nothing.
+It holds what `handover.ClientState` needs and which inodes have changes at risk, but no dirty data.
+It is a checkpoint followed by events, each written before its effect is acknowledged or sent. Only
+a mount starts the log; until then, recording does nothing.
 
     0      the head of the gateway's last request, which the gateway reads to this place
     128    u8 format version, u8 the half that is in use
     4096   two halves, each a sequence of records; unwritten parts take no memory
 
     record   u64 subject, u64 value, u32 flags, 3 bytes padding, u8 `Event`
-             after CHECKPOINT and LOCKS follow `value` bytes of msgpack
+             after CHECKPOINT, LOCKS and OPERATION follow `value` bytes of msgpack
 
 The writer can die at any instruction, so a record's last byte is written last and after its
 msgpack, and a new checkpoint is complete in the other half before that half is put to use.
@@ -27,7 +27,7 @@ from typing import NamedTuple
 import msgspec
 
 from cfs.core.formats import Format
-from cfs.fs.client.inodes.inode import Owner, OwnerLocks
+from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
 from cfs.net.identity import memory_file
 
 _FORMAT = Format("the recovery log of a mount", "the mount is disconnected; mount it again")
@@ -88,7 +88,18 @@ class Event(IntEnum):
     SESSION_OPENED = 18
     """A shard, and `ShardSession.opened`."""
     PROGRAM_FENCED = 19
-    """A program, and the handle that keeps it fenced. From level 8, which has no rollback."""
+    """A program, and the handle that keeps it fenced. This and the later kinds need level 8."""
+    OPERATION = 20
+    """A key, and a `queue_log.LoggedOp`."""
+    OPERATION_NUMBERED = 21
+    """A key, and the operation's sequence number."""
+    OPERATION_ENDED = 22
+    """A key."""
+    OPERATIONS_DOUBTFUL = 23
+    """No subject: it concerns all operations that have not ended."""
+
+
+_WITH_BODY = frozenset({Event.CHECKPOINT, Event.LOCKS, Event.OPERATION})
 
 
 class Record(NamedTuple):
@@ -133,7 +144,7 @@ def read(descriptor: int) -> Iterator[Record]:
             if not event:
                 return
             start = at + _SIZE
-            at = start + (value if event in {Event.CHECKPOINT, Event.LOCKS} else 0)
+            at = start + (value if event in _WITH_BODY else 0)
             yield Record(Event(event), subject, value, flags, memory[start:at])
 
 
@@ -179,7 +190,7 @@ class RecoveryLog:
         old = memory[_HALF_AT]
         start = self._at = _START + (1 - old) * HALF_BYTES
         memory.madvise(mmap.MADV_REMOVE, start, HALF_BYTES)  # a dead writer may have left a part
-        self._put_body(Event.CHECKPOINT, 0, state)
+        self.put_body(Event.CHECKPOINT, 0, state)
         for event, inos in ((Event.DIRTY, self._dirty), (Event.QUEUED, self._queued)):
             for ino in inos:
                 self.put(event, ino)
@@ -237,10 +248,11 @@ class RecoveryLog:
         if self._memory is not None:
             unsure = locks.unsure or locks.busy > 0
             synced, lost = locks.synced is not None, locks.synced == SYNCED_THEN_LOST
-            state = (ino, *key, locks.ranges, locks.fhs, unsure, synced, lost)
-            self._put_body(Event.LOCKS, ino, msgspec.msgpack.encode(state))
+            state = (ino, *key, locks.ranges, locks.fhs, unsure, synced, lost, locks.program)
+            self.put_body(Event.LOCKS, ino, msgspec.msgpack.encode(state))
 
-    def _put_body(self, event: Event, subject: int, body: bytes) -> None:
+    def put_body(self, event: Event, subject: int, body: bytes) -> None:
+        """Record an event with its msgpack, in a log that is started."""
         assert self._memory is not None
         start = self._at + _SIZE
         self._memory[start : start + len(body)] = body

@@ -1,6 +1,7 @@
 """The client's cache of inodes and directory entries, and prefetching into it.
 
 inode               the in-memory inode and the inode table
+owner_locks         one owner's locks on a file
 name                the cached directory entry
 cache               caches attributes and directory entries under leases
 file_names          keeps the names of leased files when their directory's lease ends

@@ -21,11 +21,10 @@ from cfs.core.api.meta import Attr
 from cfs.core.ids import Ino, shard_of
 from cfs.core.leases.client import ClientLease
 from cfs.core.meta.name_filter import NameFilter
-from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.fifo_lock import FifoLock
 from cfs.fs.client.inodes.name import COOKIE, CachedEntry
+from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
 from cfs.fs.client.leases.predictor import EntryPredictor
-from cfs.fs.client.programs import Program
 from cfs.fs.client.shards.lane import PendingOp
 
 if TYPE_CHECKING:
@@ -40,9 +39,6 @@ It is below any settable time.
 NO_BACKOFF = -math.inf, 0.0
 XATTR_CACHED_MAX = 4096
 """Longest extended attribute value that is cached."""
-
-Owner = tuple[bool, int]
-"""A lock owner: whether it uses flock, and the kernel's owner id."""
 
 
 class Inode:
@@ -217,29 +213,6 @@ class Inode:
                 self.listing = None
             else:
                 del listing[index]
-
-
-class OwnerLocks:
-    """The locks that one owner holds on one file."""
-
-    __slots__ = ("busy", "fhs", "program", "ranges", "reported", "synced", "unsure")
-
-    def __init__(self, program: Program) -> None:
-        self.program = program
-        self.ranges: tuple[Range, ...] = ()
-        self.reported: tuple[Range, ...] = ()
-        """The locked ranges that the shard will record once queued operations are applied."""
-        self.fhs: set[int] = set()
-        """The handles through which the locks were taken, if the gateway supplied them."""
-        self.busy = 0
-        """Number of lock requests in flight."""
-        self.synced: int | None = None
-        """`Queue.lost_count` at the file's first fsync since these locks changed; see `locking`."""
-        self.unsure = False
-        """Whether the rollback of an interrupted lock request is unconfirmed.
-
-        This forces a full unlock on close.
-        """
 
 
 class Stride:

@@ -42,7 +42,7 @@ from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.ordering import Ordering
 from cfs.fs.client.buffers.ownership import Ownership
-from cfs.fs.client.inodes.inode import Owner, OwnerLocks
+from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
 from cfs.fs.client.leases.backoff import in_backoff, start_backoff
 from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.limits import Limits
@@ -121,15 +121,16 @@ class LockTable:
         """Set the nursery for the timers of blanket locks."""
         self._nursery = nursery
 
-    def enter(self, ino: int, key: Owner) -> OwnerLocks:
-        """Return an owner's lock record for a file, creating it if necessary."""
+    def enter(self, ino: int, key: Owner, program: Program = None) -> OwnerLocks:
+        """Return an owner's lock record for a file, creating it for `program` or the caller."""
         inode = self._inodes[ino]
         if inode.locks is None:
             inode.refs += 1
             inode.locks = {}
         record = inode.locks.get(key)
         if record is None:
-            record = inode.locks[key] = OwnerLocks(self._programs.current())
+            program = self._programs.current() if program is None else program
+            record = inode.locks[key] = OwnerLocks(program)
             self._programs.locked(record.program, inode.shard)
         return record
 

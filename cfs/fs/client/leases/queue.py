@@ -132,18 +132,17 @@ class Queue:
 
     def put(self, lane: Lane, op: Any, inos: tuple[int, ...]) -> None:
         """Queue a metadata operation to send later; the caller updates the cached inodes now."""
-        waiting = lane.enqueue(op, chained=True, lazy=True, on_reply=self._on_reply)
+        versions = {i.ino: i.attr.version for i in map(self._inodes.get, inos) if i and i.attr}
+        waiting = lane.enqueue(
+            op, chained=True, lazy=True, on_reply=self._on_reply, inos=inos, versions=versions
+        )
         if lane is not self._lane:
             self._begin_turn(lane)
         self._newest = self.newest_of[waiting.program] = waiting
         self.length += 1
         self._pacer.count_operation()
-        waiting.inos = inos
-        versions = waiting.versions = {}
         for ino in inos:
             inode = self._inodes[ino]
-            if inode.attr is not None:
-                versions[ino] = inode.attr.version
             if inode.pending is None:
                 inode.refs += 1
                 self.recovery_log.queued(ino)

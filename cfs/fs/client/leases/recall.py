@@ -69,6 +69,7 @@ class Recalls:
         return meta.Empty()
 
     async def _release(self, ino: int, closed: list[int], *, writes: bool, keeps: bool) -> None:
+        await self._client.session.queue_log.wait_for_inherited(ino)
         await self._client.ownership.split_appends.finished(ino)
         async with self._client.leases.recalled(ino, writes=writes) as inode:
             try:

@@ -1,5 +1,6 @@
 """The client's communication with the metadata shards.
 
+queue_log      keeps queued operations in the recovery log
 router         finds the leader of a Raft group and retries transient failures
 session        opens, renews and reasserts sessions; tracks lease validity
 shard_session  the session state for one shard

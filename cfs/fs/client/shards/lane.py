@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import errno
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import chain
 from typing import Any
 
@@ -53,6 +53,7 @@ from cfs.core.meta.sessions import SKIPPED
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import CHANGES, Program, Programs
 from cfs.fs.client.shards.dependencies import depends_on, describe
+from cfs.fs.client.shards.queue_log import LoggedOp, QueueLog
 from cfs.fs.client.shards.shapes import checked
 from cfs.net.tasks import try_start
 
@@ -108,6 +109,7 @@ class PendingOp:
         "done",
         "error",
         "inos",
+        "log_key",
         "on_reply",
         "op",
         "program",
@@ -136,6 +138,8 @@ class PendingOp:
         """
         self.versions: dict[int, int] | None = None
         """The versions of those inodes before the operation; see `meta.Mutate`."""
+        self.log_key = 0
+        """The key in the `QueueLog`, or 0."""
         self.done = trio.Event()
         self.abandoned = False
         self.withdrawn = False
@@ -185,7 +189,9 @@ class Lane:
         overtake: bool,
         abandoned: Callable[[Any], None],
         programs: Programs,
+        log: QueueLog,
     ) -> None:
+        self._log = log
         self._programs = programs
         self._shard = shard
         self._session = session
@@ -212,17 +218,24 @@ class Lane:
         lazy: bool = False,
         tentative: bool = False,
         on_reply: Callable[[PendingOp], None] | None = None,
+        inos: tuple[int, ...] = (),
+        versions: dict[int, int] | None = None,
     ) -> PendingOp:
         """Add a metadata operation to the send queue of its shard.
 
         Get its result from `result` or through the `on_reply` callback.
         """
         waiting = PendingOp(op, chained=chained, on_reply=on_reply)
-        waiting.tentative = tentative
+        waiting.tentative, waiting.inos, waiting.versions = tentative, inos, versions
         if isinstance(op, CHANGES):
             program = waiting.program = self._programs.current()
             if program is not None and program in self._programs.fenced:
                 waiting.error = self._programs.refusal(program)
+        if (inos or isinstance(op, meta.Commit)) and self._log.is_enabled:
+            logged = LoggedOp(
+                self._shard, op, chained, waiting.program, inos or (op.ino,), versions
+            )
+            waiting.log_key = self._log.add(logged)
         self._queue.append(waiting)
         if not lazy:
             self._urgent = True
@@ -299,6 +312,7 @@ class Lane:
             if waiting.abandoned and waiting in self._queue:
                 self._queue.remove(waiting)
                 waiting.withdrawn = True
+                self._log.ended(waiting.log_key)
         if waiting.error is not None:
             raise waiting.error
         if waiting.result is None:
@@ -338,7 +352,7 @@ class Lane:
             if self._queue[0].error is not None:
                 if batch:
                     break
-                self._queue.popleft().settle()  # only now: operations are settled in order
+                self._settle(self._queue.popleft())  # only now: operations are settled in order
                 continue
             size += self._queue[0].size
             if batch and size > self._limits.batch_bytes:
@@ -367,6 +381,8 @@ class Lane:
             if not batch:
                 break
             first, acked = self._numbers.take(len(batch))
+            for seq, waiting in enumerate(batch, first):
+                self._log.numbered(waiting.log_key, seq)
             self._sent_at[first] = trio.current_time()
             self._in_flight.update(dict.fromkeys(batch))
             try:
@@ -422,6 +438,7 @@ class Lane:
 
     def _settle(self, waiting: PendingOp) -> None:
         waiting.settle()
+        self._log.ended(waiting.log_key)
         if waiting.abandoned and waiting.failure is None:
             self._abandoned(waiting.op)
 
@@ -430,10 +447,6 @@ class Lane:
         for waiting in part:
             if waiting.error is not None:
                 raise waiting.error
-        versions: dict[int, int] = {}
-        for waiting in reversed(part):  # the earliest operation on an inode counts
-            if waiting.versions:
-                versions |= waiting.versions
         request = meta.Mutate(
             shard=self._shard,
             session=self._session,
@@ -442,7 +455,7 @@ class Lane:
             ops=tuple(w.op for w in part),
             chained=part[0].chained,
             tentative=tuple(index for index, w in enumerate(part) if w.tentative),
-            versions=versions,
+            versions=first_versions(part),
         )
         with trio.CancelScope() as scope:
             self._sending[scope] = part
@@ -457,7 +470,7 @@ class Lane:
         if waiting.error is None:
             waiting.error = error
             self._fail_dependents(waiting, chain(behind, self._queue))
-        waiting.settle()
+        self._settle(waiting)
         if not waiting.chained:
             self._abandoned(waiting.op)
 
@@ -466,6 +479,8 @@ class Lane:
 
         `behind` are the later operations. The marked ones are settled when their turn comes.
         """
+        if failed.log_key:
+            self._log.doubt()
         if not failed.chained:
             return
         cause = f"{describe(failed.op)} failed: {failed.failure}"
@@ -478,6 +493,15 @@ class Lane:
             elif any(depends_on(waiting.op, earlier.op) for earlier in reversed(lost)):
                 waiting.error = FsError(errno.EIO, f"it depends on {cause}")
                 lost.append(waiting)
+
+
+def first_versions(batch: Sequence[PendingOp | LoggedOp]) -> dict[int, int]:
+    """Return the version of each inode before a batch's first operation on it."""
+    versions: dict[int, int] = {}
+    for operation in reversed(batch):
+        if operation.versions:
+            versions |= operation.versions
+    return versions
 
 
 class PiggybackedSetAttr:

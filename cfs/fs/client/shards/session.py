@@ -42,6 +42,7 @@ from cfs.fs.client.ports import Holder
 from cfs.fs.client.programs import CHANGES, Program
 from cfs.fs.client.recovery_log import Event
 from cfs.fs.client.shards.lane import Lane, SequenceNumbers
+from cfs.fs.client.shards.queue_log import QueueLog
 from cfs.fs.client.shards.router import Router
 from cfs.fs.client.shards.shard_session import ShardSession
 from cfs.net.log import LOG
@@ -72,6 +73,7 @@ class Session:
         """See `meta.Renew`."""
         self.turns = Turns()
         self.drops = drops
+        self.queue_log = QueueLog(queue.recovery_log, router.level)
         self._queue = queue
         self._router = router
         self._replies = replies
@@ -235,6 +237,10 @@ class Session:
             state.term_s = ADOPTED_S  # marks it as already open, so pins are reasserted
             self._reassert(state)
 
+    async def resend(self, request: meta.Mutate, deadline: float) -> meta.MutateReply:
+        """Send operations that have their sequence numbers from another process."""
+        return await self._call(request.shard, META_MUTATE, request, deadline)
+
     # --- requests
 
     async def read(
@@ -331,6 +337,7 @@ class Session:
                 overtake=overtake,
                 abandoned=self._holder.abandoned,
                 programs=self._queue.programs,
+                log=self.queue_log,
             )
 
         state = ShardSession(shard, lane(overtake=False), lane(overtake=True))

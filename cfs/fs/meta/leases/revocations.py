@@ -83,7 +83,7 @@ class Revocations:
     def keeps_writes(self, state: Reader, session: int, term_over_at: float) -> bool:
         """Return whether a client that does not answer a recall may still store its changes.
 
-        A killed daemon's changes are gone, so its successor is not awaited.
+        A killed daemon's dirty data is gone, so its successor is awaited only for a lease term.
         """
         record = read.session(state, session)
         if self._level() < levels.WRITE_GRACE or record is None or record.no_grace:

@@ -26,7 +26,7 @@ class Lane:
     def __init__(self, nursery, round_trip_s=0.01):
         self._nursery, self._round_trip_s = nursery, round_trip_s
 
-    def enqueue(self, op, *, chained, lazy, on_reply):
+    def enqueue(self, op, *, chained, lazy, on_reply, **_):
         assert lazy
         pending = PendingOp(op, chained=chained, on_reply=on_reply)
         self._nursery.start_soon(self._acknowledge, pending)

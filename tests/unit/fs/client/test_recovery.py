@@ -272,6 +272,7 @@ def test_every_descriptor_of_a_directory_hears_of_a_lost_rename_once(memory, lat
         await a.write_file("/top/new", b"x", sync=True)
         first, second, other = await a.opendir(top), await a.opendir(top), await a.opendir(1)
         await a.rename(top, b"new", top, b"done")
+        a.client.session.queue_log.doubt()
         a = await mount.replace("kill")
         before_report = await a.opendir(top)
         assert await errors_of(a.fsyncdir(first)) == [errno.EIO]

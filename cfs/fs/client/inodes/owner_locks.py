@@ -1,0 +1,32 @@
+"""The client's record of one owner's locks on a file."""
+
+from __future__ import annotations
+
+from cfs.core.meta.records import Range
+from cfs.fs.client.programs import Program
+
+Owner = tuple[bool, int]
+"""A lock owner: whether it uses flock, and the kernel's owner id."""
+
+
+class OwnerLocks:
+    """The locks that one owner holds on one file."""
+
+    __slots__ = ("busy", "fhs", "program", "ranges", "reported", "synced", "unsure")
+
+    def __init__(self, program: Program) -> None:
+        self.program = program
+        self.ranges: tuple[Range, ...] = ()
+        self.reported: tuple[Range, ...] = ()
+        """The locked ranges that the shard will record once queued operations are applied."""
+        self.fhs: set[int] = set()
+        """The handles through which the locks were taken, if the gateway supplied them."""
+        self.busy = 0
+        """Number of lock requests in flight."""
+        self.synced: int | None = None
+        """`Queue.lost_count` at the file's first fsync since these locks changed; see `locking`."""
+        self.unsure = False
+        """Whether the rollback of an interrupted lock request is unconfirmed.
+
+        This forces a full unlock on close.
+        """
