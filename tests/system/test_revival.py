@@ -186,6 +186,17 @@ def test_programs_that_lost_nothing_notice_nothing(mount, opened, tmp_path):
     assert int(status.split("RssAnon:")[1].split()[0]) < 8 << 10, "KiB in the keeper"
 
 
+def test_a_lock_file_that_was_only_queued_survives(mount):
+    (mount.point / "dir").mkdir()
+    pid = mount.daemon
+    for number in range(50):
+        (mount.point / "dir" / f"{number}.lock").mkdir()
+    os.kill(pid, signal.SIGKILL)
+    mount.await_successor(pid)
+    assert error_of(os.mkdir, mount.there / "dir/49.lock") == errno.EEXIST
+    (mount.point / "dir/49.lock").rmdir()
+
+
 def test_lost_changes_are_reported_once(cluster, mount, opened, stopped, strand):
     here, (_, resume) = mount.point, stopped
     (here / "dir").mkdir()

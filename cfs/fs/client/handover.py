@@ -103,6 +103,8 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     """`Programs.fenced`, as (program, handle) pairs."""
     operations: tuple[tuple[int, LoggedOp], ...] = ()
     """`QueueLog.pending`, as pairs; a handover leaves none."""
+    closed_dirty: tuple[tuple[int, int], ...] = ()
+    """See `Ordering.closed_dirty`."""
 
 
 class Handover:
@@ -174,6 +176,7 @@ class Handover:
                 (program, fh) for program, fhs in client.programs.fenced.items() for fh in fhs
             ),
             operations=tuple(client.session.queue_log.pending.items()),
+            closed_dirty=client.ordering.closed_dirty(),
         )
 
     def keep_on(self) -> None:
@@ -226,6 +229,7 @@ class Handover:
         error = FsError(errno.EIO, LOST_EARLIER)
         losses.inos.update(handed.losses)
         losses.inherit(handed.unreported, handed.blocked, error)
+        self.client.ordering.inherit(handed.closed_dirty)
         handles.due.update(dict.fromkeys(handed.due, error))
         handles.barred.update({fh: set(pids) for fh, pids in handed.barred.items()})
         for program, fh in handed.fenced_programs:

@@ -53,6 +53,11 @@ class Programs:
         self.lock_shards: dict[Program, Counter[int]] = {}
         """How many lock records each program has in each shard."""
 
+    @property
+    def are_fenceable(self) -> bool:
+        """Whether the cluster's feature level allows stopping programs."""
+        return self._level() >= levels.WRITE_GRACE
+
     def current(self) -> Program:
         """Return the program on whose behalf the running task works."""
         return CURRENT.get(self.default)
@@ -74,7 +79,7 @@ class Programs:
 
     def fence(self, program: int, fh: int = UNTIL_END) -> None:
         """Refuse a program's changes until the handle `fh` is closed, or the program has ended."""
-        if self._level() < levels.WRITE_GRACE:
+        if not self.are_fenceable:
             return
         handles = self.fenced.setdefault(program, set())
         if fh not in handles:

@@ -61,6 +61,10 @@ class _Replay:
         self.fenced_programs = set(state.fenced_programs)
         self.dirty, self.queued = set(state.unstored or ()), set[int]()
         self.operations = dict(state.operations)
+        self.closed_by: dict[int, set[int]] = {}
+        """The writers of each file that was closed with dirty data."""
+        for ino, program in state.closed_dirty:
+            self.closed_by.setdefault(ino, set()).add(program)
         self.lost_at: dict[int, int] = {}
         """By inode, the position in the log of its latest loss."""
         self.seen_at: dict[int, int] = {}
@@ -81,6 +85,13 @@ class _Replay:
                 self.dirty.add(subject)
             case Event.CLEAN:
                 self.dirty.discard(subject)
+                if subject not in self.unreported:
+                    self.closed_by.pop(subject, None)
+            case Event.CLOSED_DIRTY:
+                self.closed_by.setdefault(subject, set()).add(value)
+            case Event.REMOVAL_REFUSED:
+                for ino in self.closed_by.keys() & self.unreported:
+                    self.closed_by[ino].discard(subject)
             case Event.QUEUED:
                 self.queued.add(subject)
             case Event.APPLIED:
@@ -208,6 +219,7 @@ def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
         unreported=tuple(now.unreported),
         unstored=tuple(now.unstored()),
         operations=tuple(now.operations.items()),
+        closed_dirty=tuple((ino, p) for ino, writers in now.closed_by.items() for p in writers),
         blocked=tuple(now.blocked),
         due=tuple(now.due),
         rolled_back=tuple(now.rolled_back),

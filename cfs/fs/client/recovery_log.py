@@ -97,6 +97,10 @@ class Event(IntEnum):
     """A key."""
     OPERATIONS_DOUBTFUL = 23
     """No subject: it concerns all operations that have not ended."""
+    CLOSED_DIRTY = 24
+    """A file that was closed with dirty data, and a program that wrote it."""
+    REMOVAL_REFUSED = 25
+    """A program that has been told of the loss of such files."""
 
 
 _WITH_BODY = frozenset({Event.CHECKPOINT, Event.LOCKS, Event.OPERATION})

@@ -10,17 +10,19 @@ A small file's commit is queued ahead of a removal in the same shard, so it cost
 Data that cannot be stored must not stop the whole client. It holds up the programs that wrote it,
 and any other for `STUCK_S`. In a full cluster it holds up no removal or rename, because these free
 the space that it waits for.
+
+If a killed process has lost the data of a closed file, its writer's next removal or rename fails.
 """
 
 from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 import trio
 
-from cfs.core.errors import CfsError, DeadlineExceeded
+from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.writeback import RETRY_S, Writeback
@@ -28,6 +30,7 @@ from cfs.fs.client.leases.queue import Queue
 from cfs.fs.client.leases.turns import Turns
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import Program
+from cfs.fs.client.recovery_log import Event
 from cfs.net.tasks import run_all
 
 STUCK_S = 10.0
@@ -49,13 +52,40 @@ class Ordering:
         self._queue = queue
         self._limits = limits
         self._hastened_at = -math.inf
+        self._lost: dict[Program, set[int]] = {}
+        """By writer, the closed files whose data an earlier process has lost."""
 
     def closed(self, file: File) -> None:
         """Note the close of a descriptor through which a file may have been written."""
         if file.unclean and self._limits.serves_programs:
             self._closed.setdefault(file, trio.current_time())
+            for program in file.writers if self._queue.programs.are_fenceable else ():
+                if program is not None:
+                    self._queue.recovery_log.put(Event.CLOSED_DIRTY, file.ino, program)
+
+    def closed_dirty(self) -> tuple[tuple[int, int], ...]:
+        """Return the closed files whose data is at risk or lost, as (inode, writer) pairs."""
+        pairs = [(file.ino, program) for file in self._closed for program in file.writers]
+        pairs += [(ino, program) for program, inos in self._lost.items() for ino in inos]
+        is_logged = self._queue.programs.are_fenceable
+        return tuple((ino, program) for ino, program in pairs if is_logged and program is not None)
+
+    def inherit(self, lost: Iterable[tuple[int, int]]) -> None:
+        """Take over the `closed_dirty` of an earlier process."""
+        for ino, program in lost:
+            self._lost.setdefault(program, set()).add(ino)
 
     # --- removals and renames
+
+    def _report_lost(self, spared: int) -> None:
+        """Raise EIO once if the caller may be removing the original of a copy that was lost."""
+        program = self._queue.programs.current()
+        if program is None or program not in self._lost or spared in self._lost[program]:
+            return
+        inos = self._lost.pop(program) & self._ownership.losses.unreported.keys()
+        self._queue.recovery_log.put(Event.REMOVAL_REFUSED, program)
+        if inos:
+            raise FsError(errno.EIO, f"inode {min(inos)} lost data after its close; write it again")
 
     def try_before_removal(self, shard: int, spared: int) -> bool:
         """Queue the closed files' commits in a shard's data lane; False if one needs a flush.
@@ -63,6 +93,7 @@ class Ordering:
         The caller sees to the inode `spared`. After True, it must queue its operation in that lane
         without waiting.
         """
+        self._report_lost(spared)
         if not self._closed:
             return True
         is_queued = all(self._try_queue(file, shard) for file in self._closed_files(spared))
@@ -75,6 +106,7 @@ class Ordering:
 
         Raises DeadlineExceeded, or the error that loses data of the calling program.
         """
+        self._report_lost(spared)
         files = [f for f in self._closed_files(spared) if not self._try_queue(f, shard)]
         caller = self._queue.programs.current()
 

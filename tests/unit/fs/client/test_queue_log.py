@@ -158,6 +158,24 @@ def test_a_program_whose_lock_expires_between_two_processes_changes_nothing_more
     mounted(scenario)
 
 
+@pytest.mark.parametrize("later", [(), ("kill", "remount")])
+def test_the_original_of_a_lost_copy_is_not_removed(mounted, later):
+    async def scenario(_world, mount, top, _b):
+        with running(JOB):
+            await mount.files.write_file("/copy", b"old")
+        await mount.files.client.queue.drained()
+        a = await mount.replace("kill", *later)
+        with running(BYSTANDER):
+            await a.rename(top, b"first", top, b"original")
+        with running(JOB):
+            assert await errors_of(a.unlink(top, b"original")) == [errno.EIO]
+        a = await mount.replace(*later)
+        with running(JOB):
+            await a.unlink(top, b"original")
+
+    mounted(scenario)
+
+
 def test_the_previous_release_can_read_the_log_until_the_level_is_raised(memory):  # noqa: F811
     async def scenario(world: World) -> None:
         mount = Mount(world, memory)
