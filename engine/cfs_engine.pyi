@@ -10,6 +10,7 @@ _Totals: TypeAlias = tuple[list[int], float, int]  # requests per latency bucket
 VERSION: str
 INTERFACE: int
 FRAGMENTS_ALPN: bytes
+PUTS_ALPN: bytes
 
 @final
 class Trust:
@@ -78,6 +79,42 @@ class Reader:
     def withdraw(self, ino: int) -> None: ...
 
 @final
+class Writer:
+    """One client's threads for storing segments. Implements `engine_events.EventSource`."""
+
+    def __new__(cls, trust: Trust) -> Writer: ...
+    def set_nodes(self, nodes: Sequence[tuple[int, str, int, str]]) -> None: ...
+    def submit(
+        self, ticket: int, chunks: Sequence[object], data: int, puts: Sequence[tuple[int, bytes]]
+    ) -> bool:
+        """Start storing a segment of `EncryptedChunk`s; return False if a node is known to fail.
+
+        `puts` has the node and the encoded `PutFragment` of `data` fragments, then of the parity.
+        """
+    def completions(self) -> list[tuple[int, list[str | None]]]:
+        """Return the finished tickets, with each fragment's error, or None if it is durable."""
+    def fileno(self) -> int: ...
+    def trim(self) -> None: ...
+
+@final
+class Intake:
+    """A run of writes that the engine is acknowledging."""
+
+    def finish(self) -> tuple[_Totals, float]:
+        """Accept no more. Return the writes, and the `time.monotonic` of the last one."""
+
+@final
+class ReceivedPut:
+    """A fragment whose client waits for an answer. Its buffer is a `RecordImage`'s memory."""
+
+    member: str
+    message: bytes
+    payload_bytes: int
+
+    def __buffer__(self, flags: int, /) -> memoryview: ...
+    def answer(self, *, stored: bool) -> None: ...
+
+@final
 class DeviceEvents:
     """What the engine passes back to a FUSE session; see `fuse::Event`."""
 
@@ -97,6 +134,13 @@ class Device:
         """Take a READ if a table covers it. It is either answered or returned by `events`."""
     def take_turn(self) -> None:
         """Read the device until `events` reports the end of the turn."""
+    def take_writes(
+        self, model: bytes, grant: tuple[int, int, float, float], head: memoryview, area: memoryview
+    ) -> Intake:
+        """Take the turn for the writes of an `intake.Grant` whose heads are like `model`.
+
+        Each head goes to `head`, and the data fills `area`. Use neither until `Intake.finish`.
+        """
     def recall(self) -> None:
         """End the turn, and signal `fileno` when no read is in flight any more."""
     def events(self) -> DeviceEvents: ...
@@ -124,6 +168,9 @@ class Server:
         """Serve a duplicate of an accepted socket. Raises OSError above the limits."""
     def answer_lookups(self, locate: Callable[[bytes, int], tuple[str, int, int] | None]) -> None:
         """Resolve each awaited (segment, index) to (path, offset, length)."""
+    def puts_fileno(self) -> int:
+        """Return a descriptor that is readable while there are `puts`."""
+    def puts(self) -> list[ReceivedPut]: ...
     def invalidate(self, segment: bytes) -> None: ...
     def throttle(self, volume: int, milliseconds: int) -> None:
         """Answer the tenants of a volume that every fragment is absent, for a while."""
@@ -192,7 +239,7 @@ def encrypted_bytes() -> int:
     """Return the bytes of plaintext that `VolumeKey.encrypt` has processed in this process."""
 
 def set_failpoint(name: str, armed: bool) -> bool:
-    """For tests: make the next `fetch` or `serve` panic. Returns whether it was still armed."""
+    """For tests: make the next `fetch`, `serve`, `send` or `intake` panic; return the old state."""
 
 def serve_burst(
     device: int,

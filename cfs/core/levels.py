@@ -75,6 +75,8 @@ VOLUME_FREEZES = 8
 """From this level, a snapshot waits only for the unstored changes of the volumes that it needs."""
 CLOSING_LOCKS = 8
 """From this level, a lock's holder is asked to finish its closes before a request is refused."""
+NATIVE_PUTS = 8
+"""From this level, the native engine sends fragments on connections of its own."""
 NUMBERED_GRANTS = 8
 """From this level, a release of WRITE leases names the grants that it ends."""
 TURNS = 7

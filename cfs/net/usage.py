@@ -71,7 +71,7 @@ class Usage:
 
     def wrap(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
         """Wrap RPC handlers to collect statistics, and add `node.usage`, which reports them."""
-        counted = {name: self._counted(name, handler) for name, handler in handlers.items()}
+        counted = {name: self.counted(name, handler) for name, handler in handlers.items()}
         return {**counted, **handles(NODE_USAGE, self._report)}
 
     def add_served(
@@ -90,8 +90,9 @@ class Usage:
             self._previous = self._current if fresh else {}
             self._current, self._sizes, self._began = {}, {}, now
 
-    def _counted(self, name: str, handler: Handler) -> Handler:
-        self.answered[name] = Histogram()
+    def counted(self, name: str, handler: Handler) -> Handler:
+        """Wrap the handler of one method to collect its statistics."""
+        self.answered.setdefault(name, Histogram())
 
         def counted(context: Context, request: Any, payload: Any) -> Any:
             began = trio.current_time()

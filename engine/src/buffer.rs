@@ -17,3 +17,22 @@ pub fn contents(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     // lives. Data being uploaded is not modified until it is durable (`cfs.fs.data.source`).
     Ok(unsafe { std::slice::from_raw_parts(buffer.buf_ptr().cast(), buffer.len_bytes()) })
 }
+
+/// A writable buffer that Python does not use until this is dropped.
+pub struct Lent(PyBuffer<u8>);
+
+impl Lent {
+    pub fn new(buffer: PyBuffer<u8>) -> PyResult<Self> {
+        if buffer.readonly() || contents(&buffer)?.is_empty() {
+            return Err(PyValueError::new_err("the buffer is read-only or empty"));
+        }
+        Ok(Self(buffer))
+    }
+
+    #[allow(unsafe_code)]
+    pub fn contents(&mut self) -> &mut [u8] {
+        // SAFETY: `new` has checked the buffer, which cannot be freed or resized while it is lent.
+        // The FUSE session ends an intake before it uses its buffers again.
+        unsafe { std::slice::from_raw_parts_mut(self.0.buf_ptr().cast(), self.0.len_bytes()) }
+    }
+}

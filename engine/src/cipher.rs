@@ -6,18 +6,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use fastcdc::v2020::{FastCDC, Normalization};
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::buffer::contents;
-use crate::chunk::{self, CHUNK_BYTES_MAX, Chunk, ChunkId, Keys, Options};
-
-// The frozen parameters of `cfs.core.data.chunking`.
-const CHUNK_BYTES_MIN: u32 = 64 << 10;
-const CHUNK_BYTES_NOMINAL: u32 = 128 << 10;
+use crate::chunk::{self, CHUNK_BYTES_MAX, Chunk, ChunkId, Chunker, Keys, Options};
 
 /// Less data than this is processed faster than the GIL can be released and taken again.
 const DETACH_BYTES_MIN: usize = 32 << 10;
@@ -107,16 +102,14 @@ fn compute<T: Send>(py: Python<'_>, size: usize, work: impl FnOnce() -> T + Send
 }
 
 /// Return the length and id of each chunk. Unless `last`, omit a tail that more data could extend.
-fn split(keys: &Keys, data: &[u8], seed: u64, last: bool) -> Vec<(usize, ChunkId)> {
-    FastCDC::with_level_and_seed(
-        data,
-        CHUNK_BYTES_MIN,
-        CHUNK_BYTES_NOMINAL,
-        CHUNK_BYTES_MAX as u32,
-        Normalization::Level2,
-        seed,
-    )
-    .filter(|cut| last || cut.offset + cut.length < data.len() || cut.length == CHUNK_BYTES_MAX)
-    .map(|cut| (cut.length, keys.chunk_id(&data[cut.offset..][..cut.length])))
-    .collect()
+fn split(keys: &Keys, mut data: &[u8], seed: u64, last: bool) -> Vec<(usize, ChunkId)> {
+    let (chunker, mut chunks) = (Chunker::new(seed), Vec::new());
+    while !data.is_empty() {
+        let chunk;
+        (chunk, data) = data.split_at(chunker.first(data));
+        if last || !data.is_empty() || chunk.len() == CHUNK_BYTES_MAX {
+            chunks.push((chunk.len(), keys.chunk_id(chunk)));
+        }
+    }
+    chunks
 }

@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 pub static FETCH: Failpoint = Failpoint(AtomicBool::new(false));
+pub static INTAKE: Failpoint = Failpoint(AtomicBool::new(false));
+pub static SEND: Failpoint = Failpoint(AtomicBool::new(false));
 pub static SERVE: Failpoint = Failpoint(AtomicBool::new(false));
 
 pub struct Failpoint(AtomicBool);

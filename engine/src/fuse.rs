@@ -6,6 +6,7 @@
 //! together with the turn.
 //!
 //! The leader serves a small read itself, and leaves the turn on `Standby` while it fetches.
+//! During a run of large writes, the turn goes to an `Intake` instead.
 #![forbid(unsafe_code)]
 
 use std::fs::File;
@@ -27,10 +28,11 @@ use crate::read::readahead::WINDOW_BYTES_MAX;
 use crate::read::tables::Table;
 use crate::read::{Reader, Slice};
 use crate::standby::Standby;
+use crate::write::intake::Intake;
 
 const READ: u32 = 15;
 /// `fuse_in_header` and `fuse_read_in`, or the equally long `fuse_write_in`.
-const HEAD_BYTES: usize = 80;
+pub const HEAD_BYTES: usize = 80;
 /// `WRITE_BYTES_MAX` of `cfs.fs.gateway.fuse.kernel.message`, which also limits reads.
 pub const DATA_BYTES_MAX: usize = 1 << 20;
 /// The largest read that the leader serves itself.
@@ -171,6 +173,12 @@ impl Turn {
         let _ = device.reader.pool.run_first(move || self.lead());
     }
 
+    fn receive(self, intake: &Intake) {
+        if let Some(request) = intake.serve(&self.0.file, &self.0.latency_bounds_s) {
+            self.0.events.post(Event::Request(request));
+        }
+    }
+
     fn lead(self) {
         let device = self.0.clone();
         let Device { standby, reader, .. } = &*device;
@@ -243,6 +251,14 @@ impl Device {
         let turn = Turn(self.clone());
         if self.reader.pool.has_capacity() {
             turn.appoint_leader();
+        }
+    }
+
+    /// Let an intake read the device until `Event::TurnEnded`.
+    pub fn take_writes(self: &Arc<Self>, intake: Arc<Intake>) {
+        let turn = Turn(self.clone());
+        if self.reader.pool.has_capacity() {
+            let _ = self.reader.pool.run_first(move || turn.receive(&intake));
         }
     }
 

@@ -10,7 +10,8 @@ use crate::chunk::{self, CHUNK_BYTES_MAX, Chunk, Keys, Options};
 use crate::fuse::{DATA_BYTES_MAX, ReadRequest};
 use crate::journal::link::{Header, MESSAGE_BYTES_MAX};
 use crate::journal::request::{HEAD_BYTES, Operation, Request};
-use crate::net::protocol;
+use crate::net::{protocol, put};
+use crate::write::intake::Grant;
 
 struct Random(blake3::OutputReader);
 
@@ -129,6 +130,33 @@ fn fragment_requests_round_trip() {
         let Some(request) = protocol::Request::decode(&bytes) else { return false };
         request.encode(&mut encoded);
         assert!(encoded == bytes && request.length <= protocol::LENGTH_MAX);
+        true
+    });
+}
+
+#[test]
+fn put_headers_round_trip() {
+    fuzz(50_000, |random| {
+        let bytes = random.mutate(&[40, 0, 0x20, 0, 0]);
+        let Some(header) = put::Header::decode(&bytes) else { return false };
+        assert!(header.encode() == *bytes && header.payload_bytes <= put::PAYLOAD_BYTES_MAX);
+        true
+    });
+}
+
+#[test]
+fn an_intake_accepts_only_the_next_write_of_its_grant() {
+    let mut model = [7; HEAD_BYTES];
+    model[48..56].copy_from_slice(&1100u64.to_ne_bytes());
+    model[56..60].copy_from_slice(&50u32.to_ne_bytes());
+    fuzz(50_000, |random| {
+        let (range, size) = (1000..1149 + random.below(4) as u64, [0, 50, 50, 51][random.below(4)]);
+        let grant = Grant { model, range, until_s: 0.0, idle: Default::default() };
+        let head = random.mutate(&model);
+        let Some(reply) = grant.reply(&head, size, 100) else { return false };
+        assert!(size > 0 && 1100 + size as u64 <= grant.range.end);
+        assert!([4..8, 16..32, 40..56, 60..76].into_iter().all(|at| head[at.clone()] == model[at]));
+        assert!(reply.len() == 24 && reply[8..16] == head[8..16] && reply[16..20] == head[56..60]);
         true
     });
 }

@@ -20,11 +20,12 @@ mod python;
 mod read;
 mod serve;
 mod standby;
+mod write;
 
 use pyo3::prelude::*;
 
 /// Must equal `cfs.net.native.INTERFACE`.
-const INTERFACE: u32 = 6;
+const INTERFACE: u32 = 7;
 
 #[pymodule]
 fn cfs_engine(module: &Bound<'_, PyModule>) -> PyResult<()> {

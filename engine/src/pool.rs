@@ -24,10 +24,13 @@ struct State {
     idle: Vec<Arc<Condvar>>,
 }
 
-#[derive(Default)]
-pub struct Pool(Arc<Mutex<State>>);
+pub struct Pool(Arc<Mutex<State>>, &'static str);
 
 impl Pool {
+    pub fn named(name: &'static str) -> Self {
+        Self(Arc::default(), name)
+    }
+
     /// Queue a job. Fails only if the pool has no thread and cannot start one.
     pub fn run(&self, job: impl FnOnce() + Send + 'static) -> io::Result<()> {
         self.queue(Box::new(job), VecDeque::push_back)
@@ -49,7 +52,7 @@ impl Pool {
         let sleeper = state.idle.pop();
         if sleeper.is_none() && state.threads < THREADS_MAX {
             let shared = self.0.clone();
-            match thread::Builder::new().name("cfs-read".into()).spawn(move || work(&shared)) {
+            match thread::Builder::new().name(self.1.into()).spawn(move || work(&shared)) {
                 Ok(_) => state.threads += 1,
                 Err(error) if state.threads == 0 => return Err(error),
                 Err(_) => {}
@@ -94,7 +97,7 @@ mod tests {
 
     #[test]
     fn a_panic_fails_only_its_own_job() {
-        let pool = Pool::default();
+        let pool = Pool::named("test");
         let (sender, receiver) = std::sync::mpsc::channel();
         for _ in 0..2 * THREADS_MAX {
             pool.run(|| std::panic::resume_unwind(Box::new(()))).unwrap();

@@ -12,6 +12,7 @@ contents        opening, writing, syncing and closing files
 reader          reading files, and readahead
 loans           lends the extents of open files to the native engine
 bursts          lets the native engine append to a file's fsync journal
+intake          lets the native engine acknowledge consecutive large writes
 ranges          fallocate, lseek and copy_file_range
 locking         flock and byte-range locks
 host_locks      the locks that a gateway takes for its clients

@@ -409,6 +409,7 @@ class Client:
         self.recovery_log.put(Event.PROGRAM_FENCED, program, fh)
         for file in self.ownership.unclean:
             if program in file.writers:
+                file.end_intake()
                 file.forfeited = True
         self.session.cancel_program(program)
 

@@ -26,6 +26,7 @@ from cfs.fs.client.handles import Handle, Handles
 from cfs.fs.client.handover import ClientState, Handover
 from cfs.fs.client.host_locks import HostLocks
 from cfs.fs.client.inodes.name import CachedEntry
+from cfs.fs.client.intake import Intakes
 from cfs.fs.client.leases.recall import Recalls
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.listing import Listed
@@ -155,6 +156,10 @@ class Files:
     def bursts(self, native: NativeReader) -> Bursts:
         """Return the means to serve small fsyncs in the native engine."""
         return Bursts(self._contents, native.trust, native.cipher)
+
+    def intakes(self) -> Intakes:
+        """Return the means to receive large writes in the native engine."""
+        return Intakes(self._contents)
 
     def trash_of(self, root: int) -> Trash:
         """Return the trash of the volume with this root."""

@@ -55,6 +55,11 @@ class ReceiveBuffer:
         self._slab = memoryview(self._slabs[0])
         self.free_area = self._slab[:request_bytes]
 
+    @property
+    def rest(self) -> memoryview:
+        """The memory from the start of `free_area` to the end of its slab."""
+        return self._slab[self._at :]
+
     def keep(self, count: int) -> SlabSlice | None:
         """Keep a write's data in the receive buffer for zero-copy use; None if it must be copied.
 

@@ -5,6 +5,7 @@
     flow             the pipeline of one write: batches, threads and limits
     source           the input of a write: complete runs, or a stream still being written
     sender           stores one segment on its nodes: placement, retries, free space
+    native_writer    encodes and sends a segment on the native engine's threads
     references       verifies entries of the dedupe index
     tables           checks references against the chunk tables of segments
     dedupe           queries and updates the index of stored chunks

@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar, TypeVarTuple
 
+import msgspec
 import trio
 
 from cfs.core.api.store import ChunkRef
@@ -42,6 +43,8 @@ _Args = TypeVarTuple("_Args")
 
 _PREPARING_MAX = 3
 """Maximum batches of one write that are encrypted concurrently."""
+_PUBLISH_REFS, _PUBLISH_S = 384, 1.0
+"""The number or age of durable chunks from which an upload publishes them before it ends."""
 _OFFLOAD_BYTES = 32 << 10
 """Largest write, in bytes, that is chunked and encrypted without a worker thread.
 
@@ -60,8 +63,7 @@ class Limits:
     segments_in_flight: int = 8
 
 
-@dataclass(frozen=True, slots=True)
-class Cut:
+class Cut(msgspec.Struct, frozen=True):
     """One content-defined chunk of the data being written."""
 
     run: int
@@ -117,6 +119,8 @@ class Flow:
         self._storage_class = storage_class
         self.refs: dict[bytes, ChunkRef] = {}
         self._seen: set[bytes] = set()
+        self._unpublished: list[ChunkRef] = []
+        self._publish_at = 0.0
         self._held = 0
         self._open: list[EncryptedChunk] = []
         self._open_bytes = 0
@@ -157,6 +161,7 @@ class Flow:
                 await self._drain()
         finally:
             self._end()
+        await self._publish()
         self._raise()
 
     async def pack(
@@ -189,6 +194,7 @@ class Flow:
                 await self._dispatch()
         finally:
             self._end()
+        await self._publish()
         self._raise()
 
     async def _duplicates(self, chunk_ids: Sequence[bytes], volume: int) -> dict[bytes, ChunkRef]:
@@ -313,7 +319,17 @@ class Flow:
         for ref in refs:
             self.refs[ref.chunk_id] = ref
         self._settled()
-        await self._engine.published(refs)
+        self._engine.dedupe.remember(refs)
+        if not self._unpublished:
+            self._publish_at = trio.current_time() + _PUBLISH_S
+        self._unpublished += refs
+        if len(self._unpublished) >= _PUBLISH_REFS or trio.current_time() >= self._publish_at:
+            await self._publish()
+
+    async def _publish(self) -> None:
+        refs, self._unpublished = self._unpublished, []
+        if refs:
+            await self._engine.published(refs)
 
 
 @dataclass(slots=True)

@@ -72,11 +72,7 @@ class NativeReader:
 
     def set_map(self, cluster_map: ClusterMap) -> None:
         """Update the engine's storage nodes and placement groups."""
-        nodes = [
-            (n.node_id, n.host, n.port, member_uri(cluster_map.cluster_id, n.role, n.name))
-            for n in cluster_map.nodes
-            if n.role == Role.STORAGE and n.state in SERVING
-        ]
+        nodes = serving_nodes(cluster_map)
         if cluster_map.classes:
             self.engine.set_map(nodes, cluster_map.placement, classes.numbers(cluster_map))
         else:
@@ -132,6 +128,15 @@ class NativeReader:
             fetch = self._fetches.pop(ticket)
             fetch.plains = plains
             fetch.done.set()
+
+
+def serving_nodes(cluster_map: ClusterMap) -> list[tuple[int, str, int, str]]:
+    """Return the id, host, port and member URI of each storage node that the engine may use."""
+    return [
+        (n.node_id, n.host, n.port, member_uri(cluster_map.cluster_id, n.role, n.name))
+        for n in cluster_map.nodes
+        if n.role == Role.STORAGE and n.state in SERVING
+    ]
 
 
 def _batches(parts: Sequence[Part]) -> Iterator[Sequence[Part]]:

@@ -91,7 +91,7 @@ class Repacker:
             await self._compare(request, encoded)
         elif full := await self._store(request, encoded):
             return Repacked(full=full)
-        refs = iter(refs_of(request.segment, request.profile, chunks, encoded))
+        refs = iter(refs_of(request.segment, request.profile, chunks))
         return Repacked(refs=tuple(tuple(islice(refs, len(c))) for c in read.values()))
 
     async def _store(self, request: Repack, encoded: Encoded) -> tuple[int, ...]:

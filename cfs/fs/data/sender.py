@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 
 import trio
 
@@ -45,6 +46,7 @@ from cfs.core.ids import (
 from cfs.core.place import classes
 from cfs.core.segment import container
 from cfs.fs.data.fragment_client import FragmentClient
+from cfs.fs.data.native_writer import Destination, NativeWriter
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.waits import Waits
 from cfs.net.log import LOG
@@ -98,6 +100,8 @@ class SendCounters:
     replicated: int = 0
     abandoned: int = 0
     sealed_bytes: int = 0
+    native_bytes: int = 0
+    """The part of `sealed_bytes` that the native engine stored alone."""
 
 
 class Sender:
@@ -122,6 +126,8 @@ class Sender:
         self._next_log_at = 0.0
         self.counters = SendCounters()
         self.waits = Waits()
+        self.native: NativeWriter | None = None
+        """If set, it has the first try at each large segment."""
 
     async def send(
         self, chunks: Sequence[EncryptedChunk], *, repair: bool = False, storage_class: str = ""
@@ -150,6 +156,12 @@ class Sender:
                 await trio.sleep(delay_s)
                 delay_s = min(delay_s * 2, _RETRY_S_MAX)
                 continue
+            puts = _puts_of(plan, length, raw, blob_bytes, repair=repair)
+            if self.native is not None and length > _OFFLOAD_BYTES:
+                puts = await self.native.store(chunks, puts)
+            if not puts:
+                self.counters.native_bytes += blob_bytes
+                break
             encoded = encodings.get(plan.profile)
             if encoded is None:
                 if length <= _OFFLOAD_BYTES:
@@ -157,12 +169,12 @@ class Sender:
                 else:
                     encoded = await self._threads.run(encode, chunks, plan.profile)
                 encodings[plan.profile] = encoded
-            if await self._store(plan, encoded, raw, blob_bytes, repair=repair):
+            if await self._store(plan, puts, encoded):
                 break
         self.counters.segments += 1
         self.counters.sealed_bytes += blob_bytes
         self.counters.replicated += plan.profile.data == 1
-        return refs_of(plan.segment, plan.profile, chunks, encoded)
+        return refs_of(plan.segment, plan.profile, chunks)
 
     def plan(self, segment_length: int, storage_class: str = "", volume: int = 0) -> Plan | None:
         """Choose the id and storage nodes of a new data segment; None if the write must wait.
@@ -222,31 +234,18 @@ class Sender:
         self._sequences[prefix], chosen = fallback
         return chosen
 
-    async def _store(
-        self, plan: Plan, encoded: Encoded, raw: int, sealed: int, *, repair: bool
-    ) -> bool:
-        """Write all fragments; on failure, mark the failed nodes and return False."""
-        fragments = encoded.fragments
+    async def _store(self, plan: Plan, puts: Sequence[Destination], encoded: Encoded) -> bool:
+        """Write fragments by RPC; on failure, mark the failed nodes and return False."""
         failed: list[CfsError] = []
 
-        async def put(index: int, node: int) -> None:
-            header = PutFragment(
-                segment=plan.segment,
-                index=index,
-                data=plan.profile.data,
-                parity=plan.profile.parity,
-                segment_length=encoded.length,
-                raw_bytes=raw,
-                sealed_bytes=sealed,
-                repair=repair,
-                epoch=plan.epoch,
-            )
+        async def put(node: int, header: PutFragment) -> None:
+            fragment = encoded.fragments[header.index]
             try:
                 try:
-                    await self._client.put(node, header, fragments[index], timeout_s=PUT_TIMEOUT_S)
+                    await self._client.put(node, header, fragment, timeout_s=PUT_TIMEOUT_S)
                 except Unavailable:
                     await trio.sleep(PUT_RETRY_S)
-                    await self._client.put(node, header, fragments[index], timeout_s=PUT_TIMEOUT_S)
+                    await self._client.put(node, header, fragment, timeout_s=PUT_TIMEOUT_S)
             except CfsError as error:
                 failed.append(error)
                 self._mark_node(node, plan, error)
@@ -255,8 +254,8 @@ class Sender:
                 scope.deadline = min(scope.deadline, grace)
 
         async with open_tasks() as nursery:
-            for index, node in enumerate(plan.nodes):
-                nursery.start_soon(put, index, node)
+            for node, header in puts:
+                nursery.start_soon(put, node, header)
         if not failed:
             return True
         self.counters.abandoned += 1
@@ -312,22 +311,42 @@ def encode(chunks: Sequence[EncryptedChunk], profile: Profile) -> Encoded:
     return Encoded(len(segment), rows, erasure.encode(segment, profile))
 
 
-def refs_of(
-    segment: bytes, profile: Profile, chunks: Sequence[EncryptedChunk], encoded: Encoded
-) -> list[ChunkRef]:
-    """Return the locations of the chunks in an encoded segment, in order."""
+def refs_of(segment: bytes, profile: Profile, chunks: Sequence[EncryptedChunk]) -> list[ChunkRef]:
+    """Return the locations of the chunks in the segment that is built from them, in order."""
+    first = container.built_length(len(chunks), 0)
+    *starts, length = accumulate((len(chunk.blob) for chunk in chunks), initial=first)
     return [
         ChunkRef(
-            chunk_id=row.chunk_id,
+            chunk_id=chunk.chunk_id,
             segment=segment,
             data=profile.data,
             parity=profile.parity,
-            segment_length=encoded.length,
-            at=row.at,
-            stored=row.stored,
-            raw=row.raw,
-            key_version=row.key_version,
+            segment_length=length,
+            at=at,
+            stored=len(chunk.blob),
+            raw=chunk.raw,
+            key_version=chunk.key_version,
             frames=frame_index(chunk.blob),
         )
-        for chunk, row in zip(chunks, encoded.rows, strict=True)
+        for chunk, at in zip(chunks, starts, strict=True)
     ]
+
+
+def _puts_of(
+    plan: Plan, length: int, raw: int, sealed: int, *, repair: bool
+) -> Sequence[Destination]:
+    requests = (
+        PutFragment(
+            segment=plan.segment,
+            index=index,
+            data=plan.profile.data,
+            parity=plan.profile.parity,
+            segment_length=length,
+            raw_bytes=raw,
+            sealed_bytes=sealed,
+            repair=repair,
+            epoch=plan.epoch,
+        )
+        for index in range(len(plan.nodes))
+    )
+    return list(zip(plan.nodes, requests, strict=True))

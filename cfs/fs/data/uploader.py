@@ -264,7 +264,6 @@ class Uploader:
         return self.nodes.map.level >= levels.FRAMES
 
     async def _published(self, refs: Sequence[ChunkRef]) -> None:
-        self.dedupe.remember(refs)
         if self._nursery is None:
             await self.dedupe.publish(refs)
         elif self._publishing < _PUBLISHING_MAX:

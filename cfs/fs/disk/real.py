@@ -297,6 +297,8 @@ def _write_direct(
     except IndexError:
         stage = memoryview(pages.allocate(_STAGE_BYTES))
     try:
+        if len(parts) <= IOV_MAX and all(map(_is_aligned, parts)):
+            return os.pwritev(direct, parts, offset) == sum(map(len, parts))
         for length in _copy_into(stage, parts):
             if os.pwrite(direct, stage[:length], offset) < length:
                 return False
@@ -309,6 +311,13 @@ def _write_direct(
         _stages.append(stage)
         os.close(direct)
     return True
+
+
+def _is_aligned(part: bytes | bytearray | memoryview) -> bool:
+    """Return whether O_DIRECT can write a buffer in place."""
+    if not isinstance(part, memoryview) or part.readonly or not part:
+        return False
+    return not (ctypes.addressof(ctypes.c_char.from_buffer(part)) | len(part)) % _DIRECT_BYTES
 
 
 def _copy_into(stage: memoryview, parts: Sequence[bytes | bytearray | memoryview]) -> Iterator[int]:

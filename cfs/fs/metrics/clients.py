@@ -84,11 +84,25 @@ ENGINE_ENCRYPTED = Metric(
     exported_by=ExportedBy.CLIENT,
     meaning="written data that the native engine compressed and encrypted",
 )
+ENGINE_RECEIVED = Metric(
+    name="cfs_client_engine_received_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CLIENT,
+    meaning="large writes that the native engine received from the kernel",
+)
+ENGINE_UPLOADED = Metric(
+    name="cfs_client_engine_stored_bytes_total",
+    type=COUNTER,
+    unit="bytes",
+    exported_by=ExportedBy.CLIENT,
+    meaning="the part of the stored bytes that the native engine encoded and sent",
+)
 ENGINE_FAILURES = Metric(
     name="cfs_client_engine_failures_total",
     type=COUNTER,
     exported_by=ExportedBy.CLIENT,
-    meaning="fetches that failed in the native engine and were left to Python",
+    meaning="fetches and uploads that failed in the native engine and were left to Python",
 )
 ENGINE_FSYNCS = Metric(
     name="cfs_client_engine_fsyncs_total",
@@ -143,7 +157,9 @@ def _counts(files: Files) -> dict[Metric, int]:
         CACHE_MISSES: fetcher.cache_misses,
         FETCHED: fetcher.counters.bytes_read,
         ENGINE_FETCHED: native.fetched_bytes if native else 0,
-        ENGINE_FAILURES: native.failures if native else 0,
+        ENGINE_FAILURES: sum(part.failures for part in (native, uploader.sender.native) if part),
+        ENGINE_RECEIVED: parts.writeback.native_bytes,
+        ENGINE_UPLOADED: uploader.sender.counters.native_bytes,
         ENGINE_FSYNCS: parts.writeback.native_records,
         DEGRADED: fetcher.counters.degraded,
         CORRUPT: fetcher.counters.corrupt_fragments,

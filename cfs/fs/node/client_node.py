@@ -36,6 +36,7 @@ from cfs.fs.data.cache_directory import CacheDirectory
 from cfs.fs.data.disk_cache import DiskCache
 from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.native_reader import NativeReader
+from cfs.fs.data.native_writer import NativeWriter
 from cfs.fs.data.nodes import Nodes
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.gateway import supervisor
@@ -217,8 +218,6 @@ async def connect(
         missing=process.missing,
         disk=disk,
     )
-    if reads is None:
-        _start_engine(process, nursery, fetcher)
     uploader = Uploader(
         pool=process.pool,
         cluster_map=lambda: process.view.map,
@@ -231,6 +230,8 @@ async def connect(
         keep=fetcher.keep,
         keys=keys.fetch,
     )
+    if reads is None:
+        _start_engine(process, nursery, fetcher, uploader)
     files = Files(
         pool=process.pool,
         view=process.view,
@@ -310,14 +311,22 @@ async def _enter(
     nursery.start_soon(claim.keep)
 
 
-def _start_engine(process: Process, nursery: trio.Nursery, fetcher: Fetcher) -> None:
-    """Let the native engine serve a client's healthy reads, if it is available."""
+def _start_engine(
+    process: Process, nursery: trio.Nursery, fetcher: Fetcher, uploader: Uploader
+) -> None:
+    """Let the native engine serve a client's healthy reads and writes, if it is available."""
 
     async def run(reader: NativeReader) -> None:
         with process.view.watching(reader.set_map), reader.paced_by(process.pool.pacer):
             await reader.run()
 
+    async def write(writer: NativeWriter) -> None:
+        with process.view.watching(writer.set_map):
+            await writer.run()
+
     if process.trust is not None:
+        uploader.sender.native = NativeWriter(process.trust, process.pool.pacer)
+        nursery.start_soon(write, uploader.sender.native)
         reader = NativeReader(process.trust, lambda: fetcher.cipher)
         fetcher.use(reader)
         nursery.start_soon(run, reader)

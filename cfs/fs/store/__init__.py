@@ -3,7 +3,9 @@
     service    serves `store.*` over all disks of the node and picks a disk for each put
     confinement  confines callers to their volumes
     volume_space  keeps each volume within its limit of stored bytes
-    fragment_server  lets the native engine serve reads
+    fragment_server  lets the native engine serve reads and receive fragments
+    native_puts      admits those fragments
+    record_image     such a fragment in memory
     transfer   lists, fetches, fences and drops fragments for placement group moves
     sorter     moves fragments to the disks of their storage class
     drainer    empties one disk onto the others, and removes it

@@ -466,7 +466,8 @@ class Disk:
     def _store(self, fresh: list[tuple[Put, Record]]) -> list[tuple[int, int]]:
         if not fresh:
             return []
-        locations = append_or_full(self._log, [(record, put.payload) for put, record in fresh])
+        records = [(record, put.image or put.payload) for put, record in fresh]
+        locations = append_or_full(self._log, records)
         if not locations:
             for put, _ in fresh:
                 put.error = NoSpace(f"disk {self.name} is full")

@@ -2,7 +2,7 @@
 
 The engine serves range reads on its own threads, on connections that the node's listener passes to
 it. This module tells it where fragments are, and adds its work to the statistics of `store.get`
-and to the load of the tenants' volumes.
+and to the load of the tenants' volumes. The fragments that it receives go to `native_puts`.
 """
 
 from __future__ import annotations
@@ -12,13 +12,15 @@ import socket
 from typing import TYPE_CHECKING
 
 from cfs.core.api.cluster import effective_scope
-from cfs.core.api.methods import BY_NAME
+from cfs.core.api.methods import BY_NAME, STORE_PUT
 from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER
+from cfs.fs.store.native_puts import serve_puts
 from cfs.fs.store.service import StorageService
 from cfs.net import engine_events
 from cfs.net.certificates import member_of, member_uri
 from cfs.net.histogram import BOUNDS_S
 from cfs.net.meter import Meter
+from cfs.net.tasks import open_tasks
 from cfs.net.tls import TlsTransport
 from cfs.net.usage import Usage
 
@@ -65,11 +67,15 @@ class FragmentServer:
         service.on_changed = self._engine.invalidate
         service.on_removed = self._engine.trim
         transport.protocols[cfs_engine.FRAGMENTS_ALPN] = self._adopt
+        transport.protocols[cfs_engine.PUTS_ALPN] = self._adopt
 
     async def run(self) -> None:
-        """Answer the engine's lookups and collect its statistics until cancelled."""
+        """Answer the engine's lookups and puts, and collect its statistics until cancelled."""
+        put = self._usage.counted(STORE_PUT.name, self._service.handlers[STORE_PUT.name])
         try:
-            await engine_events.follow(self._engine, self._answer, self.collect)
+            async with open_tasks() as nursery:
+                nursery.start_soon(serve_puts, self._engine, put, self._meter)
+                await engine_events.follow(self._engine, self._answer, self.collect)
         finally:
             self._engine.close()
 

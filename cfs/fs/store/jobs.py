@@ -12,6 +12,7 @@ from cfs.core.errors import CfsError, Refused
 from cfs.core.ids import SegmentId
 from cfs.core.segment.record import BLOCK_BYTES, Record, RecordKind, checksum_blocks
 from cfs.fs.store.entry import FragmentEntry
+from cfs.fs.store.record_image import RecordImage
 
 Buffer = bytes | bytearray | memoryview
 
@@ -31,6 +32,8 @@ class Put(msgspec.Struct, kw_only=True):
     sealed_bytes: int
     repair: bool
     payload: bytes | memoryview
+    image: RecordImage | None = None
+    """The record around `payload`, if the native engine received it."""
     replace: bool = False
     """Whether the payload is verified and overwrites any stored version of the fragment."""
     stub: bool = False
@@ -85,7 +88,7 @@ def record_of(put: Put, now_ns: int) -> Record:
         sealed_bytes=put.sealed_bytes,
         written_ns=now_ns,
         payload_length=len(put.payload),
-        block_crcs=checksum_blocks(put.payload),
+        block_crcs=put.image.block_crcs if put.image else checksum_blocks(put.payload),
     )
 
 

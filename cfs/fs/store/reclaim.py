@@ -9,7 +9,7 @@ unpunched.
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from cfs.core.errors import NoSpace, NotFound
 from cfs.core.ids import SegmentId
@@ -24,7 +24,7 @@ from cfs.core.segment.record import (
 from cfs.fs.store.entry import FragmentEntry, Use
 from cfs.fs.store.index import FragmentIndex
 from cfs.fs.store.jobs import Delete
-from cfs.fs.store.volume import VolumeLog
+from cfs.fs.store.volume import Payload, VolumeLog
 
 PUNCHES_MAX = 32
 """The maximum number of holes punched in one batch while fragment writes wait.
@@ -49,7 +49,7 @@ def reserve_of(total: int) -> int:
 
 
 def append_or_full(
-    log: VolumeLog, records: list[tuple[Record, bytes | memoryview]]
+    log: VolumeLog, records: Sequence[tuple[Record, Payload]]
 ) -> list[tuple[int, int]]:
     """Append records to the fragment log; return their locations, or [] if the disk is full.
 

@@ -85,6 +85,7 @@ from cfs.fs.store.jobs import Buffer, Delete, Put
 from cfs.fs.store.layout import DiskHandle, DiskPath
 from cfs.fs.store.ledger import Ledger
 from cfs.fs.store.opener import DiskOpener
+from cfs.fs.store.record_image import RecordImage
 from cfs.fs.store.stats import stat_of
 from cfs.fs.store.tier.heat import SegmentQueue
 from cfs.fs.store.volume_space import VolumeSpace
@@ -102,6 +103,7 @@ DRAINING_S = 60.0
 """How long a disk refuses new fragments after a step of its drain, whose job may have ended."""
 READERS_S = 1.0
 """How long a removed disk stays open for the lookups that are in flight."""
+_Fragment = Buffer | RecordImage
 _NS = 1_000_000_000
 _CLIENTS = frozenset({Role.CLIENT, Role.GATEWAY, Role.READER, Role.ADMIN})
 
@@ -283,7 +285,12 @@ class StorageService:
     # --- handlers ------------------------------------------------------------------------------
 
     def _put(
-        self, context: Context | None, request: PutFragment, payload: Buffer, *, stub: bool = False
+        self,
+        context: Context | None,
+        request: PutFragment,
+        payload: _Fragment,
+        *,
+        stub: bool = False,
     ) -> Coroutine[Any, Any, Empty]:
         if (
             len(request.segment) != SEGMENT_ID_BYTES
@@ -311,7 +318,7 @@ class StorageService:
         return self._queue(context, request, payload, stub=stub)
 
     async def _put_in_volume(
-        self, context: Context, request: PutFragment, payload: Buffer
+        self, context: Context, request: PutFragment, payload: _Fragment
     ) -> Empty:
         """Store a client's fragment within the limits of its volume."""
         if context.peer.scope.tenant:
@@ -321,7 +328,7 @@ class StorageService:
             return await self._queue(context, request, payload, stub=False)
 
     def _queue(
-        self, context: Context | None, request: PutFragment, payload: Buffer, *, stub: bool
+        self, context: Context | None, request: PutFragment, payload: _Fragment, *, stub: bool
     ) -> Coroutine[Any, Any, Empty]:
         segment = SegmentId(request.segment)
         requester = "" if context is None or not request.replace else context.peer.name
@@ -337,6 +344,9 @@ class StorageService:
         queued = (c.queued_bytes for c in self._committers if bool(c.latency.slow_ms) == is_slow)
         if sum(queued) + len(payload) > QUEUE_BYTES_MAX:
             raise Unavailable("too many puts are queued for the disks: try again")
+        image = None
+        if isinstance(payload, RecordImage):
+            image, payload = payload, payload.payload
         put = Put(
             segment=segment,
             index=request.index,
@@ -347,6 +357,7 @@ class StorageService:
             sealed_bytes=request.sealed_bytes,
             repair=request.repair,
             payload=payload if isinstance(payload, bytes) else memoryview(payload),
+            image=image,
             replace=request.replace,
             stub=stub,
         )

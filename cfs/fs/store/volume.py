@@ -36,6 +36,7 @@ from cfs.core.segment.record import (
     place_of,
 )
 from cfs.fs.disk.port import Directory, File
+from cfs.fs.store.record_image import RecordImage
 
 VOLUME_BYTES_MAX = 1 << 30
 OPEN_FILES_MAX = 256
@@ -47,6 +48,8 @@ CACHE_BYTES = 128 << 20
 In a virtual machine whose host reclaims free pages, filling new memory costs 2,300 us/MiB against
 220 for reused pages: writes ran at 355 and at 1,616 MiB/s.
 """
+
+Payload = bytes | memoryview | RecordImage
 
 _RUN_BYTES = 4 << 20
 _Forget = Callable[[int, int], None]
@@ -109,7 +112,7 @@ class VolumeLog:
         directory = getattr(self._directory, "path", None)
         return None if directory is None else f"{directory}/{_name(volume)}"
 
-    def append(self, records: Sequence[tuple[Record, bytes | memoryview]]) -> list[tuple[int, int]]:
+    def append(self, records: Sequence[tuple[Record, Payload]]) -> list[tuple[int, int]]:
         """Append records to the fragment log without syncing; return each file and offset.
 
         On OSError nothing of them is left, or the log is `broken`.
@@ -123,12 +126,16 @@ class VolumeLog:
         parts: list[bytes | memoryview] = []
         for record, payload in records:
             locations.append((self.active, offset))
-            parts.append(encode_header(record, place_of(self.disk_id, self.active, offset)))
+            header = encode_header(record, place_of(self.disk_id, self.active, offset))
+            offset += record.span
+            if isinstance(payload, RecordImage):
+                parts.append(payload.with_header(header))
+                continue
+            parts.append(header)
             if record.payload_length:
                 parts.append(payload)
             if padding := record.span - record.length:
                 parts.append(_ZEROES[:padding])
-            offset += record.span
         try:
             began = self._file(self.active).append(parts)
         except OSError:

@@ -2,12 +2,14 @@
 
 #![forbid(unsafe_code)]
 
+mod boundaries;
 mod compression;
 mod decode;
 mod encode;
 mod frames;
 mod keys;
 
+pub use boundaries::Chunker;
 pub use decode::Chunk;
 pub use encode::{Options, encrypt};
 pub use keys::Keys;

@@ -2,7 +2,7 @@
 //!
 //! After any error the stream's position is unknown, and it must be dropped.
 
-use std::io::{self, BufReader, ErrorKind, IoSlice, Read, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, IoSlice, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, mpsc};
@@ -66,11 +66,11 @@ impl Stream {
     pub fn accept(
         trust: &Arc<Trust>,
         socket: TcpStream,
-        alpn: &[u8],
+        alpns: &[&[u8]],
         deadline: Instant,
     ) -> io::Result<Self> {
         let mut config = trust.policy().server.clone();
-        config.alpn_protocols.push(alpn.to_vec());
+        config.alpn_protocols.extend(alpns.iter().map(|alpn| alpn.to_vec()));
         let tls = ServerConnection::new(Arc::new(config)).map_err(io::Error::other)?;
         Self::handshake(trust, socket, tls.into(), deadline)
     }
@@ -78,6 +78,10 @@ impl Stream {
     /// The peer's member URI, `cfs://<cluster>/<role>/<name>`.
     pub fn peer(&self) -> &str {
         &self.peer
+    }
+
+    pub fn speaks(&self, alpn: &[u8]) -> bool {
+        self.tls.alpn_protocol() == Some(alpn)
     }
 
     /// Fail if the peer's certificate is no longer acceptable. Call this for every request.
@@ -101,13 +105,38 @@ impl Stream {
 
     /// Send all parts, in as few TLS records as possible.
     pub fn send(&mut self, parts: &[&[u8]], deadline: Instant) -> io::Result<()> {
+        self.queue(parts)?;
+        self.awaits_peer = true;
+        self.flush(deadline)
+    }
+
+    /// Encrypt parts that go out with the next `send`.
+    pub fn queue(&mut self, parts: &[&[u8]]) -> io::Result<()> {
         let slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
         let accepted = self.tls.writer().write_vectored(&slices)?;
         if accepted != parts.iter().map(|part| part.len()).sum::<usize>() {
             return Err(ErrorKind::WriteZero.into());
         }
-        self.awaits_peer = true;
-        self.flush(deadline)
+        Ok(())
+    }
+
+    /// Append exactly `count` bytes to `out`, whose spare capacity need not be zeroed first.
+    pub fn append(&mut self, out: &mut Vec<u8>, count: usize, deadline: Instant) -> io::Result<()> {
+        let end = out.len() + count;
+        while out.len() < end {
+            let mut reader = self.tls.reader();
+            match reader.fill_buf() {
+                Ok([]) => return Err(ErrorKind::UnexpectedEof.into()),
+                Ok(plain) => {
+                    let count = plain.len().min(end - out.len());
+                    out.extend_from_slice(&plain[..count]);
+                    reader.consume(count);
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => self.pull(deadline)?,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Fill `out` completely.

@@ -1,10 +1,12 @@
-//! The Python classes of the read path, which `cfs_engine.pyi` documents.
+//! The Python classes of the data path, which `cfs_engine.pyi` documents.
 //!
 //! Their methods run in the event loop and hold the GIL, so none waits for the network or a disk.
 
 mod journal;
+mod put;
 mod reader;
 mod server;
+mod writer;
 
 use std::collections::HashSet;
 use std::io;
@@ -18,6 +20,7 @@ use pyo3::pybacked::PyBackedBytes;
 use crate::failpoint;
 use crate::latency::Served;
 use crate::net::protocol::ALPN;
+use crate::net::stream::Endpoint;
 use crate::net::trust::{self, Policy};
 
 pub fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
@@ -28,6 +31,10 @@ pub fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(set_failpoint, module)?)?;
     module.add_class::<reader::Reader>()?;
     module.add_class::<reader::Device>()?;
+    module.add("PUTS_ALPN", crate::net::put::ALPN)?;
+    module.add_class::<put::ReceivedPut>()?;
+    module.add_class::<writer::Intake>()?;
+    module.add_class::<writer::Writer>()?;
     module.add_class::<server::Server>()
 }
 
@@ -35,6 +42,8 @@ pub fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
 fn set_failpoint(name: &str, armed: bool) -> PyResult<bool> {
     match name {
         "fetch" => Ok(failpoint::FETCH.set(armed)),
+        "intake" => Ok(failpoint::INTAKE.set(armed)),
+        "send" => Ok(failpoint::SEND.set(armed)),
         "serve" => Ok(failpoint::SERVE.set(armed)),
         _ => Err(PyValueError::new_err(format!("{name} is not a failpoint"))),
     }
@@ -62,6 +71,13 @@ impl Trust {
 fn policy((key, certificate, ca_bundle): &Identity, revoked: Vec<u64>) -> PyResult<Policy> {
     Policy::new(key, certificate, ca_bundle, HashSet::from_iter(revoked))
         .map_err(|error| PyValueError::new_err(error.to_string()))
+}
+
+/// A storage node's id, host, port and member URI.
+type NodeRow = (u64, String, u16, String);
+
+fn endpoints(nodes: Vec<NodeRow>) -> Vec<(u64, Endpoint)> {
+    nodes.into_iter().map(|(id, host, port, uri)| (id, Endpoint { host, port, uri })).collect()
 }
 
 /// Requests per latency bucket, their total seconds, and their bytes.

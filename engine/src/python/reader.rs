@@ -6,19 +6,22 @@ use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
 use pyo3::intern;
 use pyo3::prelude::*;
 
-use super::{Totals, Trust, duplicate, totals};
+use super::writer::Intake;
+use super::{NodeRow, Totals, Trust, duplicate, endpoints, totals};
+use crate::buffer::Lent;
 use crate::cipher::VolumeKey;
 use crate::fuse::{self, Event};
-use crate::net::stream::Endpoint;
 use crate::pool::contain;
 use crate::read::disk_cache::{Activity, DiskCache};
 use crate::read::extent::{Chunk, Extent, Segment};
 use crate::read::fetch::Part;
 use crate::read::{self, Completion};
+use crate::write::intake::{self, Grant};
 
 /// Values of `cfs.core.api.meta.ExtentKind`.
 const HOLE: u8 = 0;
@@ -42,15 +45,8 @@ impl Reader {
     }
 
     #[pyo3(signature = (nodes, placement, classes = Vec::new()))]
-    fn set_map(
-        &self,
-        nodes: Vec<(u64, String, u16, String)>,
-        placement: Vec<Vec<u64>>,
-        classes: Vec<u8>,
-    ) {
-        let nodes =
-            nodes.into_iter().map(|(id, host, port, uri)| (id, Endpoint { host, port, uri }));
-        self.inner.fetcher.nodes.set_map(nodes.collect(), placement, classes);
+    fn set_map(&self, nodes: Vec<NodeRow>, placement: Vec<Vec<u64>>, classes: Vec<u8>) {
+        self.inner.fetcher.nodes.set_map(endpoints(nodes), placement, classes);
     }
 
     fn set_keys(&self, keys: Vec<(u32, PyRef<'_, VolumeKey>)>) {
@@ -186,6 +182,21 @@ impl Device {
 
     fn take_turn(&self) -> PyResult<()> {
         self.open().map(fuse::Device::take_turn)
+    }
+
+    fn take_writes(
+        &self,
+        model: &[u8],
+        grant: (u64, u64, f64, f64),
+        head: PyBuffer<u8>,
+        area: PyBuffer<u8>,
+    ) -> PyResult<Intake> {
+        let (start, stop, until_s, idle_s) = grant;
+        let idle = Duration::try_from_secs_f64(idle_s).unwrap_or_default();
+        let grant = Grant { model: model.try_into()?, range: start..stop, until_s, idle };
+        let intake = Arc::new(intake::Intake::new(grant, Lent::new(head)?, Lent::new(area)?));
+        self.open()?.take_writes(intake.clone());
+        Ok(Intake(intake))
     }
 
     fn recall(&self) -> PyResult<()> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 
+use super::put::ReceivedPut;
 use super::{Totals, Trust, duplicate, totals};
 use crate::net::protocol::{ANY, SegmentId};
 use crate::serve::{self, Settings};
@@ -48,6 +49,14 @@ impl Server {
             }
         }
         Ok(())
+    }
+
+    fn puts_fileno(&self) -> RawFd {
+        self.0.puts.as_fd().as_raw_fd()
+    }
+
+    fn puts(&self) -> Vec<ReceivedPut> {
+        self.0.puts.take().into_iter().map(ReceivedPut::from).collect()
     }
 
     fn invalidate(&self, segment: &[u8]) {

@@ -12,10 +12,10 @@ use parking_lot::{Mutex, RwLock};
 
 use super::disk_cache::{DiskCache, Fill};
 use super::extent::{Chunk, Segment};
-use super::nodes::{Node, Nodes};
 use super::pace::Pace;
 use crate::chunk::Keys;
 use crate::failpoint;
+use crate::net::nodes::{Node, Nodes};
 use crate::net::protocol::{ABSENT, ANY, FOUND, LENGTH_MAX, Request, SegmentId};
 use crate::net::stream::Stream;
 

@@ -7,7 +7,6 @@
 pub mod disk_cache;
 pub mod extent;
 pub mod fetch;
-pub mod nodes;
 pub mod pace;
 pub mod readahead;
 pub mod tables;
@@ -21,11 +20,12 @@ use parking_lot::Mutex;
 
 use crate::events::Events;
 use crate::latency::Served;
+use crate::net::nodes::Nodes;
+use crate::net::protocol::ALPN;
 use crate::net::trust::Trust;
 use crate::pool::{Pool, contain};
 use extent::{ChunkKey, Extent};
 use fetch::{Fetcher, Part};
-use nodes::Nodes;
 use readahead::{BLOCK_BYTES, Buffer, Source};
 use tables::{Table, Tables};
 
@@ -62,9 +62,9 @@ pub struct Reader {
 impl Reader {
     pub fn new(trust: Arc<Trust>) -> io::Result<Self> {
         Ok(Self {
-            fetcher: Fetcher::new(Nodes::new(trust)),
+            fetcher: Fetcher::new(Nodes::new(trust, ALPN)),
             tables: Tables::default(),
-            pool: Pool::default(),
+            pool: Pool::named("cfs-read"),
             completions: Events::new()?,
             buffer: Buffer::default(),
             report: Mutex::default(),

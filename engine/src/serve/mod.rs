@@ -1,26 +1,29 @@
 //! The fragment server of a storage node, with one thread per connection.
 //!
-//! It skips the node's block checksums, which cover 64 KiB each. The client verifies each frame's
+//! A read skips the node's block checksums, which cover 64 KiB each. The client verifies each frame's
 //! authentication tag instead, and repeats a failed read as an RPC, which finds the damage.
 //! A segment outside the member's scope is reported as absent.
 #![forbid(unsafe_code)]
 
 pub mod locations;
+pub mod puts;
 mod scope;
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
 use std::net::TcpStream;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::events::Events;
 use crate::failpoint;
 use crate::latency::Served;
 use crate::net::protocol::{ABSENT, ALPN, FOUND, REQUEST_BYTES, Request, SegmentId};
+use crate::net::put;
 use crate::net::stream::Stream;
 use crate::net::trust::Trust;
 use locations::Locations;
@@ -55,6 +58,8 @@ pub struct Settings {
 
 pub struct Server {
     pub locations: Locations,
+    pub puts: Events<puts::Put>,
+    held_bytes: Arc<AtomicUsize>,
     trust: Arc<Trust>,
     settings: Settings,
     /// Open connections by member URI or, during the handshake, by IP address.
@@ -69,6 +74,8 @@ impl Server {
     pub fn new(trust: Arc<Trust>, settings: Settings) -> io::Result<Self> {
         Ok(Self {
             locations: Locations::new()?,
+            puts: Events::new()?,
+            held_bytes: Arc::default(),
             trust,
             settings,
             connections: Mutex::default(),
@@ -83,6 +90,9 @@ impl Server {
         let slot = self.reserve(socket.peer_addr()?.ip().to_string())?;
         let server = self.clone();
         let run = move || match server.admit(socket, slot) {
+            Ok((stream, scope, _slot)) if stream.speaks(put::ALPN) => {
+                drop(server.serve_puts(stream, scope))
+            }
             Ok((stream, scope, _slot)) => drop(server.serve(stream, scope)), // the client reports it
             Err(_) => server.note(|report| report.refused += 1),
         };
@@ -103,11 +113,13 @@ impl Server {
     /// Answer no more requests.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
+        self.puts.take();
         self.locations.close_files();
     }
 
     fn admit(self: &Arc<Self>, socket: TcpStream, slot: Slot) -> io::Result<(Stream, Scope, Slot)> {
-        let stream = Stream::accept(&self.trust, socket, ALPN, Instant::now() + IO_TIMEOUT)?;
+        let stream =
+            Stream::accept(&self.trust, socket, &[ALPN, put::ALPN], Instant::now() + IO_TIMEOUT)?;
         let among = |prefixes: &[String]| prefixes.iter().any(|p| stream.peer().starts_with(p));
         let named = Scope::named(stream.peer()).filter(|_| among(&self.settings.callers));
         let named = named.ok_or(ErrorKind::PermissionDenied)?;

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import stat
 from bisect import bisect_right
+from collections.abc import Callable
 from operator import attrgetter
 from typing import Protocol
 
@@ -91,6 +92,7 @@ class File:
         "handle_count",
         "ino",
         "inode",
+        "intake",
         "journal",
         "lend_after",
         "loan",
@@ -118,8 +120,7 @@ class File:
     )
 
     def __init__(self, inode: Inode) -> None:
-        self.ino = inode.ino
-        self.inode = inode
+        self.ino, self.inode = inode.ino, inode
         # `opens` also counts opens and truncations in progress. `acquirers` counts the tasks that
         # wait for the WRITE lease, whose grant sets the size in this very object.
         self.opens = self.handle_count = self.acquirers = 0
@@ -155,7 +156,7 @@ class File:
         """Counts this client's commits and resizes of the file, to detect outdated replies."""
         self.cut_to: int | None = None
         """Target size of a truncate in progress; committed data beyond it must not be read."""
-        self.dirty_since = self.flush_after = 0.0
+        self.dirty_since = self.flush_after = self.lend_after = 0.0
         self.flush_lock = FifoLock()
         self.commit_queued = False
         """Whether the metadata commit of the file data being flushed is in the send queue.
@@ -189,7 +190,8 @@ class File:
         self.next_offset = self.window = self.ahead_until = 0
         self.loan: LentExtents | None = None
         """The extents that the native engine may read; see `loans`."""
-        self.lend_after = 0.0
+        self.intake: Callable[[], None] | None = None
+        """While the native engine acknowledges writes, the function that ends it; see `intake`."""
 
     # --- leases
 
@@ -252,8 +254,15 @@ class File:
         self.version = max(self.version, attr.version)
         return not lost
 
+    def end_intake(self) -> None:
+        """Stop the native engine from acknowledging writes, and make its writes dirty data."""
+        finish, self.intake = self.intake, None
+        if finish is not None:
+            finish()
+
     def end_loan(self) -> None:
-        """Withdraw all extents from the native engine."""
+        """Withdraw all extents from the native engine, and its right to acknowledge writes."""
+        self.end_intake()
         if self.loan is not None:
             self.loan.withdraw()
             self.loan = None
@@ -269,6 +278,7 @@ class File:
 
     def fail(self, error: CfsError) -> None:
         """Record an error that lost data; each open handle reports it once."""
+        self.end_intake()
         self.error = error
         self.error_count += 1
 
@@ -387,6 +397,7 @@ class File:
 
     def discard(self) -> int:
         """Discard the dirty data that is not being flushed; return the change in memory use."""
+        self.end_intake()
         before = self.dirty.cost
         self.dirty = Dirty()
         self.size = max(self.base_size, self.flushing.end if self.flushing else 0)

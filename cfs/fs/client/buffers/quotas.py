@@ -269,6 +269,7 @@ class Quotas:
     async def _trim_one(self, reservation: _Reservation) -> None:
         file = reservation.file
         async with file.acquiring:
+            file.end_intake()
             needed = max(file.size, reservation.wanted)
             if file.charged > needed:
                 file.charged = needed  # a write beyond this waits, then reserves again

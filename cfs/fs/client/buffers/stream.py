@@ -123,9 +123,7 @@ class Stream:
         if not self._more():
             if self._until is not None or self._full():
                 return None
-            self._wrote = trio.Event()
-            with trio.move_on_after(PAUSE_S):
-                await self._wrote.wait()
+            await self._wait_for_writer()
             if not self._more():
                 return None
         dirty = self._file.dirty
@@ -140,6 +138,15 @@ class Stream:
         """Queue durable extents for the next commit."""
         self._uploaded += extents
         self._progress.set()
+
+    async def _wait_for_writer(self) -> None:
+        """Wait for a write or a pause. An intake reports its writes only when it ends."""
+        self._wrote = trio.Event()
+        while True:
+            with trio.move_on_after(PAUSE_S):
+                await self._wrote.wait()
+            if self._wrote.is_set() or self._file.intake is None:
+                return
 
     def _more(self) -> bool:
         dirty = self._file.dirty

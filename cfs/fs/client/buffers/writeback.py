@@ -101,6 +101,8 @@ class Writeback:
         Each comes with whether its partial last chunk may stay dirty.
         """
         self._flushers = 0
+        self.native_bytes = 0
+        """The bytes of the large writes that the native engine acknowledged."""
         self.native_records = 0
         """The number of journal records that the native engine made durable."""
 
@@ -153,6 +155,7 @@ class Writeback:
 
     async def sync(self, file: File, deadline: float) -> None:
         """Return once every byte written before the call is durable. Raises as `flush`."""
+        file.end_intake()
         written_ns = file.written_ns
         if file.journal is not None and file.journal.closing is not None:
             await self._end_journal(file.journal, deadline)
@@ -183,6 +186,7 @@ class Writeback:
         the commit's error; unless that is permanent, the data is dirty again. With `for_recall`, a
         lost lease ends the flush and leaves the data suspect.
         """
+        file.end_intake()
         if file.journal is not None:
             await self._end_journal(file.journal, deadline)
         self.hurry(file)
@@ -227,6 +231,7 @@ class Writeback:
 
         Returns early if the WRITE lease is lost.
         """
+        file.end_intake()
         avoid: tuple[bytes, ...] = ()
         while file.dirty and file.inode.modes & Lease.WRITE:
             try:
@@ -319,6 +324,7 @@ class Writeback:
         `awaited` means that the operation would otherwise wait for a flush, which raises the size
         limit. Returns False if the caller must flush instead, and True if no unqueued data remains.
         """
+        file.end_intake()
         if file.journal is not None:
             file.journal.close()
             return file.journal.whole and not file.dirty
@@ -378,6 +384,7 @@ class Writeback:
 
         Returns True if the lease was lost.
         """
+        file.end_intake()
         self._buffer.add(file.put_back())
         file.synced_epoch = -1
         if _is_stale(error):
@@ -397,6 +404,7 @@ class Writeback:
 
     def _cleaned(self, file: File) -> None:
         """Update the set of dirty files after a completed flush."""
+        file.end_intake()
         if not file.dirty:
             self._ownership.mark_clean(file)
         else:

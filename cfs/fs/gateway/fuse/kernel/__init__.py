@@ -31,6 +31,7 @@ session       INIT, the read loop, blocked requests and interrupts
 relay         carries blocked lock requests across a handover
 turns         shares /dev/fuse with the native engine, which answers reads
 syncing       lets the native engine serve bursts of small writes and fsyncs
+streaming     lets the native engine receive runs of large writes
 mountpoint    mounts with mount(2) or fusermount3, and unmounts
 handover      passes a live mount to another process
 keeper        the process that holds the connection, and restarts a dead daemon

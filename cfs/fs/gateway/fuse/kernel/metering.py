@@ -35,6 +35,11 @@ class Meter(RequestMeter[str]):
         self.operations.setdefault("read", Histogram()).add(counts, seconds)
         self.read_bytes += size
 
+    def add_writes(self, counts: Sequence[int], seconds: float, size: int) -> None:
+        """Count large writes that the native engine answered, as `add_reads` does."""
+        self.operations.setdefault("write", Histogram()).add(counts, seconds)
+        self.written_bytes += size
+
     def add_burst(self, writes_s: Sequence[float], fsyncs_s: Sequence[float], size: int) -> None:
         """Count writes and fsyncs that the native engine answered, given their latencies."""
         for operation, latencies in ("write", writes_s), ("fsync", fsyncs_s):

@@ -42,7 +42,7 @@ from cfs.fs.gateway.fuse.kernel.operations import Operations
 from cfs.fs.gateway.fuse.kernel.relay import Relay
 from cfs.fs.gateway.fuse.kernel.revival import KeeperLink, at_most_once
 from cfs.fs.gateway.fuse.kernel.session import IDMAP, LOCKS, WANTED
-from cfs.fs.gateway.fuse.kernel.syncing import SyncingSession
+from cfs.fs.gateway.fuse.kernel.streaming import StreamingSession
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.net.log import LOG
 
@@ -179,7 +179,7 @@ def build(
         table = meter.wrap(table)
     fetcher = files.client.fetches
     native = fetcher.native if isinstance(fetcher, Fetcher) else None
-    session = (Relay if native is None else SyncingSession)(
+    session = (Relay if native is None else StreamingSession)(
         device,
         table,
         files.client.receive_buffer,
@@ -188,10 +188,10 @@ def build(
         on_io_error=files.client.count_io_error,
     )
     files.handles.finish_closes = functools.partial(operations.finish_closes, session.catch_up)
-    if isinstance(session, SyncingSession) and native is not None:
+    if isinstance(session, StreamingSession) and native is not None:
         session.share(files, native, operations.replies.prefetcher, meter)
-        if adapter is None:  # a burst would bypass it
-            session.allow_bursts(operations)
+        if adapter is None:  # the engine would bypass it
+            session.allow_writes(operations)
     return operations, session, notifier
 
 

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::net::protocol::{ALPN, SegmentId};
+use crate::net::protocol::SegmentId;
 use crate::net::stream::{Endpoint, Stream};
 use crate::net::trust::Trust;
 
-/// How long Python reads from a node after a failure.
+/// How long a node is left to Python after a failure.
 const RETRY_FAILED: Duration = Duration::from_secs(5);
-/// How long Python reads from a node that has no fragment server.
+/// How long a node without a fragment server is left to Python.
 const RETRY_UNSUPPORTED: Duration = Duration::from_secs(60);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle connections to all nodes together; each node may keep at least one.
@@ -29,12 +29,13 @@ struct Map {
 
 pub struct Nodes {
     trust: Arc<Trust>,
+    alpn: &'static [u8],
     map: RwLock<Map>,
 }
 
 impl Nodes {
-    pub fn new(trust: Arc<Trust>) -> Self {
-        Self { trust, map: RwLock::default() }
+    pub fn new(trust: Arc<Trust>, alpn: &'static [u8]) -> Self {
+        Self { trust, alpn, map: RwLock::default() }
     }
 
     /// Adopt a cluster map: the serving nodes, the members of each placement group, and the classes.
@@ -61,8 +62,13 @@ impl Nodes {
             .unwrap_or_default()
     }
 
+    /// Return a serving node, unless it has failed recently.
+    pub fn usable(&self, id: u64) -> Option<Arc<Node>> {
+        self.map.read().nodes.get(&id).filter(|node| node.is_usable()).cloned()
+    }
+
     pub fn connect(&self, node: &Node, deadline: Instant) -> io::Result<Stream> {
-        Stream::connect(&self.trust, &node.endpoint, Some(ALPN), deadline)
+        Stream::connect(&self.trust, &node.endpoint, Some(self.alpn), deadline)
     }
 
     /// Keep a connection that has no outstanding request for reuse.
