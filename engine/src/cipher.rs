@@ -3,9 +3,11 @@
 #![forbid(unsafe_code)]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::thread;
 
+use parking_lot::Mutex;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::{PyRuntimeError, PyValueError};
 use pyo3::prelude::*;
@@ -16,7 +18,11 @@ use crate::chunk::{self, CHUNK_BYTES_MAX, Chunk, ChunkId, Chunker, Keys, Options
 
 /// Less data than this is processed faster than the GIL can be released and taken again.
 const DETACH_BYTES_MIN: usize = 32 << 10;
+/// The data for which one more thread is started: a millisecond of work or more.
+const THREAD_BYTES_MIN: usize = 3 << 20;
 
+static CORES: LazyLock<usize> =
+    LazyLock::new(|| thread::available_parallelism().map_or(1, usize::from));
 static ENCRYPTED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 #[pyfunction]
@@ -44,7 +50,12 @@ impl VolumeKey {
         let pieces = borrow(&pieces)?;
         let size = pieces.iter().map(|(data, _)| data.len()).sum();
         compute(py, size, || {
-            pieces.iter().map(|&(data, last)| split(&self.0, data, seed, last)).collect()
+            let chunker = Chunker::new(seed);
+            let cuts: Vec<_> =
+                pieces.iter().map(|&(data, last)| cut(&chunker, data, last)).collect();
+            let name = |chunk: &&[u8]| (chunk.len(), self.0.chunk_id(chunk));
+            let mut named = map_in_parallel(&cuts.concat(), size, name).into_iter();
+            cuts.iter().map(|chunks| named.by_ref().take(chunks.len()).collect()).collect()
         })
     }
 
@@ -65,7 +76,7 @@ impl VolumeKey {
             blob.shrink_to_fit();
             blob
         };
-        let blobs: Vec<_> = compute(py, size, || chunks.iter().map(encrypt).collect())?;
+        let blobs: Vec<_> = compute(py, size, || map_in_parallel(&chunks, size, encrypt))?;
         ENCRYPTED_BYTES.fetch_add(size as u64, Relaxed);
         Ok(blobs.into_iter().map(|blob| PyBytes::new(py, &blob)).collect())
     }
@@ -101,14 +112,36 @@ fn compute<T: Send>(py: Python<'_>, size: usize, work: impl FnOnce() -> T + Send
     result.map_err(|_| PyRuntimeError::new_err("the native engine panicked"))
 }
 
-/// Return the length and id of each chunk. Unless `last`, omit a tail that more data could extend.
-fn split(keys: &Keys, mut data: &[u8], seed: u64, last: bool) -> Vec<(usize, ChunkId)> {
-    let (chunker, mut chunks) = (Chunker::new(seed), Vec::new());
+/// Apply `work` to items of `size` bytes in all. The others do the part of a thread that is late.
+fn map_in_parallel<I: Sync, T: Send + Sync>(
+    items: &[I],
+    size: usize,
+    work: impl Fn(&I) -> T + Sync,
+) -> Vec<T> {
+    let results: Vec<_> = items.iter().map(|_| OnceLock::new()).collect();
+    let queue = Mutex::new(items.iter().zip(&results));
+    let run = || {
+        for (item, result) in std::iter::from_fn(|| queue.lock().next()) {
+            result.get_or_init(|| work(item));
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 1..(size / THREAD_BYTES_MIN).min(*CORES) {
+            let _ = thread::Builder::new().name("cfs-chunk".into()).spawn_scoped(scope, run);
+        }
+        run();
+    });
+    results.into_iter().map(|result| result.into_inner().expect("the queue is empty")).collect()
+}
+
+/// Split data into chunks. Unless `last`, omit a tail that more data could extend.
+fn cut<'a>(chunker: &Chunker, mut data: &'a [u8], last: bool) -> Vec<&'a [u8]> {
+    let mut chunks = Vec::new();
     while !data.is_empty() {
         let chunk;
         (chunk, data) = data.split_at(chunker.first(data));
         if last || !data.is_empty() || chunk.len() == CHUNK_BYTES_MAX {
-            chunks.push((chunk.len(), keys.chunk_id(chunk)));
+            chunks.push(chunk);
         }
     }
     chunks

@@ -96,7 +96,7 @@ def index_fits(index: bytes, raw: int, stored: int) -> bool:
     """Return whether a frame index is well-formed for a chunk of these lengths."""
     return (
         NONCE_BYTES < len(index) == frames.index_bytes(raw) <= FRAME_INDEX_BYTES_MAX
-        and frames.offsets(index)[-1] + OVERHEAD_BYTES == stored
+        and frames.body_bytes(index) + OVERHEAD_BYTES == stored
     )
 
 

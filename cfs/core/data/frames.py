@@ -50,6 +50,12 @@ def index_bytes(raw: int) -> int:
     return NONCE_BYTES + 2 * -(-raw // FRAME_BYTES)
 
 
+def body_bytes(index: bytes) -> int:
+    """Return the length of the body that a frame index describes."""
+    high, low = index[NONCE_BYTES::2], index[NONCE_BYTES + 1 :: 2]
+    return (sum(high) << 8) + sum(low) + len(low) * (2 + FRAME_TAG_BYTES)
+
+
 def offsets(index: bytes) -> list[int]:
     """Return the offset of each frame in the body, then the body's length."""
     table = index[NONCE_BYTES:]

@@ -1,9 +1,9 @@
 """The pipeline that takes the chunks of one upload through worker threads to the network.
 
-A write is processed in batches of up to `Limits.batch_bytes` of plaintext:
+A write is processed in batches of about `Limits.batch_bytes` of plaintext:
 
     chunk and hash (thread) -> query the dedupe index -> compress and encrypt (thread)
-        -> pack into segments -> build and erasure-code (thread) -> send
+        -> pack into segments -> build, erasure-code and send (`sender`)
 
 Chunking a batch overlaps with encrypting the previous one and sending earlier segments. Chunk order
 is preserved, so chunks adjacent in a file are adjacent in a segment. Each expensive step is
@@ -34,7 +34,7 @@ from cfs.core.segment.container import CHUNK_COUNT_MAX, SEGMENT_BYTES_MAX, built
 from cfs.fs.data.budget import Budget
 from cfs.fs.data.dedupe import Dedupe
 from cfs.fs.data.sender import Sender
-from cfs.fs.data.source import PIECE_BYTES_MIN, Piece, Source
+from cfs.fs.data.source import PIECE_BYTES_MIN, Source
 from cfs.net.ports import Threads
 from cfs.net.tasks import open_tasks
 
@@ -125,12 +125,10 @@ class Flow:
         self._open: list[EncryptedChunk] = []
         self._open_bytes = 0
         self._open_held = 0
-        self._preparing: deque[_Batch] = deque()
+        self._preparing: deque[trio.Event] = deque()
         self._error: CfsError | None = None
         self._fast = fast
         self._framed = framed
-        self._gathered = _Batch([], 0)
-        self._cipher: ChunkCipher
         self._nursery: trio.Nursery
 
     async def write(
@@ -140,24 +138,18 @@ class Flow:
 
         The chunks are appended to `cuts` in order. Raises NoSpace.
         """
-        self._cipher = cipher
         try:
             async with open_tasks() as self._nursery:
-                while pieces := await source.take():
-                    held = sum(len(piece.data) for piece in pieces)
+                while held := await source.fill():
                     await self._acquire(held)
-                    new, left = await self._offload(held, _chunk_and_hash, cipher, pieces)
-                    source.put_back(left)
+                    new = await self._offload(held, _chunk_and_hash, cipher, source)
                     cuts.extend(new)
-                    self._gathered.cuts += self._unseen(new)
-                    self._gathered.held += held
-                    # A stream has a short piece between two buffers, not worth a dedupe query.
-                    if self._gathered.held >= self._engine.limits.batch_bytes // 2:
-                        self._prepare()
-                    while self._preparing and (
-                        self._preparing[0].ready.is_set() or len(self._preparing) >= _PREPARING_MAX
-                    ):
-                        await self._pack_oldest()
+                    earlier = self._preparing[-1] if self._preparing else None
+                    batch = _Batch(self._unseen(new), held)
+                    self._preparing.append(batch.packed)
+                    self._nursery.start_soon(self._prepare, cipher, batch, earlier)
+                    if len(self._preparing) >= _PREPARING_MAX:
+                        await self._preparing[0].wait()
                 await self._drain()
         finally:
             self._end()
@@ -245,49 +237,42 @@ class Flow:
             return function(*args)
         return await self._engine.threads.run(function, *args)
 
-    def _prepare(self) -> None:
-        """Start deduplicating and encrypting the gathered chunks."""
-        if self._gathered.held:
-            self._preparing.append(self._gathered)
-            self._nursery.start_soon(self._encrypt, self._cipher, self._gathered)
-            self._gathered = _Batch([], 0)
+    async def _prepare(
+        self, cipher: ChunkCipher, batch: _Batch, earlier: trio.Event | None
+    ) -> None:
+        """Encrypt the new chunks of a batch, and pack them after those of the earlier batch."""
+        sealed = await self._encrypt(cipher, batch.cuts)
+        if earlier is not None and not earlier.is_set():
+            await earlier.wait()
+        for chunk in sealed:
+            await self._add(chunk)
+        if sealed:
+            self._open_held += batch.held
+        else:
+            self._release(batch.held)
+        self._preparing.popleft()
+        batch.packed.set()
 
-    async def _encrypt(self, cipher: ChunkCipher, batch: _Batch) -> None:
-        hits = await self._duplicates(
-            [c.chunk_id for c in batch.cuts], volume_of_key(cipher.current)
-        )
+    async def _encrypt(self, cipher: ChunkCipher, cuts: list[Cut]) -> list[EncryptedChunk]:
+        hits = await self._duplicates([c.chunk_id for c in cuts], volume_of_key(cipher.current))
         missing = []
-        for cut in batch.cuts:
+        for cut in cuts:
             ref = hits.get(cut.chunk_id)
             if ref is not None and ref.raw == len(cut.plain) and cipher.knows(ref.key_version):
                 self.refs[cut.chunk_id] = ref
             else:
                 missing.append(cut)
-        if missing:
-            size = sum(len(cut.plain) for cut in missing)
-            encrypt = partial(cipher.encrypt_all, fast=self._fast, framed=self._framed)
-            chunks = [(cut.plain, cut.chunk_id) for cut in missing]
-            batch.sealed = await self._offload(size, encrypt, chunks)
-        if len(missing) < len(batch.cuts):
+        if len(missing) < len(cuts):
             self._settled()
-        batch.ready.set()
+        size = sum(len(cut.plain) for cut in missing)
+        encrypt = partial(cipher.encrypt_all, fast=self._fast, framed=self._framed)
+        chunks = [(cut.plain, cut.chunk_id) for cut in missing]
+        return await self._offload(size, encrypt, chunks) if chunks else []
 
     async def _drain(self) -> None:
-        self._prepare()
-        while self._preparing:
-            await self._pack_oldest()
+        if self._preparing:
+            await self._preparing[-1].wait()
         await self._dispatch()
-
-    async def _pack_oldest(self) -> None:
-        batch = self._preparing[0]
-        await batch.ready.wait()
-        self._preparing.popleft()
-        if not batch.sealed:
-            self._release(batch.held)
-            return
-        for chunk in batch.sealed:
-            await self._add(chunk)
-        self._open_held += batch.held
 
     async def _add(self, chunk: EncryptedChunk) -> None:
         grown = built_length(len(self._open) + 1, self._open_bytes + len(chunk.blob))
@@ -338,19 +323,20 @@ class _Batch:
 
     cuts: list[Cut]
     held: int
-    sealed: Sequence[EncryptedChunk] = ()
-    ready: trio.Event = field(default_factory=trio.Event)
+    packed: trio.Event = field(default_factory=trio.Event)
 
 
-def _chunk_and_hash(cipher: ChunkCipher, pieces: Sequence[Piece]) -> tuple[list[Cut], int]:
-    """Split data into hashed chunks; return them and the length of the unchunked tail."""
+def _chunk_and_hash(cipher: ChunkCipher, source: Source) -> list[Cut]:
+    """Split the current batch of a source into hashed chunks."""
     cuts = []
-    left = 0
-    split = cipher.split([(piece.data, piece.last) for piece in pieces])
-    for piece, chunks in zip(pieces, split, strict=True):
+    while pieces := source.take():
+        split = cipher.split([(piece.data, piece.last) for piece in pieces])
         at = 0
-        for length, chunk_id in chunks:
-            cuts.append(Cut(piece.run, piece.offset + at, piece.data[at : at + length], chunk_id))
-            at += length
-        left = len(piece.data) - at
-    return cuts, left
+        for piece, chunks in zip(pieces, split, strict=True):
+            at = 0
+            for length, chunk_id in chunks:
+                plain = piece.data[at : at + length]
+                cuts.append(Cut(piece.run, piece.offset + at, plain, chunk_id))
+                at += length
+        source.put_back(len(pieces[-1].data) - at)
+    return cuts

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from cfs.core.api.meta import Extent
+from cfs.core.data.chunking import CHUNK_BYTES_MAX
 from cfs.fs.data.fragment_client import Buffer
 
 PIECE_BYTES_MIN = 1 << 20
@@ -87,10 +88,14 @@ class Feed(Protocol):
 class Source(Protocol):
     """Supplies the data of a write in batches for chunking."""
 
-    async def take(self) -> list[Piece]:
-        """Return the next batch of data slices to chunk, empty at the end.
+    async def fill(self) -> int:
+        """Wait for the next batch, and return its size in bytes; 0 at the end."""
+        ...
 
-        Only its last slice may leave an unchunked tail.
+    def take(self) -> list[Piece]:
+        """Return more slices of the batch, or none at its end; a worker thread may call this.
+
+        Only the last slice may leave an unchunked tail.
         """
         ...
 
@@ -111,10 +116,11 @@ class Runs:
         self._run = 0
         self._at = 0
         self._ended_inside = False
+        self._pieces: list[Piece] = []
 
-    async def take(self) -> list[Piece]:
-        """Return the next batch of data slices to chunk; empty at the end."""
-        pieces: list[Piece] = []
+    async def fill(self) -> int:
+        """Select the next batch, and return its size in bytes; 0 at the end."""
+        pieces = self._pieces
         bytes_left = self._batch_bytes
         self._ended_inside = False
         while self._run < len(self._runs) and bytes_left > 0:
@@ -133,6 +139,11 @@ class Runs:
                 break
             self._run += 1
             self._at = 0
+        return self._batch_bytes - bytes_left
+
+    def take(self) -> list[Piece]:
+        """Return all slices of the batch, once."""
+        pieces, self._pieces = self._pieces, []
         return pieces
 
     def put_back(self, count: int) -> None:
@@ -152,7 +163,7 @@ class Stream:
         self._batch_bytes = batch_bytes
         self._parts: deque[Part] = deque()
         self._size = 0
-        self._offset = feed.offset
+        self._offset = self._taken_end = self._batch_end = feed.offset
         self._fed = True
         self._ended = False
         self._end = Part(memoryview(b""), 0, 0)
@@ -160,24 +171,28 @@ class Stream:
         self._joined: memoryview | None = None
         """The chunker's most recent input, if it was concatenated from several buffers."""
 
-    async def take(self) -> list[Piece]:
-        """Wait for a streaming upload's next batch of data to chunk; empty at the end.
-
-        The batch is returned as one piece.
-        """
+    async def fill(self) -> int:
+        """Wait for a streaming upload's next batch, and return its size in bytes; 0 at the end."""
         while self._fed and self._size < self._batch_bytes:
             part = await self._feed.next()
             if part is None:
                 self._fed = False
             else:
                 self._append(part)
-        if self._ended or not self._size:
+        # The margin is for the previous batch's tail, so that batches end where buffers do.
+        size = 0 if self._ended else min(self._size, self._batch_bytes + CHUNK_BYTES_MAX)
+        self._taken_end, self._batch_end = self._offset, self._offset + size
+        return size
+
+    def take(self) -> list[Piece]:
+        """Return the next slice of the batch, or none at its end."""
+        if self._taken_end == self._batch_end:
             return []
-        data = self._next_piece()
+        data = self._next_piece(self._batch_end - self._offset)
         self._size -= len(data)
         self._ended = not self._fed and not self._size
         piece = Piece(0, self._offset, data, self._ended and self._feed.whole)
-        self._offset += len(data)
+        self._offset = self._taken_end = self._offset + len(data)
         return [piece]
 
     def put_back(self, count: int) -> None:
@@ -207,21 +222,21 @@ class Stream:
         else:
             self._parts.append(part)
 
-    def _next_piece(self) -> memoryview:
+    def _next_piece(self, limit: int) -> memoryview:
         """Dequeue the next slice of buffered file data for the content-defined chunker."""
         front = self._parts[0]
         size = front.stop - front.start
         self._joined = None
-        if size >= PIECE_BYTES_MIN or len(self._parts) == 1:
-            return self._consume(min(size, self._batch_bytes))
+        if size >= min(PIECE_BYTES_MIN, limit):
+            return self._consume(min(size, limit))
         views = [self._consume(size)]
-        while self._parts and size < self._batch_bytes:
+        while size < limit:
             front = self._parts[0]
             count = front.stop - front.start
-            whole = count <= PIECE_BYTES_MIN and size + count <= self._batch_bytes
+            whole = count <= PIECE_BYTES_MIN and size + count <= limit
             if not whole and size >= PIECE_BYTES_MIN:
                 break
-            views.append(self._consume(min(count, PIECE_BYTES_MIN)))
+            views.append(self._consume(min(count, PIECE_BYTES_MIN, limit - size)))
             size += len(views[-1])
             if not whole:
                 break

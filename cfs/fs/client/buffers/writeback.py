@@ -57,6 +57,8 @@ from cfs.fs.data.source import Run
 from cfs.net.log import LOG
 from cfs.net.tasks import run_all
 
+TRIM_S = 1.0
+"""How long receive buffers are kept for a writer that waits for its next turn or file."""
 RETRY_S = 0.5
 """Delay before retrying a flush that failed with a transient error."""
 
@@ -101,6 +103,7 @@ class Writeback:
         Each comes with whether its partial last chunk may stay dirty.
         """
         self._flushers = 0
+        self._dirtied_at = -math.inf
         self.native_bytes = 0
         """The bytes of the large writes that the native engine acknowledged."""
         self.native_records = 0
@@ -126,7 +129,7 @@ class Writeback:
         if self._session.turns.shared:
             self._session.turns.wrote(file.ino, file.held)
         if file not in self._unclean:
-            file.dirty_since = trio.current_time()
+            file.dirty_since = self._dirtied_at = trio.current_time()
             self._unclean[file] = None
         if file.stream is not None:
             file.stream.wrote()
@@ -582,7 +585,7 @@ class Writeback:
             now = trio.current_time()
             for file in list(self._unclean):
                 self._start_if_due(file, now)
-            if not self._unclean:
+            if not self._unclean and now >= self._dirtied_at + TRIM_S:
                 self._receive_buffer.trim()
             self._leases.send(self._nursery)
             if self._kick.is_set():  # pressure on files that are being flushed already
