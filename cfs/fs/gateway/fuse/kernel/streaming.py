@@ -48,11 +48,13 @@ class StreamingSession(SyncingSession):
     def _write_or_burst(self, request: Request) -> HandlerResult:
         reply = super()._write_or_burst(request)
         fh, offset, size, flags, _, how, _ = request.fields
-        if size < ZERO_COPY_BYTES_MIN or flags & WRITE_CACHE or how & (os.O_APPEND | SYNCED):
+        if flags & WRITE_CACHE or how & (os.O_APPEND | SYNCED):
             return reply
         self._run_bytes = size + (self._run_bytes if (fh, offset) == (self._fh, self._end) else 0)
         self._fh, self._end = fh, offset + size
-        if isinstance(reply, bytes) and self._run_bytes >= self._due_bytes:
+        # Small writes continue a run, because the kernel splits an unaligned one at a page.
+        is_due = size >= ZERO_COPY_BYTES_MIN and self._run_bytes >= self._due_bytes
+        if is_due and isinstance(reply, bytes):
             self._model, self._is_direct = bytes(self._head), bool(how & os.O_DIRECT)
             self._after_request = self._stream
         return reply
@@ -67,7 +69,7 @@ class StreamingSession(SyncingSession):
             handle.file.end_intake()
 
     async def _stream(self) -> None:
-        """Give the engine the turn, one slab at a time, for as long as the run continues."""
+        """Run one intake after another, for as long as the run of writes continues."""
         self._after_request = None
         if self._head != self._model:
             return
