@@ -27,6 +27,8 @@ from typing import Any
 import trio
 
 CURRENT: ContextVar[Any] = ContextVar("process", default=None)
+INCARNATION: ContextVar[Any] = ContextVar("incarnation", default=None)
+"""The run of `CURRENT` that started a task, which may still be ending when the next one begins."""
 
 
 class Deadlock(Exception):

@@ -28,7 +28,7 @@ from cfs.fs.store.ledger import Ledger
 from tests.sim.buckets import SimBuckets
 from tests.sim.clocks import Monotonic, SimWall
 from tests.sim.disks import Pairs, ProcessDirectory, SimDisk, SimStore
-from tests.sim.engine import CURRENT, thaw
+from tests.sim.engine import CURRENT, INCARNATION, thaw
 from tests.sim.network import SimTransport
 from tests.sim.versions import THIS, Version
 
@@ -313,6 +313,7 @@ class Machine:
 
     async def _live(self, life: Incarnation, make: Any) -> None:
         CURRENT.set(self)
+        INCARNATION.set(life)
         reason = ""
         try:
             with life.scope:

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from tests.sim.engine import CURRENT
+from tests.sim.engine import CURRENT, INCARNATION
 
 ALARMS = frozenset({"segments_deleted_in_use", "handler_failed", "compaction_broken"})
 """Log events that always indicate a product bug."""
@@ -54,12 +54,12 @@ class Trace:
 
     def log(self, _logger: Any, method: str, event: dict[str, Any]) -> str:
         """Record a line of the product's log (a structlog processor)."""
-        process = CURRENT.get()
+        process, life = CURRENT.get(), INCARNATION.get()
         name = event.pop("event", "")
         fields = " ".join(f"{key}={value}" for key, value in event.items())
         self.line(f"{process.name if process else '-'} {method} {name} {fields}")
         self.listener(name, fields)
-        if name in ALARMS and (process is None or process.up):  # a dead process may fail
+        if name in ALARMS and (life is None or life.alive):  # a dead process may fail
             self.alarms.append(f"{name} {fields}")
         return ""
 

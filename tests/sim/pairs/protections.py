@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from cfs.core.root import audit, snapshots
+from cfs.core.root import audit, sites, snapshots
 from tests.sim.pairs.rig import Rig
 from tests.sim.pairs.s3 import S3
 from tests.sim.pairs.site import REPOSITORY, Site
@@ -102,7 +102,10 @@ def check_audit(rig: Rig) -> None:
 
 
 def _scheduled_snapshots(rig: Rig) -> set[Any]:
-    return {s.epoch for s in snapshots.ready(rig.primary.cluster.root().state) if s.schedule}
+    """Return those of the site that accepts writes, which a refused failback leaves promoted."""
+    states = (site.cluster.root().state for site in rig.sites)
+    writable = (state for state in states if not sites.follows(state))
+    return {s.epoch for state in writable for s in snapshots.ready(state) if s.schedule}
 
 
 def _manifests(rig: Rig) -> set[Any]:

@@ -20,6 +20,7 @@ from cfs.core.api.trees import CloneTree
 from cfs.core.api.volumes import path_of, split_path
 from cfs.core.errors import CfsError, FsError, Refused
 from cfs.core.ids import ROOT_INO
+from cfs.core.root import restore_hold
 from cfs.fs.trash.calls import Place
 from cfs.fs.trash.client_calls import ClientCalls
 from cfs.fs.trash.undelete import Outcome, undelete_at
@@ -510,6 +511,9 @@ async def force_failover_and_fail_back(
     """Promote the secondary while the primary, which it cannot reach, gets a new file."""
     new = rig.secondary
     if new is None or not await rig.catch_up():
+        return False
+    # A restored primary refuses a merge until the secondary's next request confirms its first copy.
+    if restore_hold.is_rolled_back(rig.primary.cluster.root().state) and not await rig.catch_up():
         return False
     await rig.check()
     with rig.partitioned():
