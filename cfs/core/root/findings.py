@@ -28,6 +28,8 @@ LOSS = "stripe"
 FRAGMENT = "fragment"
 """The kind of finding that one fragment is damaged or missing. Its key ends with the node's id."""
 OF_DATA = (LOSS, FRAGMENT)
+IN_VOLUME = "a volume"
+"""The place of a fault that no failed node explains, so that a tenant may have written it."""
 
 
 class FindingState(enum.StrEnum):

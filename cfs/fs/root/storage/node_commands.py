@@ -152,7 +152,7 @@ class NodeCommands:
                 )
         elif record.stray and node.state != NodeState.IN:
             is_exposed = min(self._census.spares().values(), default=0) < 0
-            if is_exposed or self._census.shortfalls().has_losses:
+            if is_exposed or self._census.shortfalls().is_storage_at_fault:
                 raise Refused(
                     f"some data is or may be lost, and {node.name} may have its last fragments: "
                     "start it, or first resolve what cfs status lists"

@@ -49,10 +49,12 @@ def test_a_segment_is_lost_when_too_few_fragments_are_there_once_it_is_referred_
     calls: Any = SimpleNamespace(call=call)
     replica: Any = AsyncMock(state=MemoryStore(), now_ms=lambda: 1)
     replica.propose.side_effect = lambda command: findings.note(replica.state, command)
+    census: Any = Census(replica, view, Detector())
+    census.absent = set
     inventory = Inventory(
         replica=replica,
         view=view,
-        census=Census(replica, view, Detector()),
+        census=census,
         fragments=Fragments(view=view, calls=calls, unreferred=unreferred),
         shards=AsyncMock(),
         sweep=AsyncMock(),

@@ -22,15 +22,12 @@ class Shortfalls(msgspec.Struct, frozen=True, kw_only=True):
     accepted: frozenset[bytes] = frozenset()
     has_unlisted: bool = False
     """Whether more segments are lost than the findings can list."""
+    is_storage_at_fault: bool = False
+    """Whether some of these losses cannot be a tenant's own work; see `findings.IN_VOLUME`."""
     damaged: Mapping[bytes, frozenset[int]] = {}
     """For each of the other segments, the nodes whose fragment of it has an open finding."""
     parities: Mapping[int, int] = {}
     """The lowest parity of the earlier profiles that data may still have, by storage class."""
-
-    @property
-    def has_losses(self) -> bool:
-        """Whether data is lost, and the loss has not been accepted."""
-        return bool(self.lost) or self.has_unlisted
 
 
 NONE = Shortfalls()
@@ -54,6 +51,9 @@ def read_shortfalls(kv: Reader) -> Shortfalls:
         lost=frozenset(lost - {b""}),
         accepted=frozenset(accepted),
         has_unlisted=b"" in lost,
+        is_storage_at_fault=any(
+            f.kind == findings.LOSS and f.where != findings.IN_VOLUME for f in unresolved
+        ),
         damaged=damaged,
         parities=nodes.earlier_parities(kv),
     )

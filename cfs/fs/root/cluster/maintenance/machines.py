@@ -64,7 +64,8 @@ def check_dispensable(
 
     `absent` are the nodes that are in maintenance already, or that lack some of their data.
     """
-    if known.has_losses and any(not set(leaving).isdisjoint(m) for m in cluster_map.placement):
+    holds_data = any(not set(leaving).isdisjoint(members) for members in cluster_map.placement)
+    if known.is_storage_at_fault and holds_data:
         raise Refused(
             f"data is lost, and {name} may hold what is left of it: first repair the files or "
             "accept the loss (see cfs status)"

@@ -78,7 +78,12 @@ class Inventory:
         given_up = [group for group, nodes in silent.items() if all(map(self._is_out, nodes))]
         lost = [segment for group in given_up for segment in in_use[group]]
         if lost := lost if were_read else await self._confirmed(lost):
-            await losses.record(self._replica, lost, DETAIL)
+            failed = await self._exposed(given_up, listed)
+            if were_read:  # a node that is out may have what replaces the damaged fragments
+                failed |= {g for g in given_up if any(map(self._is_out, self._view.map.holders(g)))}
+            explained = {segment for group in failed for segment in in_use[group]}
+            await losses.record(self._replica, explained & set(lost), DETAIL, is_explained=True)
+            await losses.record(self._replica, set(lost) - explained, DETAIL)
             await self._sweep.withhold(lost)  # so that their data can be written again
             awaited = {segment for group in given_up if silent[group] for segment in in_use[group]}
             context.findings += len(set(lost) - awaited)  # the others come up at every retry
@@ -100,13 +105,7 @@ class Inventory:
 
         Call this after the groups were listed. `listed` are the nodes that answered throughout.
         """
-        holders = {node for group in groups for node in self._view.map.holders(group)}
-        unlisted = holders.difference(listed)
-        if not unlisted and holders.isdisjoint(self._census.absent()):
-            return {}
-        await self._census.hear_from(holders)
-        spares = self._census.spares(unlisted)
-        exposed = {group for group in groups if spares.get(group, 0) < 0}
+        exposed = await self._exposed(groups, listed)
         waiting: dict[int, str] = {}
         if not exposed:
             return waiting
@@ -118,6 +117,16 @@ class Inventory:
                 if waiting.keys() == exposed:
                     break
         return waiting
+
+    async def _exposed(self, groups: Collection[int], listed: Collection[int]) -> set[int]:
+        """Return the groups in which more members are absent or unlisted than there is parity."""
+        holders = {node for group in groups for node in self._view.map.holders(group)}
+        unlisted = holders.difference(listed)
+        if not unlisted and holders.isdisjoint(self._census.absent()):
+            return set()
+        await self._census.hear_from(holders)
+        spares = self._census.spares(unlisted)
+        return {group for group in groups if spares.get(group, 0) < 0}
 
     async def _without_fragments(
         self, groups: set[int]

@@ -238,7 +238,7 @@ class Relinker:
                 for name in left:
                     LOG.warning("segment_missing", segment=name.hex())
                 lost = [name for name in left if not name.startswith(MISSING)]
-                await losses.record(self._replica, lost, LOSS_DETAIL)
+                await losses.record(self._replica, lost, LOSS_DETAIL, is_explained=True)
                 context.findings += len(left)
                 left = {}
             if not left:
