@@ -3,6 +3,7 @@
 If no surviving node knows which rights were withdrawn since the copy, the recovery lists all that
 it brought back, and the status has a problem until an administrator ends the review. Like the
 hold (`restore_hold`), the review is stored as a paused job, because every feature level has those.
+A recovery that cannot read the credentials leaves a running job, and the leader lists them.
 """
 
 from __future__ import annotations
@@ -56,6 +57,11 @@ class Review(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
 
+def request(kv: Writer, reason: str, now_ms: int) -> None:
+    """Have the leader of a root group that has gone back begin a review of all credentials."""
+    begin(kv, Review.of(reason, ()), now_ms)
+
+
 def begin(kv: Writer, review: Review, now_ms: int) -> None:
     """Add a review to a root group that is being restored, in place of any unfinished one."""
     for job in jobs.read_jobs(kv):
@@ -67,8 +73,8 @@ def begin(kv: Writer, review: Review, now_ms: int) -> None:
         number=counters.next_job,
         kind=KIND,
         spec=review.spec,
-        key=KIND,
-        state=JobState.PAUSED,
+        key=KIND if review.count else f"{KIND} request",
+        state=JobState.PAUSED if review.count else JobState.RUNNING,
         started_by="restore",
         started_ms=now_ms,
         updated_ms=now_ms,

@@ -9,7 +9,15 @@ from __future__ import annotations
 import msgspec
 
 from cfs.core.kv import Writer
-from cfs.core.root import commands, jobs, records, restore_hold, rounds, volume_copies
+from cfs.core.root import (
+    commands,
+    jobs,
+    records,
+    restore_hold,
+    restore_review,
+    rounds,
+    volume_copies,
+)
 from cfs.core.root.records import JobRecord, JobState, Phase
 from cfs.core.root.settings import read_settings
 from cfs.core.root.sites import require_full_copy
@@ -31,6 +39,7 @@ def next_epoch(epoch: int, now_us: int) -> int:
 def note(kv: Writer, command: commands.NoteRollback) -> int:
     """Apply `NoteRollback`."""
     begin(kv, max(command.epoch, records.get_counters(kv).epoch + 1), command.now_ms)
+    restore_review.request(kv, "the metadata nodes were reverted", command.now_ms)
     return 0
 
 

@@ -6,6 +6,7 @@ has several processes, each group continues in the one with the most recent repl
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 
@@ -17,7 +18,7 @@ from cfs.core.ids import ROOT_GROUP, ShardId, group_of
 from cfs.core.kv import MemoryStore
 from cfs.core.raft.membership import encode_config
 from cfs.core.raft.message import Config, EntryKind, LogEntry
-from cfs.core.root import records
+from cfs.core.root import records, restore_review
 from cfs.core.root.records import NodeRecord
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.kv.lmdb_store import LmdbStore
@@ -153,4 +154,6 @@ def _remove_other_nodes(
     if node_record is None:
         return record  # the root group has not been flushed yet, so its log holds everything
     rewrite_root(after, node_record.node, None, moved)
+    reason = "the last changes of the lost metadata nodes may be missing"
+    restore_review.request(after, reason, time.time_ns() // 1_000_000)
     return replace_records(group, record, after, writes)

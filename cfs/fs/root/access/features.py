@@ -34,7 +34,7 @@ class Access:
         )
         smb = SmbCommands(replica, vault, in_maintenance, gateways.require_for_volumes)
         tokens = ApiTokenCommands(replica, vault, entropy)
-        self.reviews = Reviews(runtime.jobs)
+        self.reviews = Reviews(runtime)
         self.features = (
             AccessCopies(runtime).feature,
             self.reviews.feature,

@@ -10,11 +10,11 @@ import trio
 from cfs.core.errors import Malformed, Refused
 from cfs.core.root.records import JobState
 from cfs.core.root.restore_review import COMMAND, KIND, Review
-from cfs.fs.root.access import kinds
+from cfs.fs.root.access import kinds, rights
 from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
-from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.problems import Problem
+from cfs.fs.root.runtime.runtime import Runtime
 
 EXAMPLES_MAX = 8
 
@@ -22,11 +22,12 @@ EXAMPLES_MAX = 8
 class Reviews:
     """The root leader's side of the review. Cancelling the job ends it."""
 
-    def __init__(self, jobs: Jobs) -> None:
-        self._jobs = jobs
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._jobs = runtime.jobs
         kind = JobKind(
             name=KIND,
-            run=self._wait,
+            run=self._run,
             key=lambda _spec: KIND,
             check=_check,
             check_control=_check_control,
@@ -36,7 +37,7 @@ class Reviews:
 
     async def begin(self, review: Review) -> None:
         """Start a review durably, unless it is empty or a repeated request has started it."""
-        if review.count and not self._jobs.active(KIND):
+        if review.count and not self._open():
             await self._jobs.start(KIND, review.spec, started_by="restore")
 
     async def end(self, reason: str) -> None:
@@ -45,12 +46,23 @@ class Reviews:
             if job.spec["reason"] == reason:
                 await self._jobs.control(job.number, state=JobState.CANCELLED)
 
-    async def _wait(self, job: Job, _context: JobContext) -> dict[str, Any]:
-        await self._jobs.control(job.number, state=JobState.PAUSED)
-        await trio.sleep_forever()
+    async def _run(self, job: Job, _context: JobContext) -> dict[str, Any]:
+        if job.spec["count"]:
+            await self._jobs.control(job.number, state=JobState.PAUSED)
+            await trio.sleep_forever()
+        replica, vault = self._runtime.replica, self._runtime.vault  # for `restore_review.request`
+        state = await replica.read()
+        names = rights.of_protocols(vault, state) + rights.of_cluster(
+            vault, state, replica.now_ms()
+        )
+        await self.begin(Review.of(job.spec["reason"], names))
+        return {}
+
+    def _open(self) -> list[Review]:
+        return [msgspec.convert(j.spec, Review) for j in self._jobs.active(KIND) if j.spec["count"]]
 
     def _problems(self) -> list[Problem]:
-        return [_problem(msgspec.convert(job.spec, Review)) for job in self._jobs.active(KIND)]
+        return list(map(_problem, self._open()))
 
 
 def _problem(review: Review) -> Problem:
