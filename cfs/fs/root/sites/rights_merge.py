@@ -2,25 +2,29 @@
 
 An entry that the old primary has removed is removed, and one that only it has changed is changed,
 because a change may have narrowed it. If both sites have changed an entry, neither version is known
-to be safe, so it is removed and listed. New entries are listed.
+to be safe, so it is removed and listed. New entries are listed, except for an export that
+restricts some clients of a wider one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from hashlib import blake2b
+from ipaddress import ip_network
 from typing import Any
 
 from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import smb
+from cfs.core.api.gateways import Export
 from cfs.fs.root.access import rights
 from cfs.fs.root.runtime.tables import StoredTable
 from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
 
 KINDS = (rights.NFS_EXPORTS, rights.SMB_SHARES, rights.SMB_USERS)
 _DOMAIN = "SMB domain"
+_SQUASHES = ("none", "root", "all")
 
 
 def digests(table: StoredTable[Any], value: Any) -> dict[str, bytes]:
@@ -44,12 +48,16 @@ def merge(
     listed: list[UnmergedChange] = []
     for kind in (kind for kind in KINDS if kind.table is table):
         there, here = kind.entries(theirs), kind.entries(ours)
-        for name in sorted(there.keys() | here.keys()):
+        # New entries come last, because they are compared with the merged ones.
+        for name in sorted(there.keys() | here.keys(), key=lambda n: (n not in (base or ()), n)):
             new, now = (_digest(side[name]) if name in side else None for side in (there, here))
             old = None if base is None else base.get(name)
             if new == now or (base is not None and new == old):
                 continue
-            if base is None or old is None or now is None:
+            if base is not None and old is now is None and _restricts(there[name], here.values()):
+                here[name] = there[name]
+                carried.append(f"the {name}, which restricts a wider one, is added")
+            elif base is None or old is None or now is None:
                 fact = "lacked it" if new is None else "had other settings" if now else "had it"
                 listed.append(_entry(name, f"the old primary {fact}", kind))
             elif new is None:
@@ -67,6 +75,25 @@ def merge(
         ours = replace(ours, domain=theirs.domain)
         carried.append(f"the change of the {_DOMAIN} is carried over")
     return ours, carried, listed
+
+
+def _restricts(new: object, entries: Iterable[Any]) -> bool:
+    """Return whether an entry is an export that grants no more than the one that it overrides."""
+    if not isinstance(new, Export):
+        return False
+    clients = ip_network(new.network)
+    same = (
+        (ip_network(e.network), e) for e in entries if (e.path, e.volume) == (new.path, new.volume)
+    )
+    wider = {net.prefixlen: e for net, e in same if clients[0] in net and clients[-1] in net}
+    if not wider:
+        return False
+    old: Export = wider[max(wider)]
+    return (
+        new.read_only >= old.read_only
+        and new.insecure_ports <= old.insecure_ports
+        and _SQUASHES.index(new.squash) >= _SQUASHES.index(old.squash)
+    )
 
 
 def _digest(entry: object) -> bytes:

@@ -6,6 +6,8 @@ import pytest
 
 from cfs.core import levels
 from cfs.core.api import smb
+from cfs.core.api.gateways import Export, Exports
+from cfs.fs.root.access.nfs import EXPORTS
 from cfs.fs.root.access.smb import SMB
 from cfs.fs.root.sites import rights_merge
 from cfs.fs.root.sites.settings import Baseline
@@ -54,3 +56,28 @@ def test_the_baseline_has_these_bytes():
     fields = {"term": 2, "keys": (), "buckets": (), "records": ()}
     assert levels.pack(Baseline(**fields)).hex() == "9402909090"
     assert levels.pack(Baseline(**fields, rights={"n": b"d"})).hex() == "950290909081a16ec40164"
+
+
+def export(network, **options):
+    defaults = {"path": "/", "read_only": False, "squash": "root", "insecure_ports": False}
+    return Export(ino=1, network=network, **defaults | options)
+
+
+@pytest.mark.parametrize(
+    ("added", "is_wide_kept", "is_carried"),
+    [
+        (export("192.0.2.7/32", read_only=True), True, True),
+        (export("192.0.2.0/25", squash="all"), True, True),
+        (export("192.0.2.7/32", read_only=True), False, False),
+        (export("192.0.2.7/32", read_only=True, squash="none"), True, False),
+        (export("192.0.2.7/32", read_only=True, path="/other"), True, False),
+        (export("192.0.2.0/23", read_only=True), True, False),
+        (export("2001:db8::/64", read_only=True), True, False),
+    ],
+)
+def test_a_new_export_is_carried_over_only_if_it_restricts(added, is_wide_kept, is_carried):
+    wide = export("192.0.2.0/24")
+    base = rights_merge.digests(EXPORTS, Exports(exports=(wide,)))
+    theirs, ours = Exports(exports=(wide, added)), Exports(exports=(wide,) * is_wide_kept)
+    merged, _, listed = rights_merge.merge(EXPORTS, base, theirs, ours)
+    assert (added in merged.exports, not listed) == (is_carried, is_carried)
