@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import Refused
 from cfs.core.ids import Ino, group_of, shard_of
-from cfs.core.meta.commands import AssignClass
+from cfs.core.meta.commands import AssignClass, InheritClass
 from cfs.core.place import classes
 from cfs.core.root import snapshots
-from cfs.fs.client.numbers import SNAPSHOT_BIT, live_ino, slot_of, slot_of_epoch
+from cfs.fs.client.entry_copier import EntryCopier
+from cfs.fs.client.files import Files
+from cfs.fs.client.numbers import SNAPSHOT_BIT, live_ino, slot_of, slot_of_epoch, snapshot_ino
 from cfs.fs.root.runtime.paths import Paths, is_directory
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
@@ -70,6 +73,24 @@ class FormerClasses:
             await assign(self._shards, directory, wanted.name)
         return ""
 
+    async def restore_above(
+        self, files: Files, source: int, parent: int, caller: Caller | None
+    ) -> list[str]:
+        """Give the recreated parents of a snapshot restore their classes; return the lacking ones.
+
+        The command has created them, and `caller` must own them.
+        """
+        lacking, inherited = [], None
+        for former, new in await _recreated(EntryCopier(files, None), slot_of(source), parent):
+            if inherited not in (None, new.storage_class):
+                command = InheritClass(inos=(new.ino,), storage_class=inherited or "")
+                group = group_of(shard_of(Ino(new.ino)))
+                await self._shards.command(group, command, timeout_s=ASSIGN_S)
+            if EntryCopier(files, caller).owns(new):
+                lacking.append(await self.restore(former.ino, new.ino))
+            inherited = (await self._paths.attributes(new.ino)).storage_class
+        return sorted(set(lacking) - {""})
+
     def _locate(self, number: int) -> tuple[int, int]:
         """Return the inode and the snapshot's epoch, or 0, behind a client's inode number."""
         if number < SNAPSHOT_BIT:
@@ -78,3 +99,22 @@ class FormerClasses:
             if slot_of_epoch(epoch) == slot_of(number):
                 return live_ino(number, self._replica.cluster().site), epoch
         raise Refused("the snapshot of this restore has been deleted: restore another one")
+
+
+async def _recreated(entries: EntryCopier, slot: int, ino: int) -> list[tuple[Attr, Attr]]:
+    """Pair a directory and those above it, top down, with the ones of a snapshot they replace."""
+    newer: list[tuple[bytes, Attr]] = []
+    while (former := await entries.attr(snapshot_ino(slot, ino))) is None:
+        attr = await entries.attr(ino)
+        name = await entries.name_in(attr.parent, ino) if attr else None
+        if attr is None or name is None:
+            return []
+        newer.append((name, attr))
+        ino = attr.parent
+    pairs = []
+    for name, attr in reversed(newer):
+        former = await entries.find(former.ino, name)
+        if former is None or not is_directory(former):
+            break
+        pairs.append((former, attr))
+    return pairs

@@ -251,6 +251,10 @@ class TreeJobs:
                 if is_rollback:
                     await self._keep_target(files, job.number, spec)
                 source = await files.getattr(spec.source)
+                if is_rollback and (source.storage_class or self._replica.cluster().classes):
+                    copy.cursor.lost_classes += await self._classes.restore_above(
+                        files, spec.source, spec.parent, caller
+                    )
                 if quotas is not None and source.project and source.nlink:
                     await quotas.restore_above(spec.parent)
                 await copy.begin(spec.source, spec.parent, spec.name)
