@@ -116,15 +116,17 @@ STATES = (
     ),
     State(
         "quotas",
-        "rmk rrr r rr",
-        "An undelete or snapshot restore gives a deleted directory the quota that it had last.",
+        "rmk rrr r rm",
+        "An undelete or snapshot restore gives a deleted directory the quota that it had last. A "
+        "failback lists removals, and the changes that both sites made.",
         keys="q",
         attributes=("project", "charged"),
     ),
     State(
         "snapshot schedules",
-        "rmk rrr r rr",
-        "The schedule of a deleted directory moves to the next directory at its path.",
+        "rmk rrr r rm",
+        "The schedule of a deleted directory moves to the next directory at its path. A failback "
+        "never makes a schedule keep fewer snapshots.",
         keys="H",
     ),
     State(
@@ -144,7 +146,7 @@ STATES = (
     State(
         "NFS exports, SMB shares and users",
         "kkk kkr k rm",
-        "A failback carries over removals and changes, and lists additions.",
+        "A failback carries over removals, changes and restrictions, and lists other additions.",
         secrets=("nfs", "smb"),
         grants_access=True,
     ),

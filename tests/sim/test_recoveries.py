@@ -82,3 +82,10 @@ def test_every_recovery_does_what_is_declared(scene, recoveries):
 @pytest.mark.parametrize("scene", ["stopped_storage", "unknown_class"])
 def test_a_metadata_restore_without_the_newer_state_says_so(scene):
     run(scene)
+
+
+@pytest.mark.parametrize(
+    "scene", ["limits_at_failback", "failback_after_restore", "recreated_parents"]
+)
+def test_protection_comes_back_with_the_data(scene):
+    run(scene)

@@ -10,7 +10,7 @@ import trio
 
 from tests.sim.engine import simulate
 from tests.sim.pairs.rig import MIRRORED, Rig
-from tests.sim.recoveries import refusals, scenes
+from tests.sim.recoveries import corners, refusals, scenes
 from tests.sim.run import tracing
 
 SCENES = {
@@ -18,6 +18,9 @@ SCENES = {
     for scene in (
         scenes.one_site,
         scenes.two_sites,
+        corners.limits_at_failback,
+        corners.failback_after_restore,
+        corners.recreated_parents,
         refusals.stopped_storage,
         refusals.unknown_class,
     )

@@ -93,7 +93,7 @@ def _pair(top: str) -> tuple[str, str]:
     return f"{top}/stays", f"{top}/gone"
 
 
-async def _remove(site: Site, path: str) -> None:
+async def remove(site: Site, path: str) -> None:
     async def work(files: Any) -> None:
         async def ignore(_count: int) -> None:
             pass
@@ -129,9 +129,9 @@ async def one_site(rig: Rig) -> None:
         await trio.sleep(SETTLE_S)
         judge(rig, recovery, copy=copy, present=present, after=await read(site, *where))
 
-    await _remove(site, data[1])
+    await remove(site, data[1])
     await check(Recovery.UNDELETE, of_gone, data[1:], _undelete(site, data[1]))
-    await _remove(site, data[1])
+    await remove(site, data[1])
     snapshot = "/.snapshots/mark-a/data"
     await check(Recovery.SNAPSHOT, of_data, data, _roll_back(rig, snapshot))
     await check(Recovery.CLONE, of_data, _pair("/clone"), steps.copy_tree(rig, snapshot, "/clone"))
@@ -140,7 +140,7 @@ async def one_site(rig: Rig) -> None:
     restore = site.backup("restore", "--path", "/.volumes/main")
     await check(Recovery.VOLUME, of_volume, volume, _succeed(rig, restore))
     await _restore_cluster(rig, of_data, data)
-    await _remove(site, data[1])
+    await remove(site, data[1])
     await check(Recovery.METADATA, of_data, data, _restore_metadata(rig))
     _check_declared(rig, site)
 
@@ -201,10 +201,10 @@ async def two_sites(rig: Rig) -> None:
         await change(Stage(new, "c", (promoted,)), merged.__contains__)
     copy = await read(new, *where)
     await trio.sleep(SETTLE_S)
-    planned = await _fail_back(rig, new, dry_run=True)
+    planned = await fail_back(rig, new, dry_run=True)
     for words in ("/added gets the storage class", "quota:tree:/added", "schedule:/added", "smb-"):
         rig.require(words in str(planned), f"the dry run does not list {words}: {planned}")
-    await _fail_back(rig, new)
+    await fail_back(rig, new)
     await trio.sleep(SETTLE_S)
     after = await read(old, *where)
     judge(rig, Recovery.FAILBACK, copy=copy, present=later, after=after, common=common)
@@ -214,7 +214,7 @@ async def two_sites(rig: Rig) -> None:
         _check_declared(rig, site)
 
 
-async def _fail_back(rig: Rig, site: Site, **options: Any) -> dict[str, Any]:
+async def fail_back(rig: Rig, site: Site, **options: Any) -> dict[str, Any]:
     number = (await site.command("site_failback", **options))["id"]
     is_done = await site.wait_for(number) or await site.wait_for(number)
     job = site.cluster.root_server().jobs.find(number)

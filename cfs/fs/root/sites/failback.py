@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import trio
@@ -45,8 +45,9 @@ from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.sites.class_merge import ClassMerge
 from cfs.fs.root.sites.conflicts import KEPT_BYTES_MAX, Client, Conflicts, bounded
-from cfs.fs.root.sites.differences import spelled
+from cfs.fs.root.sites.differences import is_directory, spelled
 from cfs.fs.root.sites.failover import Administer
+from cfs.fs.root.sites.limit_merge import LimitMerge, Setter
 from cfs.fs.root.sites.link import Connect, Link
 from cfs.fs.root.sites.merge_plan import AREA, Options, Plan
 from cfs.fs.root.sites.merging import Merging, SnapshotAccess, worth_listing
@@ -82,6 +83,15 @@ class Spec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """The operator's failback options in the form that the merge planner takes."""
         paths = frozenset(path.rstrip("/").encode() for path in self.independent)
         return Options(merge=not self.no_merge, independent=paths)
+
+
+class _Merges(NamedTuple):
+    """The parts of one failback that need clients of both sites."""
+
+    trees: list[Merging]
+    """The merge of the default volume, followed by those of the others."""
+    limits: LimitMerge
+    aside: SetAside
 
 
 class Failback:
@@ -262,13 +272,14 @@ class Failback:
             if site is None or remote.role != SiteRole.ASIDE:
                 return _report(remote.name, {}, None)
             settings = await self._reconcile(link, remote, site, merge=not spec.no_merge)
-            both = await VolumeMerge.fetch(link, self._replica, self._administer)
+            both = await VolumeMerge.fetch(link, remote, self._replica, self._administer)
             _check_independent(spec.options, both.pairs())
             settings.carried.extend(f"the volume {v.name} is added" for v in both.new())
-            async with self._merging(link, remote, site, context, both) as mergings:
-                plans = {each.prefix: await each.plan(spec.options) for each in mergings}
-                for each in mergings:
-                    carried, listed = await each.preview_classes(plans[each.prefix])
+            async with self._merging(link, remote, site, spec, context, both) as (trees, limits, _):
+                plans = {each.prefix: await each.plan(spec.options) for each in trees}
+                previews = [await each.preview_classes(plans[each.prefix]) for each in trees]
+                added = _added_directories(plans) | {v.path.encode() for v in both.new()}
+                for carried, listed in (*previews, await limits.preview(added)):
                     settings.carried.extend(carried)
                     settings.listed.extend(listed)
         return _report(remote.name, plans, settings)
@@ -340,7 +351,7 @@ class Failback:
         snapshot_access = SnapshotAccess(
             snapshot_names(mark, self._replica.cluster().name), self._slot, self._take
         )
-        both = await VolumeMerge.fetch(link, self._replica, self._administer)
+        both = await VolumeMerge.fetch(link, remote, self._replica, self._administer)
         if both.new():
             await self._take_keys(link)
             await both.carry_over()
@@ -348,18 +359,26 @@ class Failback:
         reconcile = partial(self._reconcile, link, remote, site)
         settings = await reconcile(merge=not spec.no_merge)
         await reconcile(merge=False, commit=True)  # revocations do not wait for the files
-        async with self._merging(link, remote, site, context, both) as (default, *others):
-            await default.run(spec.options, snapshot_access, settings.listed, others)
-        await both.carry_quotas(self._settings.common(site.term))
+        async with self._merging(link, remote, site, spec, context, both) as (trees, limits, aside):
+            await limits.raise_limits()
+            await trees[0].run(spec.options, snapshot_access, settings.listed, trees[1:])
+            await aside.extend_index(await limits.conflicts())
+            await aside.extend_index(await limits.carry_over())
         conflicts = await self._conflicts.of_failback(mark)
         await self._conflicts.keep(bounded([c for c in conflicts if c.beside.startswith(AREA)]))
         await reconcile(merge=not spec.no_merge, commit=True)
 
     @asynccontextmanager
     async def _merging(
-        self, link: Link, remote: Site, site: SiteRecord, context: JobContext, both: VolumeMerge
-    ) -> AsyncIterator[list[Merging]]:
-        """Yield the merge of the default volume, followed by those of the others."""
+        self,
+        link: Link,
+        remote: Site,
+        site: SiteRecord,
+        spec: Spec,
+        context: JobContext,
+        both: VolumeMerge,
+    ) -> AsyncIterator[_Merges]:
+        mark = mark_of(remote.name, site.term)
 
         def note(message: str) -> None:
             context.message = message
@@ -372,12 +391,22 @@ class Failback:
                 classes=ClassMerge(self._replica, self._shards, there, link.map),
                 here=here,
                 slot=self._common(site).epoch % SLOTS,
-                mark=mark_of(remote.name, site.term),
+                mark=mark,
                 note=note,
                 pace=context.pace,
                 took=context.advance,
             )
-            yield [merging(pair=pair) for pair in (None, *both.pairs())]
+            limits = LimitMerge(
+                self._replica,
+                Setter(self._administer, self._jobs, self._snapshots.binding),
+                there=there,
+                here=here,
+                theirs=both.theirs,
+                common=self._settings.common(site.term) if remote.safe_failback else None,
+                merge=not spec.no_merge,
+            )
+            trees = [merging(pair=pair) for pair in (None, *both.pairs())]
+            yield _Merges(trees, limits, SetAside(here, mark))
             nursery.cancel_scope.cancel()
 
     async def _reconcile(
@@ -438,6 +467,13 @@ def _check_independent(options: Options, pairs: Sequence[Pair]) -> None:
     known = {root + path for root in roots for path in options.within(root).independent}
     for path in sorted(options.independent - known):
         raise Refused(f"--independent {spelled(path)}: no such volume is at both sites")
+
+
+def _added_directories(plans: Mapping[bytes, Plan]) -> set[bytes]:
+    units = ((root, unit) for root, plan in plans.items() for unit in plan.units if not unit.reason)
+    return {
+        root + one.path for root, unit in units for one in unit.changes if is_directory(one.new)
+    }
 
 
 def _report(site: str, plans: Mapping[bytes, Plan], settings: Outcome | None) -> dict[str, Any]:

@@ -191,20 +191,33 @@ class SetAside:
     async def write_index(self, entries: Sequence[UnmergedChange]) -> None:
         """Write the failback's conflict index, and a note for each conflict with no saved file."""
         files = self._files
-        notes, pages = await self.directory(b"notes"), await self.directory(b"index.new")
+        pages = await self.directory(b"index.new")
         own = (await files.getattr(pages)).parent
         for name in await self._live.entries(await files.getattr(pages), b""):
             await files.unlink(pages, name)
+        await self._write_pages(pages, 0, entries)
+        await files.rename(own, b"index.new", own, b"index")
+
+    async def extend_index(self, entries: Sequence[UnmergedChange]) -> None:
+        """Add the conflicts that a complete index lacks, durably."""
+        known = {entry.path for entry in await self.entries()} if entries else set()
+        if new := [entry for entry in entries if entry.path not in known]:
+            pages = await self._files.getattr(await self.directory(b"index"))
+            count = sum(name.isdigit() for name in await self._live.entries(pages, b""))
+            await self._write_pages(pages.ino, count, new)
+            await self._files.sync()
+
+    async def _write_pages(self, pages: int, first: int, entries: Sequence[UnmergedChange]) -> None:
+        files, notes = self._files, await self.directory(b"notes")
         listed: list[UnmergedChange] = []
-        for number, entry in enumerate(entries):
+        for number, entry in enumerate(entries, first * PAGE_ENTRIES):
             beside = entry.beside or self.path + b"/notes/%d" % number
             if not entry.beside:
                 await copying.write_record(files, notes, name_of(beside), self._note(entry))
             listed.append(msgspec.structs.replace(entry, beside=beside))
-        for page, start in enumerate(range(0, len(listed), PAGE_ENTRIES)):
+        for page, start in enumerate(range(0, len(listed), PAGE_ENTRIES), first):
             data = msgspec.msgpack.encode(listed[start : start + PAGE_ENTRIES])
             await copying.write_record(files, pages, b"%d" % page, data)
-        await files.rename(own, b"index.new", own, b"index")
 
     def entry_for(self, change: Change, reason: str, application: bytes | None) -> UnmergedChange:
         """Build the conflict record for a change that failback did not merge."""

@@ -6,7 +6,8 @@ group: msgpack of `Baseline`.
 
 An S3 key that either site revoked stays revoked, and a bucket that either site closed to the public
 stays closed. New keys and other changes of buckets are carried over unless they collide. Changes of
-snapshots, schedules, quotas and the trash are only listed. `rights_merge` handles NFS and SMB.
+snapshots and the trash are only listed. `rights_merge` handles NFS and SMB, and `limit_merge` the
+quotas and schedules.
 """
 
 from __future__ import annotations
@@ -19,13 +20,12 @@ import msgspec
 from cfs.core import levels
 from cfs.core.api import root
 from cfs.core.api.methods import ROOT_KEYS, SITE_SETTINGS
-from cfs.core.api.quota import NAMES, UNLIMITED, VOLUME
 from cfs.core.api.s3 import Access, Bucket
 from cfs.core.api.site import GetSettings, Site, SiteSettings
 from cfs.core.errors import NotFound
 from cfs.core.ids import ALL_VOLUMES
 from cfs.core.kv import Reader
-from cfs.core.root import commands, quotas, sites, snapshots, volumes
+from cfs.core.root import commands, sites, snapshots, volumes
 from cfs.core.root.restore_review import Review
 from cfs.fs.root.access import rights, s3
 from cfs.fs.root.access.nfs import EXPORTS
@@ -37,7 +37,7 @@ from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.sites import rights_merge
 from cfs.fs.root.sites.link import Link
 from cfs.fs.root.sites.set_aside import SETTING, UnmergedChange
-from cfs.fs.root.sites.volume_merge import list_changes, state_of
+from cfs.fs.root.sites.volume_merge import list_removals, state_of
 from cfs.net.handlers import Context, Handler, handles
 
 SECRET = "site-baseline"  # noqa: S105 - a name
@@ -94,10 +94,10 @@ class SettingsMerge:
         await self._store(base, tables)
         await self._reviews.begin(Review.of(_UNREPLICATED, rights.of_protocols(self._vault, state)))
 
-    def common(self, term: int) -> Reader:
-        """Return the replicated records as they were at a promotion, or else as they are now."""
+    def common(self, term: int) -> Reader | None:
+        """Return the replicated records as they were at a promotion, if they were saved."""
         base = self._load(term)
-        return state_of(base.records) if base else self._replica.state
+        return state_of(base.records) if base else None
 
     async def reconcile(
         self, link: Link, remote: Site, *, term: int, promoted_ms: int, merge: bool, commit: bool
@@ -218,7 +218,7 @@ def _merge_buckets(
 
 
 def list_records(base: Baseline, theirs: Records | None, ours: Records) -> Iterator[UnmergedChange]:
-    """List the snapshots, schedules, quotas and trash settings that the old primary changed."""
+    """List the volumes, snapshots and trash settings that the old primary changed."""
     if theirs is None:
         reason = (
             "the old primary runs an older release, so changes to its snapshots, schedules, "
@@ -226,7 +226,7 @@ def list_records(base: Baseline, theirs: Records | None, ours: Records) -> Itera
         )
         yield UnmergedChange(path=b"settings:unknown", change=SETTING, reason=reason)
         return
-    yield from list_changes(state_of(base.records), state_of(theirs), state_of(ours))
+    yield from list_removals(state_of(base.records), state_of(theirs), state_of(ours))
     before, there, here = map(_described, (base.records, theirs, ours))
     for name in sorted(before.keys() | there.keys()):
         if there.get(name) in (before.get(name), here.get(name)):
@@ -244,8 +244,6 @@ def list_records(base: Baseline, theirs: Records | None, ours: Records) -> Itera
 _SCHEDULED = ", scheduled"
 _COMMANDS = {
     "snapshot": ("snapshot create", "snapshot delete"),
-    "schedule": ("snapshot schedule", "snapshot schedule"),
-    "quota": ("quota set", "quota remove"),
     "trash": ("trash keep", "trash keep"),
 }
 """The `cfs` commands that set and remove each kind of setting, for failback conflict reports."""
@@ -263,21 +261,6 @@ def _described(records: Records) -> dict[str, str]:
         descriptions[f"snapshot:{snapshot.name}{_in_volume(snapshot.volume)}"] = (
             f"number {snapshot.epoch}, of {snapshot.path}{scheduled}"
         )
-    for schedule in snapshots.read_schedules(state):
-        kept = sorted(schedule.keep.items())
-        name = f"schedule:{schedule.path}{_in_volume(schedule.volume)}"
-        descriptions[name] = ", ".join(f"{n} {period}" for period, n in kept)
-    for quota in quotas.read_all(state):
-        limits = {
-            "bytes": quota.bytes_hard,
-            "soft bytes": quota.bytes_soft,
-            "inodes": quota.inodes_hard,
-            "soft inodes": quota.inodes_soft,
-        }
-        if quota.phase != quotas.QuotaPhase.CLEARING and quota.domain.kind != VOLUME:
-            text = "".join(f"{n} {unit}, " for unit, n in limits.items() if n != UNLIMITED)
-            name = f"quota:{NAMES[quota.domain.kind]}:{quota.name}"
-            descriptions[name] = f"{text}{quota.grace_s} s of grace"
     return descriptions
 
 

@@ -12,14 +12,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.methods import SITE_SETTINGS
-from cfs.core.api.quota import UNLIMITED, VOLUME, Domain
-from cfs.core.api.site import GetSettings
+from cfs.core.api.site import GetSettings, Site
 from cfs.core.api.volumes import Phase, Volume
 from cfs.core.kv import MemoryStore, Reader
-from cfs.core.root import commands, quotas, volume_removal, volumes
+from cfs.core.root import commands, volume_removal, volumes
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.sites.failover import Administer
 from cfs.fs.root.sites.link import Link
@@ -42,13 +40,17 @@ class VolumeMerge:
     def __init__(self, replica: RootReplica, administer: Administer, theirs: Reader) -> None:
         self._replica = replica
         self._administer = administer
-        self._theirs = theirs
+        self.theirs = theirs
+        """The records that the old primary shares with its secondary."""
 
     @classmethod
-    async def fetch(cls, link: Link, replica: RootReplica, administer: Administer) -> VolumeMerge:
+    async def fetch(
+        cls, link: Link, remote: Site, replica: RootReplica, administer: Administer
+    ) -> VolumeMerge:
         """Read the old primary's volumes."""
-        has_volumes = link.map.level >= levels.VOLUMES
-        records = (await link.call(SITE_SETTINGS, GetSettings())).records if has_volumes else ()
+        records = (
+            (await link.call(SITE_SETTINGS, GetSettings())).records if remote.safe_failback else ()
+        )
         return cls(replica, administer, state_of(records))
 
     def new(self) -> list[Volume]:
@@ -57,7 +59,7 @@ class VolumeMerge:
         removed = volume_removal.removed(state)
         return [
             theirs
-            for theirs in volumes.read_all(self._theirs)
+            for theirs in volumes.read_all(self.theirs)
             if theirs.number not in removed
             and (
                 (own := volumes.find(state, theirs.number)) is None
@@ -67,7 +69,7 @@ class VolumeMerge:
 
     def pairs(self) -> list[Pair]:
         """Return the volumes that are ready at both sites."""
-        theirs = {v.number: v.root for v in volumes.read_ready(self._theirs)}
+        theirs = {v.number: v.root for v in volumes.read_ready(self.theirs)}
         ours = volumes.read_ready(self._replica.state)
         return [Pair(volume, theirs[volume.number]) for volume in ours if volume.number in theirs]
 
@@ -81,17 +83,6 @@ class VolumeMerge:
                 await self._replica.propose(commands.AdoptVolumes(volumes=(own,)))
             if theirs.phase == Phase.READY:
                 await self._administer(admin.VolumeCreate(name=own.name))
-
-    async def carry_quotas(self, common: Reader) -> None:
-        """Set the quotas of the volumes that are newer than `common`, once they are filled."""
-        for volume, _ in self.pairs():
-            domain = Domain(VOLUME, volume.number)
-            quota, is_new = quotas.find(self._theirs, domain), _is_new(volume, common)
-            if quota and is_new and quotas.find(self._replica.state, domain) is None:
-                limits = admin.VolumeSet(
-                    name=volume.name, bytes=quota.bytes_hard, inodes=quota.inodes_hard
-                )
-                await self._administer(limits)
 
     def _free_name(self, volume: Volume) -> str:
         if volumes.find_named(self._replica.state, volume.name) is None:
@@ -107,39 +98,16 @@ def state_of(records: Sequence[tuple[bytes, bytes]]) -> Reader:
     return state
 
 
-def list_changes(common: Reader, theirs: Reader, ours: Reader) -> Iterator[UnmergedChange]:
-    """List the differences between the sites' volumes that a failback does not carry over."""
-    for before in volumes.read_ready(common):
-        number, name = before.number, before.name
-        there, here = _limits(theirs, number), _limits(ours, number)
-        if there in (here, _limits(common, number)) and (here or not there):
+def list_removals(common: Reader, theirs: Reader, ours: Reader) -> Iterator[UnmergedChange]:
+    """List the volumes that only one site has removed."""
+    there, here = ({v.number for v in volumes.read_ready(state)} for state in (theirs, ours))
+    for volume in volumes.read_ready(common):
+        name = volume.name
+        if (volume.number in here) == (volume.number in there):
             continue
-        if not there:
-            reason = (
-                f"the old primary removed it; if that is still wanted, run cfs volume remove {name}"
-            )
-        elif not here:
-            reason = "the promoted site removed it, so the old primary's files in it are deleted"
-        else:
-            reason = f"the old primary had {there}; if that is still wanted, run cfs volume set"
+        reason = (
+            f"the old primary removed it; if that is still wanted, run cfs volume remove {name}"
+            if volume.number in here
+            else "the promoted site removed it, so the old primary's files in it are deleted"
+        )
         yield UnmergedChange(path=f"volume:{name}".encode(), change=SETTING, reason=reason)
-
-
-def _is_new(volume: Volume, common: Reader) -> bool:
-    before = volumes.find(common, volume.number)
-    return before is None or before.phase == Phase.CREATING
-
-
-def _limits(state: Reader, number: int) -> str:
-    """Describe a volume's limits; empty unless it is ready."""
-    volume, quota = volumes.find(state, number), quotas.find(state, Domain(VOLUME, number))
-    if volume is None or volume.phase != Phase.READY:
-        return ""
-    limits = {
-        "bytes": quota.bytes_hard if quota else UNLIMITED,
-        "inodes": quota.inodes_hard if quota else UNLIMITED,
-        "stored bytes": volume.limits.stored_bytes or UNLIMITED,
-        "operations/s": volume.limits.operations_per_s or UNLIMITED,
-        "bytes/s": volume.limits.bytes_per_s or UNLIMITED,
-    }
-    return ", ".join(f"{n} {unit}" for unit, n in limits.items() if n != UNLIMITED) or "no limits"

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from cfs.core.api.quota import USER, Domain
 from cfs.core.api.s3 import Access, Bucket, Key
 from cfs.core.kv import MemoryStore
-from cfs.core.root import commands, quotas, records, sites, snapshots
+from cfs.core.root import commands, records, sites, snapshots
 from cfs.fs.root.sites.settings import Baseline, Records, list_records, merge_access
 
 
@@ -39,7 +38,7 @@ def test_without_a_baseline_no_key_is_added() -> None:
     assert [entry.path for entry in outcome.listed] == [b"s3-key:perhaps-revoked"]
 
 
-def settings(*names: str, limit: int = 0, trash_s: int = 0) -> Records:
+def settings(*names: str, trash_s: int = 0) -> Records:
     state = MemoryStore()
     records.put_counters(state, records.Counters())
     for name in names:
@@ -48,19 +47,13 @@ def settings(*names: str, limit: int = 0, trash_s: int = 0) -> Records:
         )
         snapshots.settle(state, commands.SettleSnapshot(epoch=epoch, ready=True))
     snapshots.keep_trash(state, commands.KeepTrash(keep_s=trash_s))
-    if limit:
-        record = quotas.QuotaRecord(
-            domain=Domain(USER, 7), name="ann", phase=quotas.QuotaPhase.ACTIVE, bytes_hard=limit
-        )
-        quotas.put(state, quotas.PutQuota(record=record, was=0))
     return sites.shared(state)
 
 
 def test_only_the_changes_of_the_old_primary_are_listed() -> None:
-    base = Baseline(term=2, keys=(), buckets=(), records=settings("kept", "deleted", limit=5))
-    theirs = settings("kept", "late", limit=9)
-    ours = settings("kept", "deleted", "own", limit=5, trash_s=60)
+    base = Baseline(term=2, keys=(), buckets=(), records=settings("kept", "deleted"))
+    theirs = settings("kept", "late")
+    ours = settings("kept", "deleted", "own", trash_s=60)
     listed = {entry.path: entry.reason for entry in list_records(base, theirs, ours)}
-    assert set(listed) == {b"snapshot:late", b"snapshot:deleted", b"quota:user:ann"}
-    assert "9 bytes" in listed[b"quota:user:ann"]
+    assert set(listed) == {b"snapshot:late", b"snapshot:deleted"}
     assert [entry.path for entry in list_records(base, None, ours)] == [b"settings:unknown"]
