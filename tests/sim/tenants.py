@@ -37,7 +37,9 @@ from cfs.core.ids import (
 from cfs.core.meta import read
 from cfs.core.meta.chunk_search import ref_of
 from cfs.fs.data.uploader import Run
-from cfs.fs.root.namespace.quotas import ALLOWANCE_S
+from cfs.fs.root.namespace.allowances import ALLOWANCE_S
+from cfs.fs.root.namespace.volume_loads import OVERDRAWN_GRACE_S
+from cfs.fs.root.storage.checks import losses
 from cfs.fs.store import volume_space
 from cfs.net import meter
 from cfs.net.tasks import run_all
@@ -585,33 +587,140 @@ async def a_restore_that_fits_succeeds_whatever_the_trash_holds(scene: Scene) ->
     assert not await fits(scene, 10 * KIB)
 
 
+async def ask_for_allowance(files: Any) -> None:
+    await files.trash_of(files.client.root).set_allowance(is_wanted=True)
+
+
+async def a_mount_gets_no_allowance_for_deleted_files(scene: Scene) -> None:
+    await scene.command("volume_set", name="red", bytes=100 * KIB)
+    await scene.command("trash_keep", keep_s=3600)
+    await scene.client(RED, partial(write, path="/file", data=noise(90 * KIB)))
+    await scene.client(RED, lambda files: files.unlink(files.client.root, b"file"))
+    await scene.client(RED, ask_for_allowance)
+    assert not await fits(scene, 11 * KIB)
+
+
 async def an_allowance_is_bounded_and_ends_also_with_its_leader(scene: Scene) -> None:
+    await scene.command("volume_set", name="red", inodes=4)
+    await scene.command("trash_keep", keep_s=3600)
+
+    async def discard(files: Any) -> None:
+        for name in b"a", b"b", b"c":
+            await files.mkdir(files.client.root, name, 0o755)
+            await files.rmdir(files.client.root, name)
+
+    await scene.client(RED, discard)
+    await scene.client(RED, ask_for_allowance)
+    assert await fits(scene, 0)
+    await trio.sleep(ALLOWANCE_S + 5)
+    assert not await fits(scene, 0)
+    await scene.client(RED, ask_for_allowance)
+    scene.cluster.metas()[0].kill()
+    await trio.sleep(10)
+    assert not await fits(scene, 0)
+    await scene.client(RED, ask_for_allowance)
+    assert [await fits(scene, 0) for _ in range(3)] == [True, True, False]
+
+
+async def an_overdrawn_volume_accepts_no_data(scene: Scene) -> None:
     await scene.command("volume_set", name="red", bytes=100 * KIB)
     await scene.command("trash_keep", keep_s=3600)
 
-    async def discard(files: Any, size: int = 90 * KIB) -> None:
-        await files.write_file("/file", noise(size), sync=True)
-        await files.unlink(files.client.root, b"file")
-        await files.trash_of(files.client.root).set_allowance(is_wanted=True)
+    async def restore(files: Any) -> None:
+        await write(files, "/file", noise(90 * KIB))
+        root = files.client.root
+        await scene.command("snapshot_create", name="monday", scope=root, path="/.volumes/red")
+        await files.unlink(root, b"file")
+        source = (await files.walk("/.snapshots/monday/file")).ino
+        where = {"source": source, "parent": root, "name": b"file", "path": "/file"}
+        job = await files.take_tree(CloneTree(**where, restore=True, remove=True, caller=None))
+        assert await scene.cluster.operator.follow(job["id"]) == "done"
 
-    await scene.client(RED, discard)
-    assert not await fits(scene, 101 * KIB)
-    await trio.sleep(ALLOWANCE_S + 5)
-    assert not await fits(scene, 20 * KIB)
-    await scene.client(RED, partial(discard, size=0))
-    for _ in range(2):
-        await scene.client(RED, discard)
-    assert not await fits(scene, 40 * KIB)
-    (meta_node,) = scene.cluster.metas()
-    meta_node.kill()
+    async def overwrite(files: Any) -> int:
+        fh = await files.open((await files.walk("/file")).ino, os.O_WRONLY)
+        try:
+            await files.write(fh, 0, noise(90 * KIB, "new"))
+        except FsError as error:
+            return error.errno
+        finally:
+            await files.release(fh)
+        return 0
+
+    async def upload(files: Any) -> Any:
+        await put(files, own_id(files, 1), size=KIB)
+        await trio.sleep(2)
+        return await put(files, own_id(files, 2), size=KIB)
+
+    async def empty_trash(files: Any) -> None:
+        trash = await files.walk("/.snapshots/.trash")
+        for entry in await files.list_directory("/.snapshots/.trash"):
+            await files.unlink(trash.ino, entry.name)
+
+    await scene.client(RED, restore)
+    scene.cluster.metas()[0].kill()
     await trio.sleep(10)
-    assert not await fits(scene, KIB)
+    assert await scene.client(RED, overwrite) == errno.EDQUOT
+    with mock.patch.object(volume_space, "SLACK_BYTES_MIN", 0):
+        assert not isinstance(await scene.client(RED, upload), CfsError)
+        await trio.sleep(OVERDRAWN_GRACE_S)
+        assert (await scene.client(RED, upload)).errno == errno.EDQUOT
+    await scene.client(RED, empty_trash)
+    await trio.sleep(10)
+    assert not await scene.client(RED, overwrite)
+    await scene.command("volume_set", name="red", bytes=10 * KIB)  # which is no overdraft
+    await trio.sleep(3)
+    assert not await scene.client(RED, overwrite)
+
+
+async def invalid_extents_block_no_maintenance(scene: Scene) -> None:
+    async def make_up(files: Any) -> None:
+        await write(files, "/real", noise(100 * KIB))
+        real = (await extents_of(files, "/real"))[0]
+        for counter in range(1000, 1006):
+            if counter % 2:
+                await put(files, own_id(files, counter), size=KIB)
+            await commit(files, f"/{counter}", replace(real, segment=own_id(files, counter)))
+
+    async def read_invalid(files: Any) -> None:
+        with pytest.raises(CfsError):
+            await files.read_file("/1000")
+
+    async def scrub() -> list[Any]:
+        job = await scene.command("job_start", kind="scrub", spec={"deep": True})
+        await scene.cluster.operator.follow(job["id"])
+        return (await scene.command("findings"))["findings"]
+
+    async def replace_disks(count: int) -> None:
+        for machine in scene.cluster.storages()[:count]:
+            machine.cut_power(None)
+            machine.lose_disk()
+            machine.replace_disk()
+        await trio.sleep(3)
+        await scene.cluster.wait_healthy(120)
+
+    await scene.client(BLUE, partial(write, path="/file", data=noise(100 * KIB)))
+    await scene.client(RED, make_up)
+    await scene.client(RED, read_invalid)
+    with mock.patch.object(losses, "VOLUME_LISTED_MAX", 3):
+        assert len(await scrub()) == 3 + 1
+        await replace_disks(1)
+        status = await scene.cluster.operator.status()
+        assert (status.health, status.survives) == ("degraded", -1)
+        await scene.command("maintenance_start", node="storage1", duration_s=1)
+        await trio.sleep(5)
+        await replace_disks(len(scene.cluster.storages()))
+        await scrub()
+        with pytest.raises(Refused, match="data is lost"):
+            await scene.command("maintenance_start", node="storage1", duration_s=1)
 
 
 QUICK = (
     free_space_follows_the_nearer_limit,
     a_restore_that_fits_succeeds_whatever_the_trash_holds,
+    a_mount_gets_no_allowance_for_deleted_files,
     an_allowance_is_bounded_and_ends_also_with_its_leader,
+    an_overdrawn_volume_accepts_no_data,
+    invalid_extents_block_no_maintenance,
     foreign_segments_and_entries_look_missing,
     a_tenant_stores_only_sound_fragments_under_its_own_ids,
     a_reused_chunk_id_neither_reads_nor_poisons,

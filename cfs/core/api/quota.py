@@ -79,7 +79,7 @@ class RequestQuotaReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tr
 
 
 class SetTrashAllowance(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """Raise a volume's quota by the usage of its trash for a recovery, or end that."""
+    """Raise a volume's quota for a recovery that its trash would stop, or end that."""
 
     volume: int
     is_wanted: bool

@@ -9,6 +9,9 @@ import msgspec
 from cfs.core.api.attr import Attr
 from cfs.core.ids import ALL_VOLUMES
 
+ALLOWANCE_XATTR = "user.cfs.allowance"
+"""The attribute of the trash by which a recovery on a mount asks to exceed its volume's quota."""
+
 _Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import stat
 
 import msgspec
 
-from cfs.core.api.quota import UNLIMITED, VOLUME, Domain
+from cfs.core.api.quota import VOLUME, Domain
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import keys, quota, read, trash
+from cfs.core.meta import keys, link_notes, quota, read, trash
 from cfs.core.meta.records import INODE
 
 INODES_MAX = 2048
@@ -35,9 +36,6 @@ class UsageRow(msgspec.Struct, frozen=True, array_like=True):
     bytes: int
     inodes: int
     held: int = 0
-    cap_bytes: int = UNLIMITED
-    cap_inodes: int = UNLIMITED
-    """The shard's share of the limits; only `UsageOf` reports it."""
 
 
 class UsageRows(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -77,17 +75,24 @@ class TrashPage(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 class TrashUsage(msgspec.Struct, frozen=True, array_like=True):
     """A volume's usage in a batch of trash entries, and the next cursor (empty at the end)."""
 
-    size: int
-    inodes: int
+    total: tuple[int, int]
+    """The bytes and the inodes."""
+    recreated: tuple[int, int]
+    """The same for the directories and link notes, which an undelete creates anew."""
     after: bytes
 
 
 def trash_page(kv: Reader, query: TrashPage) -> TrashUsage:
     """Count the quota usage of one volume in one batch of the trash."""
     rows = list(trash.listing(kv, query.after, INODES_MAX))
-    sums = quota.count_all(filter(None, (read.inode(kv, row.ino) for row in rows)))
+    inodes = {row.ino: inode for row in rows if (inode := read.inode(kv, row.ino))}
+    anew = [i for ino, i in inodes.items() if stat.S_ISDIR(i.mode) or link_notes.read(i.attr(ino))]
+    total, recreated = (
+        quota.count_all(some).get(Domain(VOLUME, query.volume), (0, 0))
+        for some in (inodes.values(), anew)
+    )
     after = keys.trashed(rows[-1].stamp, rows[-1].ino) if len(rows) == INODES_MAX else b""
-    return TrashUsage(*sums.get(Domain(VOLUME, query.volume), (0, 0)), after)
+    return TrashUsage(total, recreated, after)
 
 
 def usage_of(kv: Reader, query: UsageOf) -> UsageRows:
@@ -95,8 +100,7 @@ def usage_of(kv: Reader, query: UsageOf) -> UsageRows:
     rows = []
     for domain in query.domains:
         usage = quota.usage(kv, domain)
-        caps = usage.cap_bytes, usage.cap_inodes
-        rows.append(UsageRow(domain, usage.bytes, usage.inodes, usage.held, *caps))
+        rows.append(UsageRow(domain, usage.bytes, usage.inodes, usage.held))
     state = read.totals(kv)
     return UsageRows(rows=tuple(rows), changes=state.changes, counted=state.counted == quota.ALL)
 

@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
+from typing import Annotated
 
 import msgspec
 
 from cfs.core.api.quota import TREE, UNLIMITED, Domain
 from cfs.core.errors import Malformed, NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
+from cfs.core.levels import TRASH_ALLOWANCE, Since
 from cfs.core.root import records
 from cfs.core.root.command import Command
 from cfs.core.root.records import encode, get, get_counters
@@ -59,6 +61,8 @@ class QuotaRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     inodes_over_ms: int = 0
     version: int = 0
     """A version number that increases with every change of this quota record."""
+    has_overdraft: Annotated[bool, Since(TRASH_ALLOWANCE)] = False
+    """Whether a volume has a recovery's allowance, or has been above its bytes since it had one."""
 
 
 class PutQuota(Command, frozen=True, kw_only=True, tag="quota"):

@@ -17,7 +17,7 @@ The directory's extended attributes describe entries in JSON and accept commands
     user.cfs.purge                  write only: space-separated inode numbers to delete
     user.cfs.note                   write only: `DIRECTORY NAME`; leave a note for the entry NAME,
                                     created in DIRECTORY, before its file is restored elsewhere
-    user.cfs.allowance              write only: 1 lets a recovery disregard the trash in the
+    user.cfs.allowance              write only: 1 lets a recovery recreate directories beyond the
                                     volume's quota, for a minute at most; 0 ends that
 
 The first position is `0.0.0`; appending `.PARENT` selects only entries removed from that directory.
@@ -51,6 +51,7 @@ from cfs.core.api.meta import Attr
 from cfs.core.api.methods import META_FIND_TRASH, META_PURGE, META_TRASH, ROOT_TRASH_ALLOWANCE
 from cfs.core.api.quota import SetTrashAllowance
 from cfs.core.api.trash import (
+    ALLOWANCE_XATTR,
     FindTrash,
     FindTrashReply,
     ListTrash,
@@ -96,7 +97,6 @@ INODE = b"user.cfs.inode."
 CHILDREN = b"user.cfs.children."
 PURGE = b"user.cfs.purge"
 NOTE = b"user.cfs.note"
-ALLOWANCE = b"user.cfs.allowance"
 NAME_BYTES = 240
 """Maximum length of a trash entry name, so that with its prefix it is a valid xattr name."""
 PATHS_MAX = 100_000
@@ -284,7 +284,7 @@ class Trash:
 
     async def run_command(self, attribute: bytes, value: bytes) -> None:
         """Set the allowance, or purge the listed inodes and ignore missing ones. Raises EINVAL."""
-        if attribute == ALLOWANCE:
+        if attribute == ALLOWANCE_XATTR.encode():
             if value not in {b"0", b"1"}:
                 raise FsError(errno.EINVAL)
             await self.set_allowance(is_wanted=value == b"1")
@@ -297,7 +297,7 @@ class Trash:
         await self._purge(inos)
 
     async def set_allowance(self, *, is_wanted: bool) -> None:
-        """Exempt the trash from the volume's quota during a recovery, or count it again."""
+        """Begin or end a recovery's allowance; see `cfs.fs.root.namespace.allowances`."""
         if self._router.level() >= levels.TRASH_ALLOWANCE and (volume := await self.volume()):
             request = SetTrashAllowance(volume=volume, is_wanted=is_wanted)
             deadline = self._deadline()

@@ -1,6 +1,6 @@
 """Lets a recovery that runs on a mount go on when the trash fills its volume's quota.
 
-The cluster then disregards the trash for a while (`cfs.fs.root.namespace.quotas`).
+The cluster then raises the quota for a while (`cfs.fs.root.namespace.allowances`).
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TypeVar
 
+from cfs.core.api.trash import ALLOWANCE_XATTR
 from cfs.fs.trash.calls import TRASH, FileCalls
 
 _T = TypeVar("_T")
@@ -47,7 +48,7 @@ class Allowance(AbstractContextManager["Allowance"]):
 
     def _set(self, value: bytes) -> bool:
         try:
-            self._calls.setxattr(self._calls.root / TRASH, "user.cfs.allowance", value)
+            self._calls.setxattr(self._calls.root / TRASH, ALLOWANCE_XATTR, value)
         except OSError:  # the caller is not root, or the mount or the cluster is older
             return False
         return True

@@ -5,6 +5,7 @@ snapshots          takes, schedules and deletes snapshots
 schedule_binding   keeps each snapshot schedule attached to its directory
 snapshot_commands  the commands for snapshots and the trash
 quotas             divides quota limits among shards and monitors soft limits
+allowances         the rules by which a recovery may exceed its volume's quota
 quota_job          the job that enables or removes a quota
 quota_commands     the commands for quotas
 volumes            the commands that create, change and list volumes

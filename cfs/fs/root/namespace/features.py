@@ -72,7 +72,7 @@ class Namespace:
             replica=replica, view=view, shards=shards, jobs=jobs, nodes=status.nodes
         )
         snapshot_commands = SnapshotCommands(replica, snapshots, runtime.paths)
-        self.loads = VolumeLoads(replica, view)
+        self.loads = VolumeLoads(replica, view, quotas)
         self.volume_watch = watch = VolumeWatch(replica, quotas, self.loads)
         self.features = [
             Feature(

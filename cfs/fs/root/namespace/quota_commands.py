@@ -11,6 +11,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api import admin
+from cfs.core.api.cluster import Role
 from cfs.core.api.meta import Empty
 from cfs.core.api.methods import ROOT_QUOTA, ROOT_ROOM, ROOT_TRASH_ALLOWANCE
 from cfs.core.api.quota import (
@@ -349,7 +350,9 @@ class QuotaCommands:
     ) -> Empty:
         levels.require(levels.TRASH_ALLOWANCE, self._replica.require().level, "a trash allowance")
         if context.peer.scope.covers(request.volume):
-            await self._worker.set_allowance(request.volume, is_wanted=request.is_wanted)
+            await self._worker.set_allowance(
+                request.volume, is_wanted=request.is_wanted, is_job=context.peer.role == Role.META
+            )
         return Empty()
 
     async def _quota_of(self, context: Context, request: GetQuota, _payload: Any) -> GetQuotaReply:

@@ -11,16 +11,14 @@ Clients keep each shard's list of limited domains until its version changes, so 
 announced with a higher version than all before it. A limit on a directory that no client uses yet
 needs no freeze.
 
-A volume's quota counts its trash, but only the result of a restore or an undelete has to fit. Such
-a recovery asks for an *allowance*, which raises the limits by the usage of the trash. That is at
-most twice the quota: enough for a full trash and the recovery's own temporary files, and a bound on
-what a tenant can gain by asking without a recovery.
+A recovery can raise a volume's limits for a while (`allowances`). The record is marked first, so
+that a later leader lowers the caps again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 import structlog
@@ -38,6 +36,8 @@ from cfs.core.root import quotas
 from cfs.core.root.quotas import PutQuota, QuotaPhase, QuotaRecord
 from cfs.core.root.records import get_counters
 from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.namespace import allowances
+from cfs.fs.root.namespace.allowances import ALLOWANCE_S, Allowance
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
 from cfs.net.periodic import run_periodically
@@ -55,16 +55,8 @@ FREEZE_ID_BASE = 1 << 40
 
 It is above every snapshot epoch, so they never collide.
 """
-ALLOWANCE_S = 60.0
-"""The time after which an allowance expires; a longer recovery asks again."""
 
 WhileFrozen = Callable[[int, Callable[[], Awaitable[None]]], Awaitable[None]]
-
-
-class _Allowance(NamedTuple):
-    usage: tuple[int, int]
-    """The bytes and inodes of a volume's trash."""
-    until: float
 
 
 class Quotas:
@@ -89,10 +81,12 @@ class Quotas:
         self._sharing = trio.Lock()
         self._announcing = trio.Lock()
         self._enforced: dict[Domain, tuple[int, int]] = {}
-        self._allowances: dict[Domain, _Allowance] = {}
+        self._allowances: dict[Domain, Allowance] = {}
+        self.overdrawn: dict[int, float] = {}
+        """The volumes that accept no data, and the time at which this leader found each."""
         self._counting = trio.Lock()
         self._idle_at = -1
-        """The log index at which no quota had a soft limit. Each volume may have a quota."""
+        """The log index at which no quota needed watching. Each volume may have a quota."""
 
     def excluded(self) -> trio.Lock:
         """Return the lock under which shares are moved between shards."""
@@ -213,35 +207,40 @@ class Quotas:
     def _limits(self, record: QuotaRecord) -> tuple[int, int]:
         """Return the bytes and inodes that the caps of all shards may add up to."""
         limits = quotas.limits(record, self._now_ms())
-        if (allowance := self._allowances.get(record.domain)) is None:
-            return limits
-        size, inodes = (
-            limit if limit == UNLIMITED else min(limit + min(2 * limit, more), quotas.LIMIT_MAX)
-            for limit, more in zip(limits, allowance.usage, strict=True)
-        )
-        return size, inodes
+        allowance = self._allowances.get(record.domain)
+        return limits if allowance is None else allowance.raised(limits)
 
     # --- the allowance for the trash
 
-    async def set_allowance(self, volume: int, *, is_wanted: bool) -> None:
+    async def set_allowance(self, volume: int, *, is_wanted: bool, is_job: bool) -> None:
         """Begin or end a volume's allowance; the caps follow before this returns."""
         domain = Domain(VOLUME, volume)
-        record = quotas.find(self._replica.state, domain)
-        if record is None or record.phase != QuotaPhase.ACTIVE:
-            self._allowances.pop(domain, None)
+        if self._active(domain) is None:
             return
-        usage = await self._trash_usage(volume) if is_wanted else (0, 0)
-        # An ended allowance stays until the caps are lowered, so that the worker repeats a failure.
-        until = trio.current_time() + ALLOWANCE_S * is_wanted
-        self._allowances[domain] = allowance = _Allowance(usage, until)
+        trash = await self._trash_usage(volume) if is_wanted else []
+        size, inodes, held = (await self.used([domain]))[domain]
         async with self._sharing:
-            record = quotas.find(self._replica.state, domain)
-            if record is not None and record.phase == QuotaPhase.ACTIVE:
-                await self._share(record, -1, None)
-        if not is_wanted and self._allowances.get(domain) is allowance:
-            del self._allowances[domain]
+            if (record := self._active(domain)) is None:
+                return
+            if is_wanted:
+                if not record.has_overdraft:
+                    record = await self.put(record, has_overdraft=True)
+                amounts = (
+                    allowances.for_job(trash)
+                    if is_job
+                    else allowances.for_mount(trash, record, (size + held, inodes))
+                )
+                self._allowances[domain] = Allowance(amounts, trio.current_time() + ALLOWANCE_S)
+            else:
+                self._allowances.pop(domain, None)
+            self._enforced.pop(domain, None)  # so that the worker repeats a failure
+            await self._share(record, -1, None)
 
-    async def _trash_usage(self, volume: int) -> tuple[int, int]:
+    def _active(self, domain: Domain) -> QuotaRecord | None:
+        record = quotas.find(self._replica.state, domain)
+        return record if record is not None and record.phase == QuotaPhase.ACTIVE else None
+
+    async def _trash_usage(self, volume: int) -> list[totals.TrashUsage]:
         pages: list[totals.TrashUsage] = []
 
         async def count(shard: int) -> None:
@@ -254,23 +253,16 @@ class Quotas:
 
         async with self._counting:
             await self._for_all_shards(count)
-        return sum(page.size for page in pages), sum(page.inodes for page in pages)
+        return pages
 
-    async def _end_allowances(self) -> None:
-        for domain, allowance in list(self._allowances.items()):
-            if allowance.until <= trio.current_time():
-                await self.set_allowance(domain.id, is_wanted=False)
-
-    async def _find_allowances(self) -> None:
-        """Take over, as ended, the allowances that an earlier leader has left in the caps."""
-        records = [r for r in quotas.read_all(self._replica.state) if r.domain.kind == VOLUME]
-        query = totals.UsageOf(domains=tuple(record.domain for record in records))
-        answers = await self._query_all(query, totals.UsageRows) if records else []
-        for number, record in enumerate(records):
-            rows = [answer.rows[number] for answer in answers]
-            caps = sum(row.cap_bytes for row in rows), sum(row.cap_inodes for row in rows)
-            if any(0 <= limit < cap for limit, cap in zip(self._limits(record), caps, strict=True)):
-                self._allowances.setdefault(record.domain, _Allowance((0, 0), 0.0))
+    async def _end_overdraft(self, record: QuotaRecord) -> None:
+        """Unmark a volume whose caps and bytes are within its quota again."""
+        domain = record.domain
+        async with self._sharing:
+            if domain not in self._allowances and domain in self._enforced:
+                size, _, held = (await self.used([domain]))[domain]
+                if not 0 <= record.bytes_hard < size + held:
+                    await self.put(record, has_overdraft=False)
 
     # --- usage
 
@@ -288,37 +280,38 @@ class Quotas:
         """Monitor soft limits and allowances until cancelled."""
         self._enforced.clear()
         self._allowances.clear()
-        self._idle_at, is_new = -1, True
+        self._idle_at = -1
+        try:
+            await run_periodically(
+                self._check, POLL_S, worker=self._worker, failure_event="quotas_failed"
+            )
+        finally:
+            self.overdrawn = {}
 
-        async def step() -> None:
-            nonlocal is_new
-            if is_new:
-                await self._find_allowances()
-                is_new = False
-            await self._end_allowances()
-            await self._check_soft_limits()
-
-        await run_periodically(step, POLL_S, worker=self._worker, failure_event="quotas_failed")
-
-    async def _check_soft_limits(self) -> None:
-        applied = self._replica.require().applied
+    async def _check(self) -> None:
+        applied, now = self._replica.require().applied, trio.current_time()
         if applied == self._idle_at:
             return
+        self._allowances = {d: one for d, one in self._allowances.items() if one.until > now}
         active = [r for r in quotas.read_all(self._replica.state) if r.phase == QuotaPhase.ACTIVE]
         self._worker.state = "watching" if active else "idle"
-        soft = [r for r in active if (r.bytes_soft, r.inodes_soft) != (UNLIMITED, UNLIMITED)]
-        if not soft:
-            self._idle_at = applied
+        watched = [r for r in active if r.has_overdraft or max(r.bytes_soft, r.inodes_soft) >= 0]
+        if not watched:
+            self._idle_at, self.overdrawn = applied, {}
             return
-        used = await self.used([r.domain for r in soft])
+        used = await self.used([r.domain for r in watched])
+        over = (r.domain.id for r in watched if allowances.is_overdrawn(r, used[r.domain][0]))
+        self.overdrawn = {volume: self.overdrawn.get(volume, now) for volume in over}
         now_ms = self._now_ms()
-        for record in soft:
+        for record in watched:
             after = quotas.noted(record, used[record.domain][:2], now_ms)
             if after != record:
                 after = await self.put(after)
                 _LOG.info("quota_soft", of=record.name, over=bool(after.bytes_over_ms))
             if self._limits(after) != self._enforced.get(record.domain):
                 await self.renew(after)
+            if after.has_overdraft and not 0 <= after.bytes_hard < used[record.domain][0]:
+                await self._end_overdraft(after)
 
     # --- shard calls
 

@@ -24,6 +24,7 @@ from cfs.core.errors import Refused
 from cfs.core.place import classes
 from cfs.core.root import quotas, volumes
 from cfs.fs.membership.view import ClusterView
+from cfs.fs.root.namespace.quotas import Quotas
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.meter import Debt
@@ -36,6 +37,8 @@ QUOTA_SPARE_BYTES = 8 << 30
 
 That leaves room for snapshots, and for overwritten data until it is collected.
 """
+OVERDRAWN_GRACE_S = 60.0
+"""How long the storage nodes still accept the dirty data of an overdrawn volume's clients."""
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 
 
@@ -59,7 +62,8 @@ class _Debts:
 class VolumeLoads:
     """The root leader's account of all volumes."""
 
-    def __init__(self, replica: RootReplica, view: ClusterView) -> None:
+    def __init__(self, replica: RootReplica, view: ClusterView, usage: Quotas) -> None:
+        self._usage = usage
         self._replica = replica
         self._view = view
         self._term = self._epoch = -1
@@ -106,7 +110,10 @@ class VolumeLoads:
                 self._loads[number].stored_bytes += stored - held[number]
                 held[number] = stored
         return Standings(
-            volumes={number: self._charge(number, load) for number, load in request.loads.items()},
+            volumes={
+                number: self._charge(number, load, is_node=True)
+                for number, load in request.loads.items()
+            },
             wants_whole=counts and held is None,
         )
 
@@ -116,7 +123,7 @@ class VolumeLoads:
             return Standing()
         return self._charge(request.volume, Load())
 
-    def _charge(self, number: int, load: Load) -> Standing:
+    def _charge(self, number: int, load: Load, *, is_node: bool = False) -> Standing:
         """Add work to a volume's totals and debts, and return its standing."""
         volume = volumes.find(self._replica.state, number) if 0 < number < 1 << 16 else None
         if volume is None:
@@ -131,8 +138,11 @@ class VolumeLoads:
         else:  # work under other limits is no debt
             debts.operations.charge(load.operations, debts.limits.operations_per_s, now - CREDIT_S)
             debts.bytes.charge(load.bytes, debts.limits.bytes_per_s, now - CREDIT_S)
+        limits, since = self.limits_of(volume), self._usage.overdrawn.get(number, math.inf)
+        if now >= since + OVERDRAWN_GRACE_S * is_node:  # a client shows its limit in `df`
+            limits = replace(limits, stored_bytes=1 if is_node else max(1, total.stored_bytes))
         return Standing(
-            limits=self.limits_of(volume),
+            limits=limits,
             operations_debt_s=debts.operations.seconds(now),
             bytes_debt_s=debts.bytes.seconds(now),
             stored_bytes=total.stored_bytes,
