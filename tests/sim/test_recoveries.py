@@ -89,3 +89,7 @@ def test_a_metadata_restore_without_the_newer_state_says_so(scene):
 )
 def test_protection_comes_back_with_the_data(scene):
     run(scene)
+
+
+def test_a_scheduled_backup_survives_missing_fragments():
+    run("backup_of_lost_data")

@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.sim.engine import CURRENT, INCARNATION
 
-ALARMS = frozenset({"segments_deleted_in_use", "handler_failed", "compaction_broken"})
+ALARMS = frozenset({"segments_deleted_in_use", "handler_failed", "compaction_broken", "job_broken"})
 """Log events that always indicate a product bug."""
 
 

@@ -20,6 +20,7 @@ SCENES = {
         scenes.two_sites,
         corners.limits_at_failback,
         corners.failback_after_restore,
+        corners.backup_of_lost_data,
         corners.recreated_parents,
         refusals.stopped_storage,
         refusals.unknown_class,

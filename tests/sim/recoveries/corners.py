@@ -11,6 +11,8 @@ from cfs.core.api.quota import TREE, USER
 from cfs.core.errors import Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.fs.root.sites.limit_merge import Setter
+from cfs.fs.store.jobs import Delete
+from tests.sim.engine import inside
 from tests.sim.pairs import mishaps, protections, steps
 from tests.sim.pairs.rig import Rig
 from tests.sim.pairs.site import Site
@@ -107,6 +109,19 @@ async def failback_after_restore(rig: Rig) -> None:
     assert await mishaps.restore_after(rig, steps.wait)
     assert await steps.force_failover_and_fail_back(rig)
     await rig.check()
+
+
+async def backup_of_lost_data(rig: Rig) -> None:
+    """A scheduled backup that misses fragments goes on, and reports them."""
+    await steps.back_up(rig)
+    await steps.write(rig, 6)
+    for machine, segment, _ in rig.primary.fragments():
+        with inside(machine):
+            await machine.node.service.committers()[0].submit(Delete(segments=(segment,)))
+    assert await steps.schedule_backups(rig)
+    await protections.check_schedules(rig)
+    await trio.sleep(SETTLE_S)
+    assert any("data is lost" in problem for problem in await rig.primary.problems())
 
 
 async def recreated_parents(rig: Rig) -> None:

@@ -20,7 +20,6 @@ from cfs.core.api import admin
 from cfs.core.api import backup as api
 from cfs.core.api.methods import Method, ReplyT, RequestT
 from cfs.core.errors import CfsError, Malformed, Refused
-from cfs.core.ids import ROOT_GROUP
 from cfs.core.root import restore_hold
 from cfs.core.root.records import JobState
 from cfs.core.times import past_ms
@@ -171,7 +170,7 @@ class BackupScheduler:
     async def _call(
         self, group: int, method: Method[RequestT, ReplyT], request: RequestT
     ) -> ReplyT:
-        if group == ROOT_GROUP:
+        if method in self._service.methods:
             reply: ReplyT = await self._service.methods[method](request)
             return reply
         return await self._shards.call(group, method, request, timeout_s=CALL_TIMEOUT_S)

@@ -101,7 +101,8 @@ class Examiner:
         segment = request.segment
         if len(segment) != SEGMENT_ID_BYTES:
             raise Malformed(f"a segment id has {SEGMENT_ID_BYTES} bytes")
-        if not context.peer.scope.covers(volume := volume_of_segment(segment)):
+        volume, peer = volume_of_segment(segment), context.peer
+        if peer is not None and not peer.scope.covers(volume):  # a backup job calls without one
             raise Refused(f"segment {segment.hex()} is outside this member's volume")
         reports = [volume_of_segment(s) for s, why in self._queue.items() if why != _Why.RECORDED]
         has_room = len(reports) < REPORTS_MAX and reports.count(volume) < VOLUME_REPORTS_MAX
