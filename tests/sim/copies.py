@@ -137,7 +137,7 @@ async def all_metadata_reverted(scene: Scene) -> None:
     """Only the storage nodes remember the later state. The cluster goes on as after a restore."""
     cluster = scene.cluster
     await scene.write("/old")
-    await scene.command("s3_key_create", user="ann", uid=7, gid=7, access="stolen")
+    key = await scene.command("s3_key_create", user="ann", uid=7, gid=7)
     await trio.sleep(2.0)
     metas = cluster.metas()
     images = [Image(machine) for machine in metas]
@@ -150,7 +150,7 @@ async def all_metadata_reverted(scene: Scene) -> None:
         cluster.watch.forget_history()
     del scene.files["/lost"]
     await scene.until_reported("the metadata was restored")
-    await scene.until_reported("S3 key stolen")
+    await scene.until_reported(f"S3 key {key['access']}")
     assert records.get_counters(cluster.root().state).next_session > issued
     await scene.write("/new")
     await scene.command("restore_release")
@@ -220,9 +220,9 @@ def has_leader(machines: list[Machine]) -> bool:
 
 async def removed_nodes_reach_only_storage(scene: Scene) -> None:
     cluster = scene.cluster
-    await scene.command("s3_key_create", user="ann", uid=7, gid=7, access="stolen")
+    key = await scene.command("s3_key_create", user="ann", uid=7, gid=7)
     survivor, lost = await recover(cluster)
-    await scene.until_reported("S3 key stolen")
+    await scene.until_reported(f"S3 key {key['access']}")
     async with stopped(cluster, survivor, *cluster.storages()[1:]):
         for machine in lost:
             await cluster.start_outsider(machine)

@@ -44,6 +44,8 @@ class Stamp(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A random id of that leader's term, because a reverted group uses its terms again."""
     epoch: int
     index: int
+    term: int = 0
+    """The term of the entry at `index`."""
 
 
 class IncarnationReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

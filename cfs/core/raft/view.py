@@ -68,6 +68,10 @@ class View:
         """The index of the last entry in the Raft log."""
         return self._replica.log.last_index
 
+    def term_at(self, index: int) -> int | None:
+        """Return the term of a Raft log entry, or None if the entry is not in memory."""
+        return self._replica.log.term_at(index)
+
     @property
     def base(self) -> SnapshotMeta:
         """The compaction point of the Raft log; pass it as `snapshot` after a restart."""

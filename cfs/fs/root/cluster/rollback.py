@@ -2,7 +2,8 @@
 
 No replica is left to contradict such a group, but the other nodes remember more than it does. Each
 heartbeat repeats the `Stamp` of the last reply, and carries the node's epoch. An earlier leader's
-index beyond the start of this leadership, or an epoch beyond the map's, proves lost entries.
+index beyond the start of this leadership, or an epoch beyond the map's, proves lost entries. So
+does another term at that index: the entries of several elections can replace a few lost ones.
 
 The cluster then continues as after a restore (`cfs.core.root.rollback`): otherwise it would issue
 the same session numbers again, and collect the newer data as garbage. Where there are two other
@@ -54,13 +55,23 @@ class RollbackWatch:
             return None
         self._follow_term()
         seen = heartbeat.incarnation.seen
-        if seen and seen.leadership != self._leadership and seen.index >= self._first_index:
+        if seen and seen.leadership != self._leadership and self._is_lost(seen):
             self._witnesses[heartbeat.node_id] = seen.epoch, True
             self._heard.set()
         elif heartbeat.epoch > self._view.epoch:
             self._witnesses.setdefault(heartbeat.node_id, (heartbeat.epoch, False))
             self._heard.set()
-        return Stamp(leadership=self._leadership, epoch=self._view.epoch, index=group.applied)
+        return Stamp(
+            leadership=self._leadership,
+            epoch=self._view.epoch,
+            index=group.applied,
+            term=group.term,
+        )
+
+    def _is_lost(self, seen: Stamp) -> bool:
+        """Return whether the log lacks an entry that an earlier leader has applied."""
+        term = self._replica.require().machine.term_at(seen.index) if seen.term else None
+        return seen.index >= self._first_index or term not in (None, seen.term)
 
     async def _begin(self) -> None:
         self._follow_term()

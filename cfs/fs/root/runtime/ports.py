@@ -35,6 +35,10 @@ class Machine(Protocol):
         """Return the highest log index that the leader knows to be durable on a peer."""
         ...
 
+    def term_at(self, index: int) -> int | None:
+        """Return the term of a Raft log entry, or None if the entry is not in memory."""
+        ...
+
 
 class Group(Protocol):
     """A replica of a Raft group on this node."""
