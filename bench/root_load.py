@@ -1,9 +1,12 @@
-"""Measures a real root leader under simulated storage nodes and clients, idle and in a rebuild.
+"""Measures a real root leader under simulated storage nodes and clients, idle and in repairs.
 
 One metadata node runs in its own process. The others are tasks in this process, each with its own
 TLS connection: storage nodes (`bench.synthetic`) send heartbeats, clients ask for free space as
 often as a writing mount, and all follow the cluster map. There are no Raft followers and no file
 operations. The failed node reports its share of a petabyte, but only `--segments` are rebuilt.
+
+Before that, nodes report that they may have lost fragments, and their inventories are compared:
+first one node, then more than the parity in one group, which also reads the shards' references.
 
 Cores are CPU seconds per second of the slowed clock. Raise `--slowdown` until the busiest seconds
 of copying reach the rate limit; otherwise this process is the bottleneck.
@@ -19,13 +22,15 @@ import random
 import resource
 import tempfile
 import time
+from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
 import trio
 import trio.testing
+from msgspec.structs import replace
 
-from bench.synthetic import Stores
+from bench.synthetic import Stores, segment_id
 from bench.usage import cpu_s, memory_mb
 from cfs.cli.commands.up import free_port
 from cfs.core import levels
@@ -34,6 +39,7 @@ from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.errors import DeadlineExceeded, Retryable
 from cfs.core.kv import MemoryStore
+from cfs.core.meta import referenced
 from cfs.core.root import commands, records
 from cfs.core.root.machine import RootMachine
 from cfs.fs.client.buffers.space import lifetime_factor
@@ -71,6 +77,7 @@ def main():
     parser.add_argument(
         "--node-rate", type=int, help="node_rate in MiB/s, instead of the default rates"
     )
+    parser.add_argument("--references", type=int, default=1_000_000, help="segments in the shard")
     parser.add_argument("--slowdown", type=float, default=1, help="slow all timers, on a busy host")
     options = parser.parse_args()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -81,10 +88,17 @@ def main():
         trio.run(Driver(Path(directory, "meta"), options).run, clock=clock)
 
 
-def serve_leader(directory, admissions, placement, slowdown, ready):
+def serve_leader(directory, admissions, placement, options, references, ready):
     """Run the metadata node, and give it the members and placement of a large cluster."""
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
+
+    def list_references(_kv, start):
+        """Stand in for the keys of one shard, which are those of the first segments."""
+        first = int.from_bytes(start[8:] + b"\0", "big") or 1
+        return (segment_id(1, n) for n in range(first, references + 1))
+
+    referenced._segments = list_references  # noqa: SLF001
 
     async def serve():
         node = MetaNode(directory)
@@ -106,7 +120,7 @@ def serve_leader(directory, admissions, placement, slowdown, ready):
             await replica.propose(commands.MarkFullyEncoded(epoch=replica.degraded()))
             ready.set()
 
-    trio.run(serve, clock=trio.testing.MockClock(rate=1 / slowdown))
+    trio.run(serve, clock=trio.testing.MockClock(rate=1 / options.slowdown))
 
 
 class Sample(NamedTuple):
@@ -183,6 +197,7 @@ class Driver:
         self.operator = Member(TlsTransport(self.identity("admin", "operator")), self.port)
         self.stores = Stores(PROFILE)
         self.nodes, self.clients = {}, []
+        self.lost_ms = Counter()
 
     def identity(self, role, name):
         key, now_s = new_key(), int(time.time())
@@ -193,11 +208,13 @@ class Driver:
         async with trio.open_nursery() as nursery:
             ids = range(VICTIM, VICTIM + self.options.nodes)
             admissions = [c for node_id in ids for c in await self.add_node(nursery, node_id)]
-            placement = even_placement(ids)
+            self.placement = placement = even_placement(ids)
             self.stores.write(placement, VICTIM, self.options.segments)
             spawn = multiprocessing.get_context("spawn")
             ready = spawn.Event()
-            arguments = self.directory, admissions, placement, self.options.slowdown, ready
+            last = int.from_bytes(max(self.stores.group_of)[8:], "big")
+            references = min(self.options.references, last)
+            arguments = self.directory, admissions, placement, self.options, references, ready
             self.leader = spawn.Process(target=serve_leader, args=arguments, daemon=True)
             self.leader.start()
             try:
@@ -253,7 +270,7 @@ class Driver:
             await nursery.start(member.pool.run)
             await member.call("root.space", meta.Empty())
         for node_id, member in self.nodes.items():
-            beat = heartbeats(node_id, RAW_BYTES // len(self.nodes))
+            beat = heartbeats(node_id, RAW_BYTES // len(self.nodes), self.lost_ms)
             nursery.start_soon(
                 member.poll, "root.heartbeat", beat, heartbeat.period_s(len(self.nodes))
             )
@@ -269,6 +286,10 @@ class Driver:
         if self.options.node_rate is not None:
             await self.admin("set", name="repair_rate", value=0)
             await self.admin("set", name="node_rate", value=self.options.node_rate << 20)
+        group = next(members for members in self.placement if VICTIM in members)
+        suspects = sorted(group)[: PROFILE.parity + 1]
+        await self.compare("inventory of one node", suspects[:1])
+        await self.compare(f"inventories of {len(suspects)} nodes", suspects)
         self.nodes[VICTIM].scope.cancel()
         await self.until(lambda m: m.node(VICTIM).state == NodeState.DOWN)
         await trio.sleep(1)
@@ -282,6 +303,15 @@ class Driver:
         assert self.stores.missing(final.placement) == 0
         received = self.stores.received
         print(f"{received.total() / 2**30:.0f} GiB rebuilt on {len(received)} nodes")
+
+    async def compare(self, name, node_ids):
+        """Let nodes report a possible loss, and wait until they are verified."""
+        async with self.phase(name):
+            self.lost_ms.update(node_ids)
+            await trio.sleep(2 * heartbeat.period_s(len(self.nodes)))
+            while (found := await self.admin("findings"))["unverified"]:  # noqa: ASYNC110 - a poll
+                await trio.sleep(1)
+        assert not found["findings"], found
 
     def sample(self):
         answers = sum(member.answers for member in (*self.nodes.values(), *self.clients))
@@ -309,7 +339,8 @@ class Driver:
             print(f"  most CPU: {max(spans, key=lambda s: s.cpu_s / s.seconds)}")
 
     async def admin(self, command, **arguments):
-        await self.operator.call("root.admin", root.Admin(command=command, arguments=arguments))
+        request = root.Admin(command=command, arguments=arguments)
+        return (await self.operator.call("root.admin", request)).value
 
     async def until(self, condition):
         """Return the first cluster map that meets a condition."""
@@ -333,7 +364,7 @@ def even_placement(node_ids):
     return placement[:count]
 
 
-def heartbeats(node_id, stored):
+def heartbeats(node_id, stored, lost_ms):
     """Return a function that builds the heartbeat of a half-full storage node."""
     disk = DiskStat(
         name="disk",
@@ -350,7 +381,7 @@ def heartbeats(node_id, stored):
         node_id=node_id,
         epoch=1,
         started_ms=1,
-        store=stat,
+        store=replace(stat, lost_ms=lost_ms[node_id]),
         now_ms=int(1000 * time.time()),
         newest=levels.newest(),
         level=levels.newest(),

@@ -19,7 +19,7 @@ from cfs.fs.store.transfer import PAGE_ROWS
 
 SEGMENT_BYTES = 4 << 20
 DIGEST = bytes(16)
-_segment_id = struct.Struct(">QQ").pack
+segment_id = struct.Struct(">QQ").pack
 
 
 class Stores:
@@ -44,7 +44,7 @@ class Stores:
         groups = {g for g, members in enumerate(placement) if node_id in members}
         assert groups, f"node {node_id} has no placement group"
         while count:
-            segment = _segment_id(1, next(self._sequence))
+            segment = segment_id(1, next(self._sequence))
             if (group := placement_group_of(segment, len(placement))) in groups:
                 count -= 1
                 self.group_of[segment], self.written_ms[segment] = group, now_ms
@@ -76,6 +76,7 @@ class Store:
             "store.fetch": self._fetch,
             "store.drop": self._drop,
             "store.seal": lambda *_: Empty(),
+            "store.keep_access": lambda *_: Empty(),
             "store.stat": lambda *_: store.StoreStat(),
             # No file refers to these segments, so they are hidden from the garbage collector.
             "store.orphans": lambda *_: garbage.Orphans(segments=(), scanned=0, resume=b""),

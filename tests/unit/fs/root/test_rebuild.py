@@ -73,7 +73,7 @@ class Rig:
             "detector": cluster.detector,
             "threads": InlineThreads(),
         }
-        plans = Plans(**parts)
+        self.mover, plans = parts["mover"], Plans(**parts)
         self.jobs = Redundancy(**parts, fragments=self.fragments, plans=plans, store_of=None)
         self.commands = NodeCommands(self.replica, self.jobs, plans, None, census).table
         self.commands = {**self.commands, **SettingCommands(self.replica).table}
@@ -167,6 +167,18 @@ def test_a_rebuild_on_100_nodes_is_ten_times_as_fast_as_on_6(tmp_path, rate):
     small, large = (rebuild(tmp_path, nodes, 51_200, rate).seconds for nodes in (6, 100))
     print(f"100 GiB rebuilt in {small:.0f} s on 6 nodes, in {large:.0f} s on 100")
     assert small >= 10 * large
+
+
+def test_a_comparison_that_copies_nothing_is_paced(tmp_path, monkeypatch):
+    monkeypatch.setattr("cfs.fs.root.storage.placement.fragments.COMPARED_PER_S", 1000)
+
+    async def scenario(cluster):
+        rig = await Rig(cluster).fill(3, 5000)
+        began = trio.current_time()
+        assert not await rig.mover.complete(rig.job("repair", 0)[1], FIRST, [0])
+        assert trio.current_time() - began == pytest.approx(3 * 5000 / 1000, rel=0.2)  # virtual
+
+    run(tmp_path, scenario, groups=1)
 
 
 def test_all_nodes_rebuild_in_parallel_at_their_own_rate(tmp_path):

@@ -149,6 +149,7 @@ class Inventory:
                     if (group := placement_group_of(segment, count, numbers)) not in groups:
                         continue
                     while listed_to is not None and listed_to < segment:
+                        await self._fragments.pause()
                         listing, listed_to = await self._fragments.window(parties, listed_to)
                         held = {name for segments in listing.values() for name in segments}
                     if segment not in held and not segment.startswith(MISSING):

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 
+import trio
+
 from cfs.core.api.cluster import NodeState, Profile, Role
 from cfs.core.api.methods import STORE_DROP, STORE_FETCH, STORE_HELD, STORE_LIST, STORE_SEAL
 from cfs.core.api.moving import (
@@ -46,6 +48,8 @@ FAST_CALL_BYTES = 64 << 20
 """The limit instead for a fast job, whose many requests would load the leader."""
 CALLS_PER_S = 32
 SEGMENTS_PER_QUERY = 4096
+COMPARED_PER_S = 20_000
+"""The fragments that a comparison lists in a second. It may copy none, so no job's rate applies."""
 
 Wanted = tuple[int, Fetch]
 """A placement group and one of its fragments that a node must fetch."""
@@ -66,6 +70,7 @@ class Fragments:
         self._view = view
         self._calls = calls
         self._unreferred = unreferred
+        self._compare_at = 0.0
 
     def is_up(self, node_id: int) -> bool:
         """Return whether a storage node is expected to respond."""
@@ -94,7 +99,15 @@ class Fragments:
                 groups_of.setdefault(node, []).append(group)
         serving = {node: groups for node, groups in groups_of.items() if self.is_up(node)}
         count, numbers = len(self._view.map.placement), classes.numbers(self._view.map)
-        return await list_window(self._list_node, serving, count, after, omit, numbers)
+        began = trio.current_time()
+        listing, end = await list_window(self._list_node, serving, count, after, omit, numbers)
+        rows = sum(len(copies.held) for group in listing.values() for copies in group.values())
+        self._compare_at = max(self._compare_at, began + rows / COMPARED_PER_S)
+        return listing, end
+
+    async def pause(self) -> None:
+        """Wait before a comparison's next window, which would otherwise occupy a whole core."""
+        await trio.sleep_until(self._compare_at)
 
     async def occupied(self, node: int, groups: Iterable[int]) -> set[int]:
         """Return those of the placement groups of which a node holds a fragment."""

@@ -198,7 +198,7 @@ class Mover:
         placements = self.lists()
         lists = {g: placements[g].members for g in groups if node in placements[g].members}
         slots = {g: _Slot(members, members.index(node)) for g, members in lists.items()}
-        return await self._fill(context, slots, preempted=preempted)
+        return await self._fill(context, slots, preempted=preempted, is_comparison=True)
 
     # --- one round over all open moves
 
@@ -361,6 +361,8 @@ class Mover:
         slots: Mapping[int, _Slot],
         until_ms: int = 0,
         preempted: _Preempted = None,
+        *,
+        is_comparison: bool = False,
     ) -> dict[int, str]:
         """Make nodes fetch the fragments that they lack; return errors by placement group.
 
@@ -371,6 +373,8 @@ class Mover:
         listed = {node for slot in slots.values() for node in (*slot.members, slot.source)}
         after: bytes | None = b""
         while after is not None:
+            if after and is_comparison and not (preempted and preempted()):
+                await self._fragments.pause()
             parties = {g: (*s.members, s.source) for g, s in slots.items() if g not in failed}
             answering = {n for nodes in parties.values() for n in nodes if self._fragments.is_up(n)}
             listed &= answering
