@@ -78,7 +78,7 @@ class TrashUsage(msgspec.Struct, frozen=True, array_like=True):
     total: tuple[int, int]
     """The bytes and the inodes."""
     recreated: tuple[int, int]
-    """The same for the directories and link notes, which an undelete creates anew."""
+    """The same for the directories and link notes, which an undelete creates again."""
     after: bytes
 
 
@@ -86,10 +86,10 @@ def trash_page(kv: Reader, query: TrashPage) -> TrashUsage:
     """Count the quota usage of one volume in one batch of the trash."""
     rows = list(trash.listing(kv, query.after, INODES_MAX))
     inodes = {row.ino: inode for row in rows if (inode := read.inode(kv, row.ino))}
-    anew = [i for ino, i in inodes.items() if stat.S_ISDIR(i.mode) or link_notes.read(i.attr(ino))]
+    part = [i for ino, i in inodes.items() if stat.S_ISDIR(i.mode) or link_notes.read(i.attr(ino))]
     total, recreated = (
         quota.count_all(some).get(Domain(VOLUME, query.volume), (0, 0))
-        for some in (inodes.values(), anew)
+        for some in (inodes.values(), part)
     )
     after = keys.trashed(rows[-1].stamp, rows[-1].ino) if len(rows) == INODES_MAX else b""
     return TrashUsage(total, recreated, after)

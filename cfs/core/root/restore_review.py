@@ -58,7 +58,7 @@ class Review(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def request(kv: Writer, reason: str, now_ms: int) -> None:
-    """Have the leader of a root group that has gone back begin a review of all credentials."""
+    """Ask the leader of a root group that has gone back for a review of all credentials."""
     begin(kv, Review.of(reason, ()), now_ms)
 
 

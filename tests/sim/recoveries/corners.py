@@ -31,7 +31,7 @@ async def _set(site: Site, command: str, **arguments: Any) -> None:
 
 
 async def _protect(site: Site, path: str, count: int) -> None:
-    """Give a directory a quota of `count` KiB, and as many weekly snapshots."""
+    """Set a quota of `count` KiB, and as many weekly snapshots."""
     ino = await _directory(site, path)
     await _set(site, "quota_set", kind=TREE, id=ino, name=path, bytes=count * KIB)
     await site.command("snapshot_schedule", scope=ino, path=path, keep={"weekly": count})

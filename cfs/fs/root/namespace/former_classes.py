@@ -76,7 +76,7 @@ class FormerClasses:
     async def restore_above(
         self, files: Files, source: int, parent: int, caller: Caller | None
     ) -> list[str]:
-        """Give the recreated parents of a snapshot restore their classes; return the lacking ones.
+        """Assign the classes of a snapshot restore's recreated parents; return the lacking ones.
 
         The command has created them, and `caller` must own them.
         """

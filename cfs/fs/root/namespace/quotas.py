@@ -32,7 +32,7 @@ from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import queries, totals
 from cfs.core.meta.quota_commands import Cap
 from cfs.core.meta.results import Capped, CappedRow
-from cfs.core.root import quotas
+from cfs.core.root import quotas, sites
 from cfs.core.root.quotas import PutQuota, QuotaPhase, QuotaRecord
 from cfs.core.root.records import get_counters
 from cfs.fs.membership.view import ClusterView
@@ -215,7 +215,7 @@ class Quotas:
     async def set_allowance(self, volume: int, *, is_wanted: bool, is_job: bool) -> None:
         """Begin or end a volume's allowance; the caps follow before this returns."""
         domain = Domain(VOLUME, volume)
-        if self._active(domain) is None:
+        if self._active(domain) is None or sites.follows(self._replica.state):
             return
         trash = await self._trash_usage(volume) if is_wanted else []
         size, inodes, held = (await self.used([domain]))[domain]
