@@ -111,6 +111,10 @@ class Delegations:
             return None
         return inode
 
+    def is_delegated(self, ino: int) -> bool:
+        """Return whether changes of a directory need not wait for its shard."""
+        return self.local_directory(ino) is not None
+
     def has_turn(self, ino: int) -> bool:
         """Return whether a directory is delegated, and was recalled a short time ago."""
         shared = self._turns.shared.get(ino)

@@ -80,9 +80,11 @@ class Recalls:
 
     async def finish(self, inode: Inode) -> None:
         """Finish all pending work on an inode that is marked as recalled, and drop its lease."""
-        await self._finish(inode, None, keeps=False)
+        closed: list[int] = []
+        await self._finish(inode, closed, keeps=False)
+        await self._client.kernel.let_go(closed)
 
-    async def _finish(self, inode: Inode, closed: list[int] | None, *, keeps: bool) -> None:
+    async def _finish(self, inode: Inode, closed: list[int], *, keeps: bool) -> None:
         """For a lease recall, finish all pending work on the inode and invalidate its cache.
 
         A closed file that was write-leased is added to `closed`, and left in the kernel's cache.
@@ -100,7 +102,7 @@ class Recalls:
         was_written = bool(inode.modes & Lease.WRITE)
         is_in_use = file is not None and file.opens > 0 and not file.unclean
         client.cache.surrender(inode, downgrades=keeps and is_in_use)
-        if closed is not None and was_written and file is not None and file.idle:
+        if was_written and file is not None and file.idle:
             closed.append(ino)
             return
         await client.kernel.invalidate(ino)

@@ -1,9 +1,9 @@
-"""Invalidates and fills the kernel's inode caches from worker threads.
+"""Invalidates and fills the kernel's inode caches.
 
-A notification waits for locked pages, and the process that locked them waits for the event loop, so
-notifying from the loop would deadlock. Each notification therefore runs in a thread, a few at a
-time, and a lease is released only after it returns. `entries` describes how directory entries are
-expired.
+A notification about pages waits for locked ones, and the process that locked them waits for the
+event loop, so notifying from the loop would deadlock. It therefore runs in a thread, a few at a
+time, and a lease is released only after it returns. Attributes are dropped from the loop, and an
+inode that was never opened needs no more. `entries` describes how directory entries are expired.
 
 One case must not wait. A partial-page write keeps its page locked until it is answered, which
 requires the WRITE lease that the other client gets first. In that case, invalidating the
@@ -19,7 +19,6 @@ stored only into files that are not open for writing (`kernel.prefetch`).
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import math
 import mmap
@@ -35,6 +34,8 @@ PAGE = mmap.PAGESIZE
 """The kernel's page size: 4 KiB, or up to 64 KiB on ARM64."""
 TAINTED_S = 0.02
 """How long pages that no lease covers stay cached, so that their reader can make progress."""
+ARRIVAL_PAUSES_S = (0.0, 0.001, 0.002, 0.004, 0.008, 0.016, 0.0)
+"""The pause after each notification that misses an inode which the kernel should have."""
 STOP_S = 1.0
 """How long in-flight notifications may take at shutdown before the connection is aborted."""
 
@@ -88,10 +89,12 @@ class Invalidator:
         end_names: ExpireEntries | None = None,
         store: Store | None = None,
         extend: Extend | None = None,
+        has_names: Callable[[int], bool] = lambda _: True,
     ) -> None:
         self._inodes = inodes
         self._notify = notify
         self._end_names = end_names
+        self._has_names = has_names
         self._store = store
         self._extend = extend
         self._expiring: set[int] = set()
@@ -120,10 +123,19 @@ class Invalidator:
             return
         pending = self._pending.get(ino)
         if pending is None:
+            if self._has_only_attributes(ino) and not self._drop((ino,)):
+                return
             pending = self._begin(ino)
         else:  # an earlier recall began it and pages may have been read since, so repeat it
             pending.again = True
         await pending.releasable.wait()
+
+    def _has_only_attributes(self, ino: int) -> bool:
+        """Return whether one notification from the event loop invalidates all of an inode."""
+        inodes = self._inodes
+        if inodes.may_have_pages(ino) or ino in self._stores or self._needs_thread((ino,)):
+            return False
+        return self._end_names is None or not self._has_names(ino)
 
     async def drop_attributes(self, inos: Sequence[int]) -> None:
         """Invalidate only the attributes of these inodes; never waits for a page or a lock."""
@@ -135,8 +147,8 @@ class Invalidator:
         """Invalidate attributes and directory entries of inodes that are not open.
 
         Their pages stay cached but are never used: the next open sees a different lease than they
-        were read under (`Inodes.may_keep`), and the kernel then drops them. Two thread calls for
-        each of thousands of files would halve a client's file creation rate.
+        were read under (`Inodes.may_keep`), and the kernel then drops them. A thread call for
+        each of thousands of files would lower a client's file creation rate.
         """
         for storing in [self._stores[ino] for ino in inos if ino in self._stores]:
             await storing.wait()  # or its pages could arrive after the next open
@@ -151,21 +163,50 @@ class Invalidator:
             await pending.releasable.wait()
 
     async def _drop_attributes(self, inos: Sequence[int]) -> None:
+        """Drop attributes, including those of an entry that its caller has yet to receive.
+
+        The kernel creates an inode when the caller wakes up. So one that it does not find is either
+        still to come, with the old attributes, or its FORGET is on the way.
+        """
+        for pause_s in ARRIVAL_PAUSES_S:
+            inos = await self._drop_later(inos) if self._needs_thread(inos) else self._drop(inos)
+            if inos:
+                await trio.sleep(pause_s)
+                inos = [ino for ino in inos if self._inodes.is_counted(ino)]
+            if not inos or self._stopped:
+                return
+
+    def _needs_thread(self, inos: Sequence[int]) -> bool:
+        """Return whether even the attributes must not be dropped from the event loop.
+
+        With the write-back cache, the kernel may be evicting an inode and waiting to store its
+        times. The kernel may apply the reply to a SETATTR or LINK even after an invalidation, so
+        that caller gets a head start.
+        """
+        return self._inodes.writes_back or not self._inodes.set_here.isdisjoint(inos)
+
+    async def _drop_later(self, inos: Sequence[int]) -> list[int]:
         done = trio.Event()
         self._drops.add(done)
+        self._inodes.set_here.difference_update(inos)
         try:
-            await trio.to_thread.run_sync(self._drop, inos, limiter=self._attributes_limiter)
+            return await trio.to_thread.run_sync(self._drop, inos, limiter=self._attributes_limiter)
         finally:
             self._drops.remove(done)
             done.set()
 
-    def _drop(self, inos: Sequence[int]) -> None:
-        try:
-            for ino in inos:
-                with contextlib.suppress(FileNotFoundError):
-                    self._notify(ino, True)
-        except OSError as error:
-            LOG.warning("invalidate_failed", inos=len(inos), error=str(error))
+    def _drop(self, inos: Sequence[int]) -> list[int]:
+        """Drop attributes, and return the inodes that the kernel has not found."""
+        missing = []
+        for ino in inos:
+            try:
+                self._notify(ino, True)
+            except FileNotFoundError:
+                missing.append(ino)
+            except OSError as error:
+                LOG.warning("invalidate_failed", inos=len(inos), error=str(error))
+                break
+        return missing
 
     async def store(self, ino: int, offset: int, data: bytes) -> None:
         """Insert file data into the kernel's page cache.
@@ -315,7 +356,7 @@ class Invalidator:
             try:
                 while True:
                     pending.again, pending.drop_began = False, math.inf
-                    await self._send(ino, attributes_only=True)
+                    await self._drop_attributes((ino,))
                     pending.attributes_dropped = True
                     if self._writes.get(ino):
                         pending.releasable.set()
@@ -334,18 +375,13 @@ class Invalidator:
                 pending.releasable.set()
 
     async def _drop_pages(self, ino: int) -> None:
-        if ino not in self._inodes.ends or ino in self._ends:
-            await self._send(ino, attributes_only=False)
-            return
-        drop = self._begin_padding_drop(ino)
+        is_padded = ino in self._inodes.ends and ino not in self._ends
+        drop = self._begin_padding_drop(ino) if is_padded else None
         try:
-            await self._send(ino, attributes_only=False)
+            await self._in_thread(ino, functools.partial(self._notify, ino, False), self._limiter)
         finally:
-            self._finish_padding_drop(ino, drop)
-
-    async def _send(self, ino: int, *, attributes_only: bool) -> None:
-        call = functools.partial(self._notify, ino, attributes_only)
-        await self._in_thread(ino, call, self._limiter)
+            if drop is not None:
+                self._finish_padding_drop(ino, drop)
 
     @staticmethod
     async def _in_thread(ino: int, call: Callable[[], None], limiter: trio.CapacityLimiter) -> None:

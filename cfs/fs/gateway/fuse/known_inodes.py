@@ -23,6 +23,9 @@ from collections.abc import Callable, Iterable
 from cfs.core.api.meta import Attr
 from cfs.fs.client.buffers.unlinked import Unlinked
 
+UNKNOWN_COUNT = 1 << 62
+"""The lookup count of an inode that is inherited from a killed daemon; it never reaches zero."""
+
 
 class Inodes:
     """The daemon's record of the kernel's inode cache, by inode number."""
@@ -37,6 +40,7 @@ class Inodes:
         "on_cache",
         "on_forget",
         "reowned",
+        "set_here",
         "sized",
         "sticky",
         "tainted",
@@ -46,7 +50,10 @@ class Inodes:
     def __init__(self, root: int = 1) -> None:
         self._root = root
         self._counts: dict[int, int] = {}
-        self._kept: dict[int, int] = {}
+        self._kept: dict[int, int | None] = {}
+        """The inodes that have been opened, each with the lease of its last open."""
+        self.set_here: set[int] = set()
+        """The inodes that have had a reply to SETATTR or LINK since their last invalidation."""
         self.tainted: set[int] = set()
         self.ends: dict[int, int] = {}
         """The offset from which a cached page may hold zero padding, by inode."""
@@ -95,6 +102,7 @@ class Inodes:
                 self.ends.pop(ino, None)
                 self._readers.pop(ino, None)
                 self.sized.pop(ino, None)
+                self.set_here.discard(ino)
                 self.on_forget(ino)
                 self._owners.pop(ino, None)
                 self.reowned.discard(ino)
@@ -111,6 +119,8 @@ class Inodes:
             self._owners[ino] = owner
             if before and not set_here:
                 self.reowned.add(ino)
+        if set_here:
+            self.set_here.add(ino)
         if attr.mode & stat.S_ISVTX:
             self.sticky.add(ino)
         elif self.sticky:
@@ -158,22 +168,28 @@ class Inodes:
 
     def with_pages(self) -> tuple[int, ...]:
         """Return the inodes that may have pages in the kernel's cache."""
-        return tuple(self.tainted | self._kept.keys())
+        return tuple(self.tainted | {i for i, lease in self._kept.items() if lease is not None})
+
+    def may_have_pages(self, ino: int) -> bool:
+        """Return False if the kernel has certainly cached no data or listing of an inode."""
+        return ino in self._kept or ino in self.tainted or ino in self.ends
 
     def restore(self, counts: dict[int, int], tainted: Iterable[int]) -> None:
         """Restore lookup counts and the inodes with stale pages from the previous mount daemon."""
         self._counts = dict(counts)
+        self._kept = dict.fromkeys((self._root, *counts))  # any of them may be open
         self.tainted = set(tainted)
 
     def is_cached(self, ino: int) -> bool:
         """Return whether the kernel may have an inode cached."""
         return ino in self._counts or ino == self._root
 
+    def is_counted(self, ino: int) -> bool:
+        """Return whether the kernel has an inode, is about to have it, or is about to forget it."""
+        return 0 < self._counts.get(ino, 0) < UNKNOWN_COUNT // 2
+
     def may_keep(self, ino: int, lease: int | None) -> bool:
         """Return whether an open may keep the page cache, because the lease was held throughout."""
-        if lease is None:
-            self._kept.pop(ino, None)
-            return False
-        keep = self._kept.get(ino) == lease and ino not in self.tainted
+        keep = lease is not None and self._kept.get(ino) == lease and ino not in self.tainted
         self._kept[ino] = lease
         return keep

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import threading
 
+import pytest
 import trio
 import trio.testing
 
 from cfs.fs.gateway.fuse.invalidate import Invalidator
-from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.fs.gateway.fuse.known_inodes import UNKNOWN_COUNT, Inodes
 
 
 class Kernel:
@@ -28,6 +29,7 @@ async def begin(*more: int) -> tuple[Kernel, Inodes, Invalidator]:
     kernel, inodes = Kernel(), Inodes()
     for ino in (7, *more):
         inodes.looked_up(ino)
+        inodes.may_keep(ino, 1)
     return kernel, inodes, Invalidator(inodes, kernel.notify)
 
 
@@ -97,6 +99,7 @@ def test_unknown_inodes_and_a_stopped_mount_need_nothing() -> None:
             await invalidator.invalidate(7)
             assert kernel.calls == []
             inodes.looked_up(7)
+            inodes.may_keep(7, None)
             await invalidator.invalidate(7)
             assert kernel.calls == [(7, True), (7, False)]
             await invalidator.stop(lambda: None)
@@ -204,3 +207,84 @@ def test_an_in_flight_padded_page_is_dropped_before_a_larger_size_is_reported():
 
     trio.run(main)
     assert done == ["stored", "dropped"]
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [
+        ("looked up", ["attributes"]),
+        ("opened", ["attributes", "pages in a thread"]),
+        ("inherited", ["attributes", "pages in a thread"]),
+        ("with entries", ["attributes", "pages in a thread", "entries"]),
+        ("just changed", ["attributes in a thread", "pages in a thread"]),
+        ("write-back cache", ["attributes in a thread", "pages in a thread"]),
+    ],
+)
+def test_the_notifications_and_threads_of_a_recall(state: str, expected: list[str]) -> None:
+    inodes, calls, loop = Inodes(), [], threading.current_thread()
+    inodes.looked_up(7)
+    inodes.writes_back = state == "write-back cache"
+    if state == "opened":
+        inodes.may_keep(7, None)
+    elif state == "inherited":
+        inodes.restore({7: 1}, ())
+    elif state == "just changed":
+        inodes.set_here.add(7)
+
+    def notify(_ino, attributes_only):
+        place = "" if threading.current_thread() is loop else " in a thread"
+        calls.append(("attributes" if attributes_only else "pages") + place)
+
+    def has_names(_ino):
+        return state == "with entries"
+
+    async def end_names(ino):
+        calls.extend(["entries"] * has_names(ino))
+
+    async def main() -> None:
+        invalidator = Invalidator(inodes, notify, end_names, has_names=has_names)
+        async with trio.open_nursery() as nursery:
+            invalidator.start(nursery)
+            with (
+                trio.testing.assert_checkpoints()
+                if expected[1:]
+                else trio.testing.assert_no_checkpoints()
+            ):
+                await invalidator.invalidate(7)
+
+    trio.run(main)
+    assert calls == expected
+
+
+@pytest.mark.parametrize("method", ["invalidate", "let_go", "drop_attributes"])
+def test_an_inode_that_reaches_the_kernel_late_is_still_invalidated(method: str) -> None:
+    inodes, dropped = Inodes(), []
+    inodes.looked_up(7)
+    clock = trio.testing.MockClock(autojump_threshold=0)
+
+    def notify(ino, _attributes_only):
+        if clock.current_time() < 0.01:
+            raise FileNotFoundError
+        dropped.append(ino)
+
+    async def main() -> None:
+        invalidator = Invalidator(inodes, notify)
+        async with trio.open_nursery() as nursery:
+            invalidator.start(nursery)
+            await getattr(invalidator, method)(7 if method == "invalidate" else [7])
+            assert 7 in dropped
+
+    trio.run(main, clock=clock)
+
+
+def test_an_evicted_inode_is_not_waited_for() -> None:
+    inodes, calls = Inodes(), []
+    inodes.restore({7: 1, 8: UNKNOWN_COUNT - 3}, ())
+
+    def notify(ino, _attributes_only):
+        calls.append(ino)
+        inodes.forget([(ino, 1)])
+        raise FileNotFoundError
+
+    trio.run(Invalidator(inodes, notify).let_go, [7, 8])
+    assert calls == [7, 8]

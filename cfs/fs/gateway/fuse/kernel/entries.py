@@ -16,7 +16,8 @@ may be applied after the entry was expired. Entries returned that way within `RA
 again after that interval. A renamed entry keeps its timeout (`moved`).
 
 An entry that a shard is changing is not cached until the change completes. If it is cached already,
-path walks through its directory wait instead (`revalidation`).
+path walks through its directory wait instead (`revalidation`). That costs far more than a LOOKUP,
+so while such changes follow each other, only the entries of subdirectories are cached.
 """
 
 from __future__ import annotations
@@ -44,6 +45,9 @@ RACE_S = 0.05
 """The time within which the kernel is assumed to have applied a LOOKUP reply."""
 PAUSE_S, PAUSE_MAX_S = 2.0, 64.0
 """Initial and maximum time for which a directory's entries stay uncached after a lease recall."""
+CHANGING_S = 0.25
+"""How long after a change that waited for the shard another is expected in its directory."""
+CHANGED_MAX = 256
 NAMES_MAX = 65_536
 """Maximum number of tracked directory entries; further entries are not cached."""
 PAUSES_MAX = 16_384
@@ -68,7 +72,14 @@ class Change:
 class Entries:
     """Tracks the directory entries that the kernel may use without a LOOKUP."""
 
-    def __init__(self, expire: Expire, has_turn: Callable[[int], bool] = lambda _: False) -> None:
+    def __init__(
+        self,
+        expire: Expire,
+        has_turn: Callable[[int], bool] = lambda _: False,
+        is_delegated: Callable[[int], bool] = lambda _: True,
+    ) -> None:
+        self._is_delegated = is_delegated
+        self._changed_until: dict[int, float] = {}
         self._has_turn = has_turn
         self.enabled = False
         """The kernel can expire directory entries without dropping them (EXPIRE_ONLY)."""
@@ -84,7 +95,15 @@ class Entries:
         """The changes of cached entries, by directory; its attributes must not be cached."""
         self._pauses: dict[int, tuple[float, float]] = {}
 
-    def grant_timeout(self, parent: int, name: bytes, left_s: float, *, raced: int | None) -> float:
+    def grant_timeout(
+        self,
+        parent: int,
+        name: bytes,
+        left_s: float,
+        *,
+        raced: int | None,
+        is_directory: bool = False,
+    ) -> float:
         """Record and return a directory entry's cache timeout in seconds.
 
         The timeout is at most `left_s`, the guaranteed remainder of the lease. `raced` is the
@@ -95,7 +114,8 @@ class Entries:
             return 0.0
         if left_s <= 0 or not self.enabled or now < self._pauses.get(parent, (0.0, 0.0))[0]:
             return 0.0
-        if self._has_turn(parent):
+        may_change = not is_directory and now < self._changed_until.get(parent, 0.0)
+        if self._has_turn(parent) or (may_change and not self._is_delegated(parent)):
             return 0.0
         if self._count >= NAMES_MAX:
             self._sweep(now)
@@ -163,6 +183,10 @@ class Entries:
             return
         change.done.set()
         self._changing -= Counter(change.names)
+        if len(self._changed_until) >= CHANGED_MAX:
+            self._changed_until.clear()
+        for parent, _ in change.names:
+            self._changed_until[parent] = trio.current_time() + CHANGING_S
         for parent, _ in change.names if change.until else ():
             self.guarded[parent].remove(change)
             if not self.guarded[parent]:
@@ -191,6 +215,10 @@ class Entries:
         self._record(new_parent, new_name, until)
         return left
 
+    def has_any(self, parent: int) -> bool:
+        """Return whether the kernel may have cached an entry of a directory."""
+        return parent in self._given
+
     async def end(self, parent: int) -> None:
         """Expire a directory's cached entries; return when none from before the call is valid."""
         now = trio.current_time()
@@ -211,7 +239,7 @@ class Entries:
             if late:
                 await trio.sleep_until(max(raced.values())[0] + RACE_S)
                 await self._send_expiry(parent, late)
-        self._drop(parent, cached)
+        self._drop(parent, given)
 
     async def wait_expired(self) -> None:
         """Wait until all directory entries cached before this call have timed out."""

@@ -143,13 +143,15 @@ def build(
     inodes.on_cache = files.client.recovery_log.cached
     notifier = Notifier(device)
     expire = notifier.expire if adapter is None else functools.partial(_expire, notifier, adapter)
-    entries = Entries(with_root_node(options.root, expire), files.client.delegations.has_turn)
+    held = files.client.delegations
+    entries = Entries(with_root_node(options.root, expire), held.has_turn, held.is_delegated)
     invalidator = Invalidator(
         inodes,
         with_root_node(options.root, notifier.drop),
         entries.end,
         notifier.store,
         notifier.extend,
+        entries.has_any,
     )
     operations = Operations(files, inodes, invalidator, entries)
     operations.replies.aliases.invalidate = with_root_node(options.root, notifier.drop_entry)

@@ -86,6 +86,11 @@ class Names(Handlers):
     async def _created(self, creation: Awaitable[Attr], parent: int, name: bytes) -> bytes:
         attr = await creation
         await self.invalidator.before_size(attr.ino, attr.size)
+        return self._named(attr, parent, name)
+
+    def _named(self, attr: Attr, parent: int, name: bytes) -> bytes:
+        if self.inodes.is_cached(attr.ino):
+            self.inodes.set_here.add(attr.ino)
         return self.entry(attr, parent, name)
 
     def forget(self, request: Request) -> HandlerResult:
@@ -144,7 +149,7 @@ class Names(Handlers):
         caller = self.caller(request)
         linked = self.files.try_link(ino, parent, name, caller=caller)
         if linked is not None:
-            return self.sized_reply(linked, functools.partial(self.entry, linked, parent, name))
+            return self.sized_reply(linked, functools.partial(self._named, linked, parent, name))
         return self._created(self.files.link(ino, parent, name, caller=caller), parent, name)
 
     def unlink(self, request: Request) -> HandlerResult:

@@ -9,6 +9,7 @@
 
 All but the last two may block on a page lock or directory lock that an unanswered request holds.
 They must therefore be sent from a worker thread, never from the event loop that answers requests.
+The exception is INVAL_INODE for attributes only, which takes neither lock.
 """
 
 from __future__ import annotations

@@ -106,13 +106,23 @@ class Replies:
             self.inodes.sized[ino] = lease
         return size
 
-    def entry_s(self, parent: int, name: bytes, ino: int, *, raced: int | None = None) -> float:
+    def entry_s(
+        self,
+        parent: int,
+        name: bytes,
+        ino: int,
+        *,
+        raced: int | None = None,
+        is_directory: bool = False,
+    ) -> float:
         """Return a directory entry's cache timeout in seconds; `ino` is 0 for a negative entry.
 
         `raced` is the thread that applies the reply, if it may do so without the directory lock.
         """
         left_s = self.attr_s(parent) if self.files.said(parent, name) == ino else 0.0
-        return self.entries.grant_timeout(parent, name, left_s, raced=raced)
+        return self.entries.grant_timeout(
+            parent, name, left_s, raced=raced, is_directory=is_directory
+        )
 
     def entry(self, attr: Attr, parent: int, name: bytes, *, thread: int | None = None) -> bytes:
         """Encode a directory entry reply and increment the inode's lookup count.
@@ -126,7 +136,7 @@ class Replies:
         self.record_entry(attr, parent, name)
         return message.entry(
             self.visible(attr, parent),
-            self.entry_s(parent, name, ino, raced=raced),
+            self.entry_s(parent, name, ino, raced=raced, is_directory=stat.S_ISDIR(attr.mode)),
             self.attr_s(ino),
             renumber=self.renumber,
         )

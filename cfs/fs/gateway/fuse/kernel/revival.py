@@ -40,12 +40,11 @@ from cfs.fs.gateway.fuse.kernel.notify import Notifier
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.operations import Operations
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, done
+from cfs.fs.gateway.fuse.known_inodes import UNKNOWN_COUNT
 from cfs.net.log import LOG
 
 CHECK_S = 1.0
 """Interval for checking whether the keeper is alive, and whether a checkpoint is due."""
-UNKNOWN_COUNT = 1 << 62
-"""The lookup count of an inherited inode. Too low a count would end its invalidations."""
 _RESENT = 1 << 63
 _ONCE = (
     Opcode.SETATTR,

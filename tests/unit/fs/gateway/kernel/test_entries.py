@@ -251,3 +251,18 @@ def test_a_change_waits_for_another_threads_racing_lookup() -> None:
             assert trio.current_time() == began + waited
 
     run(scenario)
+
+
+def test_a_series_of_changes_at_the_shard_has_no_entries_to_expire() -> None:
+    async def main() -> None:
+        entries = Entries(lambda *_: None, is_delegated=lambda ino: ino == 2)
+        entries.enabled = True
+        entries.forget_change(entries.begin_change([(1, b"a"), (2, b"a")]))
+        assert not entries.grant_timeout(1, b"b", 3, raced=None)
+        assert not entries.begin_change([(1, b"b")]).until
+        assert entries.grant_timeout(1, b"sub", 3, raced=None, is_directory=True)
+        assert entries.grant_timeout(2, b"b", 3, raced=None)
+        await trio.sleep(1)
+        assert entries.grant_timeout(1, b"c", 3, raced=None)
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
