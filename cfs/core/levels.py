@@ -143,6 +143,8 @@ FRAMES = 4
 """The cluster feature level from which chunks are encrypted in frames."""
 JOURNAL_LINKS = 4
 """From this level, journal records may use a connection that does not answer recalls."""
+DECLINED_LEASES = 8
+"""From this level, a lookup can decline the lease on a busy directory."""
 SMB_INHERITANCE = 8
 """From this level, a directory records the default ACLs that SMB clients have replaced."""
 SHARE_ADMINS = 8

@@ -438,6 +438,8 @@ class Lookup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Also return the extents of this many bytes at the start of a regular file (level 7)."""
     following: int = 0
     """Also return up to this many of the entries that follow in a listing (level 7)."""
+    entry_only: bool = False
+    """Whether `lease` leaves out the directory (level 8)."""
 
 
 class LookupReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -34,6 +34,7 @@ from cfs.fs.client.buffers.unlinked import Unlinked
 from cfs.fs.client.buffers.volume_space import VolumeSpace
 from cfs.fs.client.buffers.writeback import RETRY_S, Writeback
 from cfs.fs.client.inodes.access_times import AccessTimes
+from cfs.fs.client.inodes.busy_directories import BusyDirectories
 from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.inodes.inode import Inodes
 from cfs.fs.client.inodes.intents import Intents
@@ -216,6 +217,11 @@ class Client:
     def intents(self) -> Intents:
         """Predicts what else a lookup should fetch."""
         return Intents()
+
+    @functools.cached_property
+    def busy_directories(self) -> BusyDirectories:
+        """Selects the directories that are not worth a lease."""
+        return BusyDirectories()
 
     @functools.cached_property
     def layouts(self) -> KeptLayouts:
@@ -423,6 +429,7 @@ class Client:
 
     async def before_mutation(self, inos: Sequence[int]) -> None:
         """Drop the kernel's cached attributes of inodes that are about to change."""
+        self.busy_directories.forget(inos)
         await self.kernel.drop_attributes(inos)
 
     def abandoned(self, op: Any) -> None:

@@ -67,6 +67,7 @@ class Directories:
         self._prefetcher.opened(ino)
         self.client.delegations.trees.opened(ino)
         self.client.turns.opened_directory(ino)
+        self.client.busy_directories.forget((ino,))
         return self._handles.open_directory(ino)
 
     async def releasedir(self, handle: int) -> None:

@@ -20,6 +20,7 @@ from typing import TypeVar
 import trio
 from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.gateways import GetReceipt
@@ -194,6 +195,7 @@ class Names:
                 lease=not client.inodes.recalled(parent),
                 layout=intents.layout_bytes() if compound else 0,
                 following=intents.following(client.inodes.get(parent), name) if compound else 0,
+                entry_only=client.busy_directories.looking_up(parent),
             )
             reply: meta.LookupReply = await client.session.read(
                 shard, META_LOOKUP, request, deadline=client.deadline()
@@ -214,6 +216,7 @@ class Names:
             if reply.layout is not None:
                 client.layouts.store(reply.layout, parent, token)
         attr = entry.attr
+        self._fetched(attr)
         if attr is not None and attr.size and entry.kind == stat.S_IFREG:
             intents.found_file(attr.ino)
         return entry.ino, None if attr is None or self.outdated(attr) else attr
@@ -272,16 +275,26 @@ class Names:
         attr = client.cache.attr(ino)
         while attr is None:
             shard = shard_of(Ino(ino))
-            lease = 0 if client.inodes.recalled(ino) else int(Lease.READ)
+            declines = client.inodes.recalled(ino) or client.busy_directories.declines(ino)
+            lease = 0 if declines else int(Lease.READ)
             with client.replies.request() as token:
                 request = meta.GetAttr(shard=shard, session=client.session.id, ino=ino, lease=lease)
                 reply: meta.GetAttrReply = await client.session.read(
                     shard, META_GETATTR, request, deadline=client.deadline()
                 )
                 self.store_attr(reply.attr, reply.lease, token)
+            self._fetched(reply.attr)
             # If the reply raced with a local change, use the cache or fetch again.
             attr = client.cache.attr(ino) if self.outdated(reply.attr) else reply.attr
         return self.view(attr)
+
+    def _fetched(self, attr: Attr | None) -> None:
+        if (
+            attr
+            and stat.S_ISDIR(attr.mode)
+            and self.client.router.level() >= levels.DECLINED_LEASES
+        ):
+            self.client.busy_directories.fetched(attr)
 
     def outdated(self, attr: Attr) -> bool:
         """Return whether attributes predate a completed or queued change by this client."""

@@ -53,7 +53,7 @@ def lookup(
     return meta.LookupReply(
         at=leader.group.applied,
         entry=entry,
-        directory_lease=leader.grant(session, request.parent, modes),
+        directory_lease=leader.grant(session, request.parent, 0 if request.entry_only else modes),
         lease=lease,
         layout=layout,
         following=_leased(leader, session, request, entry, volume) if request.following > 0 else (),

@@ -107,14 +107,15 @@ def is_compound(method: str, request: object) -> bool:
     [
         (6, {"lookup": 3, "getattr": 1, "layout": 1, "mutate": 3, "recall": 2, "commits": 4}),
         (7, {"lookup": 1, "getattr": 1, "mutate": 2, "recall": 1, "commits": 2}),
+        (8, {"lookup": 1, "getattr": 1, "mutate": 2, "commits": 2}),
     ],
 )
 def test_the_cost_of_a_handoff(level: int, expected: dict[str, int]) -> None:
     async def scenario(world: World) -> None:
         a, b, top = await pair(world, level)
-        await hand_off(a, b, top, range(5))
+        await hand_off(a, b, top, range(8))
         with costs(world) as counts:
-            await hand_off(a, b, top, range(5, 25))
+            await hand_off(a, b, top, range(8, 28))
         assert counts == {name: 20 * count for name, count in expected.items()}
 
     run(scenario)
