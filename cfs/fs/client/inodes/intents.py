@@ -2,6 +2,7 @@
 
     recent misses                              fetched in addition
     files that were then read                  the file's first extents
+    the same, under one directory lease        the first extents of all its files
     names in the order of a recent listing     the attributes of the following entries
     absent names, under one directory lease    all names of the directory
 
@@ -11,7 +12,7 @@ Coherence does not depend on any of them.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from typing import TypeVar
 
 import trio
@@ -19,12 +20,15 @@ import trio
 from cfs.core.api.meta import Lease
 from cfs.core.meta import keys
 from cfs.fs.client.inodes.inode import Inode
-from cfs.fs.client.inodes.kept_layouts import LENGTH
+from cfs.fs.client.inodes.kept_layouts import KEPT_MAX, LENGTH
 
 _T = TypeVar("_T")
 
 LAYOUTS_PER_READ = 8
 """How many lookups of files ask for a layout after one such file was read."""
+LAYOUTS_PER_MISS = 16
+READS_MAX = KEPT_MAX // LAYOUTS_PER_MISS
+"""The layouts that a miss earns, and the misses that count: a larger data set would not be kept."""
 FILES_MAX = 64
 DIRECTORIES_MAX = 64
 """How many recently used files and directories are tracked."""
@@ -56,6 +60,8 @@ class Intents:
     def __init__(self) -> None:
         self._files: OrderedDict[int, None] = OrderedDict()
         self._layouts = 0
+        self._reads: deque[tuple[int, int] | None] = deque(maxlen=READS_MAX)
+        """The directory and its lease epoch for each of the latest files that missed."""
         self._walks: OrderedDict[int, _Walk] = OrderedDict()
         self._absent: OrderedDict[int, tuple[int, int]] = OrderedDict()
         """Each directory's lease epoch, and the lookups of absent names during that lease."""
@@ -71,11 +77,23 @@ class Intents:
         self._layouts = max(0, self._layouts - 1)
         _remember(self._files, ino, None, FILES_MAX)
 
-    def reading(self, ino: int) -> None:
-        """Note a read at the start of a file."""
-        if ino in self._files:
-            del self._files[ino]
-            self._layouts = LAYOUTS_PER_READ
+    def reading(self, ino: int) -> bool:
+        """Note a read at the start of a file; return whether its lookup has just missed."""
+        if ino not in self._files:
+            return False
+        del self._files[ino]
+        self._layouts = LAYOUTS_PER_READ
+        return True
+
+    def wants_layouts(self, directory: Inode, size: int) -> bool:
+        """Note such a read in a leased directory; return whether to fetch all its layouts now."""
+        lease = directory.ino, directory.epoch
+        self._reads.append(lease)
+        misses = self._reads.count(lease)
+        if misses < MISSES_MIN or size > misses * LAYOUTS_PER_MISS:
+            return False
+        self._reads = deque((None if r == lease else r for r in self._reads), READS_MAX)
+        return True
 
     # --- the following entries
 

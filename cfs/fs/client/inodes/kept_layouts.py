@@ -16,9 +16,11 @@ from cfs.net.caches import cache_limit
 
 LENGTH = 128 << 10
 """Bytes prefetched from the start of each file: the size of the kernel's first read."""
-KEPT_MAX = 256
+KEPT_MAX = 2048
 KEPT_BYTES_MAX = cache_limit(4 << 20)
-"""Maximum bytes of small-file data for files that are not open yet."""
+"""Maximum bytes of extents and small-file data for files that are not open yet."""
+EXTENT_BYTES = 512
+"""About the memory of an extent without its inline data."""
 
 
 class _Kept(msgspec.Struct, frozen=True):
@@ -41,6 +43,10 @@ class KeptLayouts:
 
     def __contains__(self, ino: int) -> bool:
         return ino in self._kept
+
+    def extents(self, ino: int) -> tuple[Extent, ...]:
+        """Return a file's kept extents, which may be outdated, as a hint for prefetching."""
+        return self._kept[ino].extents if ino in self._kept else ()
 
     def is_busy(self, ino: int) -> bool:
         """Return whether a recall or a queued operation may outdate a layout on its way."""
@@ -74,7 +80,7 @@ class KeptLayouts:
             file.take_tiles(list(kept.extents), 0, kept.end, attr)
 
     def _keep(self, ino: int, epoch: int, layout: LayoutReply, end: int) -> None:
-        weight = sum(len(extent.inline) for extent in layout.extents)
+        weight = sum(EXTENT_BYTES + len(extent.inline) for extent in layout.extents)
         old = self._kept.pop(ino, None)
         self._weight += weight - (old.weight if old is not None else 0)
         self._kept[ino] = _Kept(epoch, layout.attr.data_version, layout.extents, end, weight)

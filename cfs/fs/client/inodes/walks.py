@@ -15,6 +15,8 @@ WINDOW_MAX = 64
 """Maximum prefetch window in directory entries; the window doubles up to this size."""
 SKIPPED_MAX = 8
 """Largest step between accessed directory entries that still counts as sequential."""
+STEPS_IF_SHUFFLED = 4
+"""The sequential steps in a row that are put down to chance in a directory read at random."""
 DIRECTORIES_MAX = 16
 ENTRIES_MAX = 8_192
 """Largest directory, in entries, in which sequential access is detected for prefetching."""
@@ -29,6 +31,7 @@ class _Walk(msgspec.Struct):
     last: int = -1
     reached: int = 0
     window: int = 0
+    steps: int = 0
 
 
 class Walks:
@@ -43,12 +46,15 @@ class Walks:
         self._directories = directories
         self._walks: OrderedDict[int, _Walk] = OrderedDict()
 
-    def ahead(self, parent: int, ino: int, *, linked: bool = False) -> list[CachedEntry]:
+    def ahead(
+        self, parent: int, ino: int, *, linked: bool = False, shuffled: bool = False
+    ) -> list[CachedEntry]:
         """Record an access to a directory entry.
 
         Return the entries to prefetch if it is sequential.
 
-        `linked` means that the inode may have another hard link in the same directory.
+        `linked` means that the inode may have another hard link in the same directory, and
+        `shuffled` that the directory has been read in another order.
         """
         walk = self._walk(parent)
         position = walk.positions.get(ino) if walk is not None else None
@@ -61,7 +67,8 @@ class Walks:
             return []
         sequential = walk.last < position <= walk.last + SKIPPED_MAX
         walk.last = position
-        if not sequential:
+        walk.steps = walk.steps + 1 if sequential else 0
+        if walk.steps <= shuffled * STEPS_IF_SHUFFLED:
             walk.window, walk.reached = 0, position + 1
             return []
         walk.reached = max(walk.reached, position + 1)
@@ -71,6 +78,10 @@ class Walks:
         names = walk.names[walk.reached : walk.reached + walk.window]
         walk.reached += len(names)
         return names
+
+    def is_prefetching(self, parent: int) -> bool:
+        """Return whether the last access to a directory was sequential."""
+        return parent in self._walks and self._walks[parent].window > 0
 
     def _walk(self, parent: int) -> _Walk | None:
         """Return the sequential-access tracker of a directory whose listing is cached."""
