@@ -218,11 +218,13 @@ class Inode:
 class Stride:
     """A directory's observed access order, used to request its children's leases in batches."""
 
-    __slots__ = ("fetch_next", "guess", "last", "taken", "version")
+    __slots__ = ("epoch", "fetch_next", "first", "guess", "last", "taken", "version")
 
     def __init__(self, first: CachedEntry, taken: int) -> None:
         self.taken = taken
-        self.last = first
+        self.first = self.last = first
+        self.epoch = -1
+        """The ends of the last batch, and the directory's lease at that time."""
         self.guess: CachedEntry | None = None
         """The directory entry that the application is predicted to change next.
 

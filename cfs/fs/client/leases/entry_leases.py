@@ -141,7 +141,8 @@ class EntryLeases:
                 not stride.fetch_next and inode.folded is not None,
             )
             inode.predictor = None
-        last, stride.last, stride.guess = stride.last, entry, None
+        last = stride.last if stride.epoch == inode.epoch else _resume(stride, inode)
+        stride.first, stride.last, stride.guess, stride.epoch = entry, entry, None, inode.epoch
         batch_max = DIRECTORY_BATCH_MAX if entry.kind == stat.S_IFDIR else BATCH_MAX
         count = min(batch_max, 4 ** max(0, stride.taken)) - 1
         stride.taken += 1
@@ -242,6 +243,14 @@ class EntryLeases:
         file = self._ownership.file(attr.ino)
         self._ownership.granted(file, attr, token)
         self._ownership.settle(file)
+
+
+def _resume(stride: Stride, directory: Inode) -> CachedEntry:
+    """Return the entry to predict from after a recall, which has cut the last batch short."""
+    guess = stride.guess
+    if guess and (entry := directory.entries.get(guess.name)) and entry.ino == guess.ino:
+        stride.taken = min(stride.taken, 1)  # none of it was used
+    return stride.first
 
 
 def _parent(inode: Inode) -> int:
