@@ -206,7 +206,7 @@ class Locking:
         The result is `(start, end, kind, pid)`; pid 0 is a remote holder.
         """
         del pid
-        if ino >= SNAPSHOT_BIT:
+        if ino >= SNAPSHOT_BIT or self._is_new_and_unlocked(ino):
             return None
         client = self.client
         if client.locks.is_local(ino):
@@ -221,6 +221,13 @@ class Locking:
             return None
         pid = holder.pid if holder.session == client.session.id else 0
         return holder.start, holder.end, holder.kind, pid
+
+    def _is_new_and_unlocked(self, ino: int) -> bool:
+        """Return whether a file has no locks; another client would first have to recall it."""
+        client, file = self.client, self.client.inodes.file(ino)
+        if file is None or not file.has_first_lease or client.locks.has_state(ino):
+            return False
+        return file.inode.writable and client.cache.leased(file.inode)
 
     async def _find_conflict(
         self, ino: int, owner: int, start: int, end: int, kind: int, *, flock: bool, wait: bool

@@ -90,6 +90,7 @@ class File:
         "flushing",
         "forfeited",
         "handle_count",
+        "has_first_lease",
         "ino",
         "inode",
         "intake",
@@ -124,7 +125,7 @@ class File:
         # `opens` also counts opens and truncations in progress. `acquirers` counts the tasks that
         # wait for the WRITE lease, whose grant sets the size in this very object.
         self.opens = self.handle_count = self.acquirers = 0
-        self.local_locks_epoch = -1
+        self.has_first_lease, self.local_locks_epoch = False, -1
         """The lease generation under which locks are granted locally; see `lock_table`."""
         self.pinned = False
         """Whether the client holds the shard's reference that keeps an unlinked file alive.
@@ -218,10 +219,16 @@ class File:
     def attrs_predictable(self) -> bool:
         """Whether the client can predict a file's attributes after its dirty data is flushed.
 
-        The allocated size cannot be predicted when data is overwritten.
+        The allocated size cannot be predicted when data is overwritten, unless the file keeps its
+        size and has no holes before or after.
         """
-        once = self.flushing is None or not self.dirty
-        return not self.unclean or (once and not self.base_size and not self.suspect)
+        if not self.unclean or self.suspect:
+            return not self.unclean
+        attr, flushing = self.inode.attr, self.flushing
+        if not self.base_size:
+            return flushing is None or not self.dirty
+        punches = self.dirty.holes or (flushing is not None and flushing.holes)
+        return attr is not None and attr.allocated == attr.size == self.size and not punches
 
     @property
     def idle(self) -> bool:
@@ -233,9 +240,11 @@ class File:
         self.take_write(attr)
         self.store_tiles([], 0, 0)
         self.local_locks_epoch = self.inode.epoch
+        self.has_first_lease = True  # until a WRITE lease is granted again
 
     def take_write(self, attr: Attr) -> bool:
         """Record a file's new WRITE lease; return False if its older dirty data is now lost."""
+        self.has_first_lease = False
         times, self.unanswered_times = self.unanswered_times, None
         replayed = times == (attr.mtime_ns, attr.ctime_ns)
         own = self.base_version <= attr.data_version <= self.base_version + replayed
