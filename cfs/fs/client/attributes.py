@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import stat
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
@@ -36,6 +37,7 @@ from cfs.fs.client.retention import Protections
 from cfs.fs.client.shards.lane import PiggybackedSetAttr
 from cfs.fs.client.snapshots import Snapshots
 from cfs.fs.client.trash import is_trash
+from cfs.net.tasks import run_all
 
 
 class Attributes:
@@ -411,19 +413,27 @@ class Attributes:
         check_not_snapshot(op.ino)
         if self._names.annexes.hides_xattr(op.name):
             raise FsError(errno.EOPNOTSUPP, f"{op.name!r} is reserved for the S3 gateway")
-        client = self.client
-        if client.local.try_xattr(op):
-            return
-        inode = client.inodes[op.ino]
-        with client.replies.request() as token:
-            try:
-                _, result = await client.session.mutate(inode.shard, op, deadline=client.deadline())
-            finally:
-                inode.xattr_names = None
-                inode.xattrs = {}
-                client.replies.close_ino(op.ino)
+        if not self.client.local.try_xattr(op):
+            await self._send_xattrs((op,))
+
+    async def set_xattrs(self, ino: int, values: Mapping[bytes, bytes]) -> None:
+        """Set several extended attributes as root: in any order, and usually in one log entry."""
+        check_not_snapshot(ino)
+        await self._send_xattrs(
+            [meta.SetXattr(ino=ino, name=n, value=v) for n, v in values.items()]
+        )
+
+    async def _send_xattrs(self, ops: Sequence[meta.SetXattr | meta.RemoveXattr]) -> None:
+        """Send changes of different extended attributes of one inode, and update its cache."""
+        client, shard = self.client, self.client.inodes[ops[0].ino].shard
+
+        async def send(op: meta.SetXattr | meta.RemoveXattr) -> None:
+            _, result = await client.session.mutate(shard, op, deadline=client.deadline())
             for attr in result.attrs:
                 client.cache.store_change(attr, token)
+
+        with client.replies.request() as token, client.xattr_names.changing(ops, token):
+            await (send(ops[0]) if len(ops) == 1 else run_all(send, ops))
 
 
 def _check_fence(handle: Handle | None) -> None:

@@ -123,7 +123,9 @@ class Publisher:
         client, op, file = self._client, attempt.op, attempt.file
         touched, errors = client.touched(op), file.error_count
         touched = replace(touched, inos=tuple({*touched.inos, file.ino}))
-        async with client.queue.synchronous(op, touched, deadline):
+        queued = file.inode.pending if client.queue.length == 1 else None
+        follows = queued is not None and isinstance(queued.op, meta.SetXattr)  # as in an S3 PUT
+        async with client.queue.synchronous(op, touched, deadline, follows=follows):
             with client.replies.request() as token:
                 client.queue.in_flight.begin(touched)
                 try:
@@ -150,9 +152,8 @@ class Publisher:
         if not client.writeback.queue_commit(file, awaited=True, on_reply=attempt.committed):
             return []
         sent = [lane.enqueue(op, chained=True, tentative=True)]
-        release = (
-            client.leases.hand_back(file.inode, recalled) if self._releases(op, file) else None
-        )
+        releases = file.inode.pending is None and self._releases(op, file)
+        release = client.leases.hand_back(file.inode, recalled) if releases else None
         if release is not None:
             sent.append(lane.enqueue(release, chained=True, tentative=True))
         return sent

@@ -11,6 +11,8 @@ ACLs are not stored as xattrs. They are part of the attributes and are only pres
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller
@@ -78,6 +80,33 @@ class XattrNames:
             ):
                 cached.xattrs[name] = reply.value
         return reply.value
+
+    @contextmanager
+    def changing(
+        self, ops: Sequence[meta.SetXattr | meta.RemoveXattr], token: int
+    ) -> Iterator[None]:
+        """Update the cache after a block that sends changes of one inode.
+
+        The cache is dropped instead if the block fails, or overlaps a recall or another change.
+        """
+        ino = ops[0].ino
+        try:
+            yield
+            inode = self._inodes[ino]
+            is_valid = self._cache.leased(inode) and self._replies.passes(token, ino)
+            names, values = inode.xattr_names, inode.xattrs
+        finally:
+            inode = self._inodes[ino]
+            inode.xattr_names, inode.xattrs = None, {}
+            self._replies.close_ino(ino)
+        if names is None or not is_valid:
+            return
+        for op in (op for op in ops if op.name not in lists.NAMES):
+            values.pop(op.name, None)
+            names = names | {op.name} if isinstance(op, meta.SetXattr) else names - {op.name}
+            if isinstance(op, meta.SetXattr) and len(op.value) <= XATTR_CACHED_MAX:
+                values[op.name] = op.value
+        inode.xattr_names, inode.xattrs = names, values
 
     def _store(self, inode: Inode, names: frozenset[bytes], token: int) -> None:
         if self._cache.leased(inode) and self._replies.passes(token, inode.ino):

@@ -245,11 +245,14 @@ class Queue:
                     await self.wait_for_inode(ino, deadline)
 
     @contextlib.asynccontextmanager
-    async def synchronous(self, op: Any, touched: Touched, deadline: float) -> AsyncIterator[None]:
+    async def synchronous(
+        self, op: Any, touched: Touched, deadline: float, *, follows: bool = False
+    ) -> AsyncIterator[None]:
         """Make a synchronous metadata operation wait for queued ones, and block conflicting ones.
 
         Nothing is queued meanwhile on the inodes that it names or may delete. Otherwise an
-        acknowledged create in a directory that is being removed would be lost.
+        acknowledged create in a directory that is being removed would be lost. An operation that
+        `follows` the queued ones in their own lane need not wait for them.
         """
         about = OPERATIONS[type(op)].about(op)
         if isinstance(op, _UNORDERED):
@@ -262,7 +265,7 @@ class Queue:
         self.in_flight.ending(touched.ends)
         self.in_flight.block_queueing(inos)
         try:
-            if self.length:
+            if self.length and not follows:
                 await self.drained(deadline)
             yield
         finally:

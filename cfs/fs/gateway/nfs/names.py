@@ -202,7 +202,7 @@ class Names:
         rest = new._replace(mode=None, size=(new.size or None) if kind == stat.S_IFREG else None)
         if caller.uid:  # a squashed client names an owner that it may not set
             rest = rest._replace(uid=None, gid=new.gid if new.gid in caller.groups else None)
-        attr = await set_attributes(files, attr, rest, caller)
+        attr = await set_attributes(files, attr, _not_yet_set(rest, attr), caller)
         return await self._made(parent, attr, changes=len(created))
 
     async def _made(self, parent: Target, attr: Attr, *, changes: int) -> bytes:
@@ -225,6 +225,15 @@ async def child(files: Files, root: int, parent: Attr, name: bytes, caller: Call
     if is_trash(attr.ino):  # its operations leave permission checks to a mount's kernel
         raise FsError(errno.ENOENT)
     return attr
+
+
+def _not_yet_set(new: NewAttributes, created: Attr) -> NewAttributes:
+    """Leave out the attributes that a new inode has anyway, which would cost a second commit."""
+    if new.now:
+        new = new._replace(atime_ns=None, mtime_ns=None, now=False)
+    if new.uid in {None, created.uid} and new.gid in {None, created.gid}:
+        new = new._replace(uid=None, gid=None)
+    return new
 
 
 async def _once(change: Awaitable[_T]) -> list[_T]:

@@ -65,11 +65,20 @@ def entries(descriptor):
     return list(sd.entries_of(ndr.ndr_pack(descriptor)))
 
 
+def as_written(descriptor):
+    """Return a packed descriptor in the attribute that Samba would write."""
+    value, hashed = xattr.NTACL(), xattr.security_descriptor_hash_v3()
+    hashed.sd = ndr.ndr_unpack(security.descriptor, descriptor)
+    value.version, value.info = 3, hashed
+    return ndr.ndr_pack(value)
+
+
 class Inodes:
     """The calls of `Files` that the gateway's permissions use."""
 
     def __init__(self, level):
         self.attrs, self.xattrs, self.parents = {}, {}, {}
+        self.attributes = self
         clock = SimpleNamespace(time_ns=itertools.count(1).__next__)
         self.client = SimpleNamespace(clock=clock, router=SimpleNamespace(level=lambda: level))
 
@@ -102,6 +111,10 @@ class Inodes:
             self.change(ino, default_acl=acl.encode_default(acl.from_xattr(value)))
         else:
             self.xattrs[ino, name] = value
+
+    async def set_xattrs(self, ino, values):
+        for name, value in values.items():
+            await self.setxattr(ino, name, value)
 
     async def opendir(self, ino):
         return ino
@@ -170,12 +183,9 @@ class Tree(Inodes):
 
     def write(self, ino, listed, control=sd.AUTO_INHERITED):
         """Set an inode's entries, in the attribute that Samba would write."""
-        attr, value = self.attrs[ino], xattr.NTACL()
+        attr = self.attrs[ino]
         packed = sd.encode(self.trustees.user_sid(attr.uid), group(attr.gid), listed, control)
-        hashed = xattr.security_descriptor_hash_v3()
-        hashed.sd = ndr.ndr_unpack(security.descriptor, packed)
-        value.version, value.info = 3, hashed
-        trio.run(self.overlay.setxattr, ino, SAMBAS, ndr.ndr_pack(value))
+        trio.run(self.overlay.setxattr, ino, SAMBAS, as_written(packed))
 
     def copy_permissions(self, source, target, edit=list):
         shown = self.read(source)

@@ -6,7 +6,8 @@ When Samba sets a descriptor, the overlay stores it and its floor (see `translat
                               permission bits and both ACLs of the floor; the descriptor
 
 The descriptor is *in effect* while that digest matches, so a chmod, chown or setfacl on a mount
-supersedes it. It is written last: after a crash halfway, the new floor applies to every protocol.
+supersedes it. It is written last, or with the floor if it replaces none: after a crash halfway,
+the stored floor applies to every protocol.
 
 For an inode without a descriptor in effect, Samba gets one that is derived from the POSIX
 permissions (see `posix_view`), and the kernel enforces those too. Samba's own derivation would let
@@ -132,9 +133,13 @@ class WindowsPermissions:
         if default is not None and after.default_acl != attr.default_acl:
             await self._remember_default(attr)
             await files.setxattr(ino, acl.DEFAULT, acl.to_xattr(default))
+        values = {STORED: header(after) + descriptor}
         if (after.mode, after.acl) != (attr.mode, attr.acl):
-            await files.setxattr(ino, acl.ACCESS, acl.to_xattr(floor))
-        await files.setxattr(ino, STORED, header(after) + descriptor)
+            if before is None:  # no descriptor is lost if the new one precedes its floor
+                values[acl.ACCESS] = acl.to_xattr(floor)
+            else:
+                await files.setxattr(ino, acl.ACCESS, acl.to_xattr(floor))
+        await files.attributes.set_xattrs(ino, values)
         if default is not None and not sticky and not unchanged:
             await self._set_sticky(ino, sticky=False)
 
