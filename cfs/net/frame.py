@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import enum
 import struct
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 from crc32c import crc32c
@@ -85,7 +85,7 @@ class Kind(enum.IntEnum):
 _KINDS = frozenset(int(kind) for kind in Kind)
 
 
-class Header(NamedTuple):
+class Header(msgspec.Struct, frozen=True, gc=False):
     """The parsed and validated header of an RPC frame."""
 
     kind: int
@@ -135,8 +135,7 @@ def encode(
         min(deadline_ms, _DEADLINE_MS_MAX),
         0,
     )
-    with memoryview(frame) as view:
-        _CRC.pack_into(frame, _CRC_AT, crc32c(view[:_CRC_AT]))
+    _CRC.pack_into(frame, _CRC_AT, crc32c(frame[:_CRC_AT]))
     return frame
 
 
@@ -148,11 +147,10 @@ def parse_header(buffer: bytearray | bytes | memoryview, offset: int = 0) -> Hea
     magic, kind, flags, method, request, message_bytes, payload_bytes, epoch, deadline_ms, crc = (
         _HEADER.unpack_from(buffer, offset)
     )
-    if magic[:3] != MAGIC[:3]:
+    if magic != MAGIC and magic[:3] != MAGIC[:3]:
         raise Malformed("the received bytes are not a CFS frame", reason="magic")
-    with memoryview(buffer) as view:
-        if crc != crc32c(view[offset : offset + _CRC_AT]):
-            raise Malformed("the header's checksum does not match", reason="checksum")
+    if crc != crc32c(buffer[offset : offset + _CRC_AT]):
+        raise Malformed("the header's checksum does not match", reason="checksum")
     if magic != MAGIC:
         raise Malformed(str(_FORMAT.later(magic[3])), reason="version")
     if kind not in _KINDS or flags:

@@ -180,9 +180,9 @@ class Outbox:
         return b"".join(joined)
 
     def _release(self, count: int) -> None:
-        was_full = self.full
-        self.bytes_queued = max(0, self.bytes_queued - count)
-        if was_full and not self.full:
+        before = self.bytes_queued
+        self.bytes_queued = max(0, before - count)
+        if before >= QUEUE_BYTES_MAX > self.bytes_queued:
             self._space_waiters.unpark_all()
 
     def _wake(self) -> None:

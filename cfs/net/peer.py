@@ -132,6 +132,11 @@ class Peer:
         return self._receiver.large_bytes + self._outbox.bytes_queued
 
     @property
+    def has_unread(self) -> bool:
+        """Whether more has been received than the frame that is being handled."""
+        return self._receiver.has_unread
+
+    @property
     def alive(self) -> bool:
         """Whether the connection is open, as far as this side knows."""
         return self._error is None
@@ -205,9 +210,7 @@ class Peer:
         self._outbox.push(head, payload, gather=len(calls) >= GATHER_CALLS)
         if self._error is not None:
             raise self._lost()
-        next_poll = deadline if len(calls) else min(deadline, now + BUSY_SILENCE_S)
-        if next_poll < self._watch_scope.deadline:  # noqa: PLR1730 - setting it costs a heap operation
-            self._watch_scope.deadline = next_poll
+        self.watch_at(deadline if len(calls) else min(deadline, now + BUSY_SILENCE_S))
         calls.begin(request_id, Call(on_reply, row.number, deadline, len(payload)), now)
         return request_id
 
@@ -442,16 +445,23 @@ class Peer:
         if self._nursery is not None:
             self._nursery.cancel_scope.cancel()
 
+    def watch_at(self, deadline: float) -> None:
+        """Check the deadlines of this connection's calls and handlers at this time or earlier."""
+        if deadline < self._watch_scope.deadline:  # noqa: PLR1730 - setting it costs a heap operation
+            self._watch_scope.deadline = deadline
+
     async def _watch(self) -> None:
-        """Expire overdue calls, ping a silent peer, and disconnect it if it stays silent."""
+        """Expire overdue calls and handlers, ping a silent peer, and disconnect a dead one."""
         calls, receiver = self._calls, self._receiver
         while self._error is None:
             heard = max(receiver.last_heard, self._outbox.last_progress)
             next_poll = self._silence.next_poll(heard, calls.busy_since)
-            self._watch_scope = trio.CancelScope(deadline=min(next_poll, calls.earliest_deadline))
+            due = min(next_poll, calls.earliest_deadline, self._serving.earliest_deadline)
+            self._watch_scope = trio.CancelScope(deadline=due)
             with self._watch_scope as scope:
                 await trio.sleep_forever()
             now = trio.current_time()
+            self._serving.expire(now)
             for request_id, call in calls.expire(now):
                 self._outbox.push(encode(_CANCEL, request=request_id))
                 name = BY_NUMBER[call.method].name

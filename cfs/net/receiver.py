@@ -42,6 +42,11 @@ class Receiver:
         self.large_bytes = 0
         """The size of the large frame that is being received."""
 
+    @property
+    def has_unread(self) -> bool:
+        """Whether bytes of a further frame are in the buffer."""
+        return self._end > self._start
+
     def close(self) -> None:
         """Free the RPC connection's receive buffer after the last read.
 
@@ -55,11 +60,12 @@ class Receiver:
 
         The message is a view that the next receive overwrites; the payload is the caller's.
         """
-        start = self._start
-        if self._end - start < HEADER_BYTES:
+        if self._end - self._start < HEADER_BYTES:
             return None
-        header = parse_header(self._view, start)
-        body = start + HEADER_BYTES
+        return self._buffered(parse_header(self._view, self._start))
+
+    def _buffered(self, header: Header) -> tuple[Header, Received, Received] | None:
+        body = self._start + HEADER_BYTES
         message_end = body + header.message_bytes
         end = message_end + header.payload_bytes
         if end > self._end:
@@ -78,7 +84,7 @@ class Receiver:
                 header = parse_header(self._view, self._start)
                 if header.message_bytes + header.payload_bytes >= DIRECT_BYTES:
                     return await self._next_large(header)
-                if (frame := self.next_buffered()) is not None:
+                if (frame := self._buffered(header)) is not None:
                     return frame
             if not await self._fill():
                 return None

@@ -1,9 +1,11 @@
 """Runs the handlers for the incoming requests of a connection.
 
-An immediate result is sent at once. An awaitable gets a task, which ends with its reply, the
-caller's cancellation or deadline, or the connection. Requests above the member's limits
-(`accounts`) get Unavailable; a correct caller stays below them (`cfs.net.calls`). A tenant's
-requests are also counted against the limits of its volume (`meter`).
+An immediate result is sent at once. An awaitable runs in a task until its reply, the caller's
+cancellation or deadline, or the end of the connection. One such task then stays, with its cancel
+scope, for the next request; so a handler must leave its context variables as it found them.
+
+Requests above the member's limits (`accounts`) get Unavailable; a correct caller stays below them
+(`cfs.net.calls`). A tenant's requests are also counted against the limits of its volume (`meter`).
 """
 
 from __future__ import annotations
@@ -13,6 +15,8 @@ import math
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+import outcome
 import trio
 
 from cfs.core.api import loads
@@ -41,6 +45,15 @@ They are finding the root leader, and the renewal itself.
 _REQUEST, _REPLY, _ERROR = int(Kind.REQUEST), int(Kind.REPLY), int(Kind.ERROR)
 
 
+class _Request(msgspec.Struct):
+    """A request whose handler has to wait. The id of a one-way message is 0."""
+
+    id: int
+    method: str
+    answer: Awaitable[Any]
+    size: int
+
+
 class Serving:
     """The running request handlers of one peer."""
 
@@ -52,6 +65,8 @@ class Serving:
         self._outbox = outbox
         self._counters = counters
         self._scopes: dict[int, trio.CancelScope] = {}
+        self._deadlines: dict[trio.CancelScope, float] = {}
+        self._idle: tuple[trio.lowlevel.Task, trio.CancelScope] | None = None
         self._tasks = 0
         self._account = account
         self._scope = peer.scope
@@ -60,7 +75,7 @@ class Serving:
     def start(
         self, nursery: trio.Nursery, header: Header, message: Received, payload: Received
     ) -> None:
-        """Dispatch an incoming RPC request to its handler, inline or in a new task.
+        """Dispatch an incoming RPC request to its handler, inline or in a task.
 
         One-way messages are dispatched likewise. Raises Malformed.
         """
@@ -110,6 +125,17 @@ class Serving:
         if scope is not None:
             scope.cancel()
 
+    @property
+    def earliest_deadline(self) -> float:
+        """The time at which `expire` next has a handler to cancel."""
+        return min(self._deadlines.values(), default=math.inf)
+
+    def expire(self, now: float) -> None:
+        """Cancel the handlers whose deadline has passed."""
+        for scope in [scope for scope, deadline in self._deadlines.items() if deadline <= now]:
+            del self._deadlines[scope]
+            scope.cancel()
+
     def _refusal(self, method: str, header: Header) -> CfsError | None:
         """Return why a request is not even decoded, if so."""
         refusal: CfsError | None = None
@@ -154,35 +180,58 @@ class Serving:
             )
             return
         self._tasks += 1
-        scope = trio.CancelScope(deadline=context.deadline or math.inf)
+        request = _Request(request_id, context.method, answer, size)
+        if self._idle is None:
+            scope = trio.CancelScope()
+            nursery.start_soon(self._work, scope, [request])
+        else:
+            (task, scope), self._idle = self._idle, None
+            trio.lowlevel.reschedule(task, outcome.Value(request))
         if request_id:
             self._scopes[request_id] = scope
-        nursery.start_soon(self._run, request_id, context.method, answer, scope, size)
+        if context.deadline is not None:
+            self._deadlines[scope] = context.deadline
+            self._peer.watch_at(context.deadline)
 
-    async def _run(
-        self,
-        request_id: int,
-        name: str,
-        answer: Awaitable[Any],
-        scope: trio.CancelScope,
-        size: int,
-    ) -> None:
+    async def _work(self, scope: trio.CancelScope, first: list[_Request]) -> None:
+        """Run requests until one is cancelled or another task is idle.
+
+        No variable refers to a finished request, so an idle task keeps no buffers alive.
+        """
+        task = trio.lowlevel.current_task()
+        with scope:
+            await self._run(scope, first.pop())
+            while self._idle is None and not scope.cancel_called:
+                self._idle = (task, scope)
+                await self._run(scope, await trio.lowlevel.wait_task_rescheduled(self._end_idle))
+
+    def _end_idle(self, _raise_cancel: object) -> trio.lowlevel.Abort:
+        self._idle = None
+        return trio.lowlevel.Abort.SUCCEEDED
+
+    async def _run(self, scope: trio.CancelScope, request: _Request) -> None:
         try:
-            with scope:
-                result = await answer
-                if self._outbox.full:
-                    await self._outbox.wait_for_space()
-                self._reply(request_id, result)
-            if scope.cancelled_caught and request_id in self._scopes:
-                self._reply_error(request_id, DeadlineExceeded(f"{name}: deadline exceeded"))
+            result = await request.answer
+            if self._outbox.full:
+                await self._outbox.wait_for_space()
+            self._reply(request.id, result)
         except CfsError as error:
-            self._reply_error(request_id, error)
+            self._reply_error(request.id, error)
         except Exception as error:  # noqa: BLE001 - our bug must not take every caller down
-            self._reply_internal_error(request_id, name, error)
+            self._reply_internal_error(request.id, request.method, error)
+        except BaseException as error:
+            if scope.cancel_called and (bug := _beside_cancellation(error)) is not None:
+                self._reply_internal_error(request.id, request.method, bug)
+                return
+            if scope.cancel_called and request.id in self._scopes:
+                late = DeadlineExceeded(f"{request.method}: deadline exceeded")
+                self._reply_error(request.id, late)
+            raise
         finally:
-            self._scopes.pop(request_id, None)
+            self._scopes.pop(request.id, None)
+            self._deadlines.pop(scope, None)
             self._tasks -= 1
-            self._account.end(size)
+            self._account.end(request.size)
 
     def _reply(self, request_id: int, answer: Any) -> None:
         if not request_id:
@@ -211,6 +260,12 @@ class Serving:
         self._counters.add("handler_bug")
         LOG.error("handler_failed", method=name, peer=self._peer.name, exc_info=error)
         self._reply_error(request_id, CfsError(f"{name} failed at the server: {error!r}"))
+
+
+def _beside_cancellation(error: BaseException) -> Exception | None:
+    """Return the errors that a handler's own tasks raised while they were being cancelled."""
+    rest = error.split(trio.Cancelled)[1] if isinstance(error, BaseExceptionGroup) else None
+    return rest if isinstance(rest, Exception) else None
 
 
 def _invoke_handler(served: Served, context: Context, request: Any, payload: Received) -> Any:

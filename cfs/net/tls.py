@@ -202,15 +202,16 @@ class TlsConnection:
 
         This is a trio checkpoint only when it waits, or now and then.
         """
-        if self._turns >= RECORDS_PER_TURN:
-            self._turns = 0
-            await trio.lowlevel.checkpoint()
         read = cast("Callable[[int, memoryview], int]", self._sock.read)
         size, filled = len(buffer), 0
         try:
-            if self._drained and not self._sock.pending():
+            if self._drained:
                 # A short record was the last one: the next is most likely still on its way.
+                self._turns = 0
                 await trio.lowlevel.wait_readable(self._sock)
+            elif self._turns >= RECORDS_PER_TURN:
+                self._turns = 0
+                await trio.lowlevel.checkpoint()
             while True:
                 try:
                     while filled < size and self._turns < RECORDS_PER_TURN:

@@ -9,7 +9,6 @@ cost is about two microseconds per request.
 
 from __future__ import annotations
 
-import inspect
 from collections import Counter
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import Any
@@ -17,7 +16,7 @@ from typing import Any
 import trio
 
 from cfs.core.api.insight import GetUsage, UsageReply, UsageRow
-from cfs.core.api.methods import NODE_USAGE
+from cfs.core.api.methods import NODE_USAGE, RAFT_MESSAGES
 from cfs.core.api.root import RequestTotals
 from cfs.core.errors import CfsError, Corrupt, Malformed, Unavailable
 from cfs.net.handlers import Context, Handler, handles
@@ -54,6 +53,8 @@ class Usage:
         self._began = -WINDOW_S
         self.answered: dict[str, Histogram] = {}
         """Latency histograms by method."""
+        self.requests = 0
+        """The number of requests that have arrived, without Raft messages."""
         self.received_bytes = 0
         self.sent_bytes = 0
         self._raised: Counter[str] = Counter()
@@ -93,8 +94,10 @@ class Usage:
     def counted(self, name: str, handler: Handler) -> Handler:
         """Wrap the handler of one method to collect its statistics."""
         self.answered.setdefault(name, Histogram())
+        is_request = name != RAFT_MESSAGES
 
         def counted(context: Context, request: Any, payload: Any) -> Any:
+            self.requests += is_request
             began = trio.current_time()
             try:
                 answer = handler(context, request, payload)
@@ -102,7 +105,7 @@ class Usage:
                 self._raised[name] += 1
                 self._failed[name] += type(error) in _FAULTS
                 raise
-            if inspect.isawaitable(answer):
+            if hasattr(answer, "__await__"):
                 return self._timed(name, context, request, payload, answer, began)
             self._record(name, context, request, payload, answer, began)
             return answer
@@ -146,7 +149,9 @@ class Usage:
         if not (operations := _operations(request)):
             return
         for dimension, key_of in (("user", _user), ("directory", _directory)):
-            keys = Counter(key for operation in operations if (key := key_of(operation)))
+            keys: dict[str, int] = {}
+            for key in filter(None, map(key_of, operations)):
+                keys[key] = keys.get(key, 0) + 1
             for key, count in keys.items():
                 part = count / len(operations)
                 self._add(dimension, key, part * received, part * sent, part * elapsed_s, count)
