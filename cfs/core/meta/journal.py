@@ -52,18 +52,19 @@ def check(record: JournalRecord) -> None:
         raise Malformed("a journal record must carry its data inline and not refer to a segment")
 
 
+def takes_records(kv: Reader, journal: JournalId) -> bool:
+    """Return whether an fsync journal is open and its file may grow, which trimming prevents."""
+    inode = read.inode(kv, journal.ino)
+    return inode is not None and not inode.doomed and is_open(kv, journal)
+
+
 def is_replayable(kv: Reader, record: JournalRecord) -> bool:
-    """Return whether an fsync journal record's commit would succeed if it were replayed now."""
-    inode = read.inode(kv, record.journal.ino)
-    if inode is None or inode.doomed:  # it may not grow before it is trimmed
-        return False
+    """Return whether a record's commit would succeed now, given a journal that `takes_records`."""
     totals = read.totals(kv)
     inline = (extent for extent in record.commit.extents if extent.kind is ExtentKind.INLINE)
     if any(key_floors.is_retired(kv, totals, extent.key_version) for extent in inline):
         return False
-    if totals.limits and needs.lacking(kv, (record.commit,)):
-        return False
-    return is_open(kv, record.journal)
+    return not (totals.limits and needs.lacking(kv, (record.commit,)))
 
 
 def replays(kv: Reader, records: Iterable[JournalRecord]) -> list[Replay]:

@@ -81,6 +81,8 @@ class Replayer:
         """Sessions that may not add fsync journal records now, each with a nesting count."""
         self._abandoned: Counter[int] = Counter()
         """Client sessions barred from fsync journals while a cancelled Raft proposal may apply."""
+        self._last_open: tuple[JournalId, int] | None = None
+        """The journal that last took a record, and the applied index at which it was checked."""
         self._collected = trio.Event()
         if group.level < levels.JOURNALS:
             self._collected.set()
@@ -94,8 +96,17 @@ class Replayer:
             and group.machine.config_settled
             and EVERY_SESSION not in self._blocked
             and record.journal.session not in self._blocked
+            and self._takes_records(record.journal)
             and journal.is_replayable(group.state, record)
         )
+
+    def _takes_records(self, name: JournalId) -> bool:
+        state = self._group.state
+        if self._last_open != (name, state.applied):
+            if not journal.takes_records(state, name):
+                return False
+            self._last_open = (name, state.applied)
+        return True
 
     @asynccontextmanager
     async def replayed(self, session: int = EVERY_SESSION) -> AsyncIterator[None]:

@@ -84,7 +84,7 @@ def test_a_file_that_is_being_trimmed_has_no_journal(monkeypatch: pytest.MonkeyP
         commit(world, ino, *(chunk((n * 64 + k) * 7, 7, k + 1, segment=n) for k in range(64)))
     world.op(SetAttr(ino=ino, size=0))
     (record,) = records(world, ino, inline(8 * 64 * 7, 10, 1))
-    assert not journal.is_replayable(world.kvs[0], record)
+    assert not journal.takes_records(world.kvs[0], record.journal)
     world.one(0, *journal.replays(world.kvs[0], [record]))  # a follower took it all the same
     assert not journal.is_open(world.kvs[0], record.journal)
 
