@@ -1,8 +1,8 @@
-"""The thread that writes the write-ahead log: one batch syncs while the event loop fills the next.
+"""Writes the write-ahead log: one batch syncs while the event loop fills the next.
 
-A dedicated thread costs one queue operation and one event loop wake-up per batch. The loop fills
-and encodes the batch. The thread only appends and syncs, so it holds the GIL briefly. `write_now`
-blocks the loop, for rare records that must be durable before their caller continues.
+The loop fills and encodes the batch. A thread (`log_thread`) only appends and syncs, so it holds
+the GIL briefly. `write_now` blocks the loop, for rare records that must be durable before their
+caller continues.
 
 On a full disk a batch, and everything after it, waits for space, and `full` is set. To the replicas
 this looks like a stalled disk: they neither acknowledge anything nor lead.
@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from queue import Empty, SimpleQueue
+from functools import partial
 from typing import Any, Protocol
 
 import trio
@@ -22,6 +22,7 @@ import trio
 from cfs.core.errors import Unavailable
 from cfs.core.raft.message import Save
 from cfs.fs.disk.latency import Latency
+from cfs.fs.meta.log.log_thread import LogThread
 from cfs.fs.meta.log.wal import LogFailed, LogFull, Prepared, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.net.histogram import Histogram
@@ -45,14 +46,13 @@ class Saver(Protocol):
 class _Batch:
     """Write-ahead log records for one group commit, with the replicas and tasks awaiting it."""
 
-    __slots__ = ("claim", "records", "saves", "waiters")
+    __slots__ = ("durable", "records", "saves", "waiters")
 
     def __init__(self) -> None:
         self.records: list[Record] = []
         self.saves: dict[Saver, int] = {}
         self.waiters: list[trio.Event] = []
-        self.claim: threading.Lock | None = None
-        """Set by `write_within`. Either the thread takes it in time, or the loop at its timeout."""
+        self.durable = False
 
 
 class LogWriter:
@@ -75,9 +75,8 @@ class LogWriter:
         self._done = done
         self._inline = inline
         self._wal_lock = threading.Lock()
-        self._queue: SimpleQueue[tuple[Prepared, _Batch] | None] = SimpleQueue()
-        self._thread: threading.Thread | None = None
-        self._token: trio.lowlevel.TrioToken | None = None
+        self._thread: LogThread[LogFailed | None] | None = None
+        self._running = False
         self._nursery: trio.Nursery | None = None
         self.full = ""
         """Why the write-ahead log is waiting for disk space, or "" if it is not."""
@@ -85,10 +84,7 @@ class LogWriter:
         self._inline_batch: Prepared | None = None
         self._inline_error: LogFailed | None = None
         self._filling = _Batch()
-        self._in_flight_waiters: list[trio.Event] = []
-        """The tasks waiting for the write-ahead log batch that is being written."""
-        self._busy = False
-        self._results: SimpleQueue[LogFailed | None] = SimpleQueue()
+        self._in_flight: _Batch | None = None
         self._last_write_s = 0.0
         self.writes = Histogram()
         """The latency histogram of write-ahead log batch writes."""
@@ -98,13 +94,13 @@ class LogWriter:
     def start(self, nursery: trio.Nursery) -> None:
         """Start the write-ahead log writer thread; call this from the event loop.
 
-        In inline mode the nursery is used instead of a thread.
+        A task in the nursery reports the finished batches. In inline mode it also writes them.
         """
-        self._token = trio.lowlevel.current_trio_token()
+        self._running = True
         self._nursery = nursery
         if self._inline is None:
-            self._thread = threading.Thread(target=self._work, name="meta-log", daemon=True)
-            self._thread.start()
+            self._thread = LogThread(self._ended)
+            nursery.start_soon(self._thread.deliver)
 
     def save(self, group: Saver, save: Save) -> None:
         """Add a Raft replica's new entries and hard state to the next write-ahead log batch."""
@@ -121,13 +117,17 @@ class LogWriter:
         """Add a record to the next write-ahead log batch."""
         self._filling.records.append(record)
 
+    @property
+    def has_records(self) -> bool:
+        """Whether records wait for the next batch."""
+        return bool(self._filling.records)
+
     def submit(self) -> None:
         """Start writing the next write-ahead log batch, unless it is empty or one is in flight."""
-        if self._busy or not self._filling.records or self._token is None:
+        if self._in_flight or not self._filling.records or not self._running:
             return
         batch, self._filling = self._filling, _Batch()
-        self._in_flight_waiters = batch.waiters
-        self._busy = True
+        self._in_flight = batch
         self._submitted_at = trio.current_time()
         # Held until the batch is written, to keep `write_now` from running between prepare and
         # commit.
@@ -136,37 +136,29 @@ class LogWriter:
         if self._inline is not None:
             assert self._nursery is not None
             self._inline_batch = prepared
-            self._nursery.start_soon(self._end_inline, self._inline, batch)
+            self._nursery.start_soon(self._end_inline, self._inline)
         else:
-            self._queue.put((prepared, batch))
+            assert self._thread is not None
+            self._thread.start(partial(self._commit, prepared))
 
     def write_within(self, seconds: float) -> bool:
         """Submit the next batch, block for at most `seconds`, and return whether it is durable.
 
-        This saves three passes of the event loop. After False, the write continues: see `written`.
+        This saves passes of the event loop. After False, the write continues: see `written`.
         It does not block if the log is busy, or if the last write took longer.
         """
-        batch = self._filling
-        if self._thread is None or self._busy or not batch.records or self._last_write_s > seconds:
-            self.submit()
-            return False
-        batch.claim = threading.Lock()
+        batch, is_fast = self._filling, self._last_write_s <= seconds
         self.submit()
-        try:
-            error = self._results.get(timeout=seconds)
-        except Empty:
-            if batch.claim.acquire(blocking=False):
-                return False
-            error = self._results.get()
-        self._ended(batch, error)
-        return error is None
+        if self._thread is not None and self._in_flight is batch and is_fast:
+            self._thread.wait(seconds)
+        return batch.durable
 
     async def write_through(self, record: Record) -> None:
         """Append a write-ahead log record and wait until it and all earlier ones are durable.
 
         See `written`.
         """
-        if self._token is not None:
+        if self._running:
             self.add(record)
         await self.written()
 
@@ -175,14 +167,13 @@ class LogWriter:
 
         Raises Unavailable if the log stops first; the outcome is then known only after a restart.
         """
-        if self._token is not None and (self._filling.records or self._busy):
+        batch = self._filling if self._filling.records else self._in_flight
+        if self._running and batch is not None:
             written = trio.Event()
-            (self._filling.waiters if self._filling.records else self._in_flight_waiters).append(
-                written
-            )
+            batch.waiters.append(written)
             self.submit()
             await written.wait()
-        if self._token is None:
+        if not self._running:
             raise Unavailable("the log of this metadata node has stopped")
 
     def write_now(self, records: Sequence[Record]) -> None:
@@ -219,13 +210,13 @@ class LogWriter:
         """
         self._stopping.set()
         if self._thread is not None:
-            self._queue.put(None)
-            self._thread.join()
+            self._thread.stop()
             self._thread = None
         self._commit_inline()
-        self._token = None
-        for waiter in (*self._in_flight_waiters, *self._filling.waiters):
-            waiter.set()
+        self._running = False
+        for batch in filter(None, (self._in_flight, self._filling)):
+            for waiter in batch.waiters:
+                waiter.set()
 
     def write_rest(self) -> None:
         """Write the write-ahead log records still pending after the writer thread has stopped.
@@ -249,25 +240,11 @@ class LogWriter:
         finally:
             self._wal_lock.release()
 
-    def _work(self) -> None:
-        token = self._token
-        assert token is not None
-        while (work := self._queue.get()) is not None:
-            prepared, batch = work
-            error = self._commit(prepared)
-            if batch.claim is not None and batch.claim.acquire(blocking=False):
-                self._results.put(error)
-                continue
-            try:
-                token.run_sync_soon(self._ended, batch, error)
-            except trio.RunFinishedError:
-                return
-
-    async def _end_inline(self, threads: Threads, batch: _Batch) -> None:
+    async def _end_inline(self, threads: Threads) -> None:
         await threads.run(_nothing)
         while self._commit_inline():  # noqa: ASYNC110 - free space must be polled
             await trio.sleep(FULL_RETRY_S)
-        self._ended(batch, self._inline_error)
+        self._ended(self._inline_error)
 
     def _commit_inline(self) -> bool:
         """Write any pending log batch without the writer thread; return True on a full disk."""
@@ -317,10 +294,12 @@ class LogWriter:
         self.full = ""
         return None
 
-    def _ended(self, batch: _Batch, error: LogFailed | None) -> None:
+    def _ended(self, error: LogFailed | None) -> None:
+        batch = self._in_flight
+        assert batch is not None
         if error is None:  # else stay busy, so nothing more is written or acknowledged
             self.latency.note_sync(trio.current_time() - self._submitted_at)
-            self._busy = False
+            self._in_flight, batch.durable = None, True
             for waiter in batch.waiters:
                 waiter.set()
         self._done(batch.saves, error)
