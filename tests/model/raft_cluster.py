@@ -23,6 +23,7 @@ from cfs.core.raft import message as m
 from cfs.core.raft.machine import Machine
 from cfs.core.raft.settings import RaftSettings
 
+SPARES_MS = 4
 SETTINGS = RaftSettings(
     heartbeat_ms=50,
     election_ms_min=200,
@@ -33,6 +34,7 @@ SETTINGS = RaftSettings(
     inflight_max=4,
     inflight_bytes_max=2000,
     log_bytes_max=1200,
+    spare_entries=4,
 )
 
 
@@ -201,6 +203,13 @@ class Node:
         for event in restored:
             self.install(event)
         self.execute(self.machine.step_many(events))
+        if self.up and self.machine.withholds:
+            self.cluster.withholding += 1
+            self.cluster.at(SPARES_MS, self.feed_spares, incarnation)
+
+    def feed_spares(self, incarnation: int) -> None:
+        if self.up and incarnation == self.incarnation:
+            self.give(m.FeedSpares())
 
     # --- effects ---
 
@@ -320,6 +329,8 @@ class Cluster:
         self.drift = drift
         self.now = 0
         self.tick_ms = 25
+        self.withholding = 0
+        """The number of turns that left entries withheld from a spare follower."""
         self.save_ms = (1, 12) if jitter else (1, 1)
         self.delay_ms = (1, 12) if jitter else (1, 1)
         self.drop = self.duplicate = self.slow = 0.0

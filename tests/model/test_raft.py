@@ -101,11 +101,17 @@ def _change(cluster: Cluster) -> None:
 
 
 def run_seed(
-    seed: int, *, torn: bool = False, acknowledged: bool = False, duration_ms: int = 4000
+    seed: int,
+    *,
+    torn: bool = False,
+    acknowledged: bool = False,
+    busy: bool = False,
+    duration_ms: int = 4000,
 ) -> Cluster:
     """Run one random Raft history. Raises AssertionError on a safety or liveness failure.
 
     With `torn`, crashes tear log tails. With `acknowledged`, a minority also loses durable saves.
+    With `busy`, many entries commit between two ticks, so that leaders have spare followers.
     """
     size = (1 if not acknowledged else 3, 3, 3, 3, 4, 5)[seed % 6]
     changes = not acknowledged and seed % 3 == 0
@@ -114,9 +120,12 @@ def run_seed(
     cluster = Cluster(seed, voters, spare=spare)
     cluster.fresh_only = torn
     chance = cluster.random
+    if busy:
+        cluster.save_ms = cluster.delay_ms = (0, 2)
     while cluster.now < duration_ms:
-        cluster.run(chance.randint(1, 40))
-        _client(cluster)
+        for _ in range(5 if busy else 1):
+            cluster.run(chance.randint(1, 5 if busy else 40))
+            _client(cluster)
         if chance.random() < 0.08:
             node = chance.choice(list(cluster.nodes.values()))
             _fault(cluster, node, torn=torn, acknowledged=acknowledged)
@@ -193,6 +202,12 @@ def test_histories_with_torn_tails_and_changes(batch: int) -> None:
             run_seed(seed, torn=True)
         except AssertionError as error:
             raise AssertionError(f"torn seed {seed}: {error}") from error
+
+
+@pytest.mark.parametrize("batch", seeds(8))
+def test_histories_with_spare_followers(batch: int) -> None:
+    runs = range(batch * 6, (batch + 1) * 6)
+    assert sum(run_seed(seed, busy=True, duration_ms=2500).withholding for seed in runs) > 100
 
 
 def test_a_seed_replays_identically() -> None:

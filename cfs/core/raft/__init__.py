@@ -9,6 +9,7 @@
     election    timers, votes, campaigns
     leadership  one term of leading: replicating, committing, leases, handing over
     progress    a leader's replication state for one peer
+    spares      the followers that a leader feeds in batches
     reads       linearizable reads
     membership  configurations in the log, joint consensus
     quorum      majorities, plain and joint

@@ -37,6 +37,7 @@ from cfs.core.raft.progress import Progress, ProgressState
 from cfs.core.raft.quorum import joint_value
 from cfs.core.raft.reads import Reads
 from cfs.core.raft.replica import Replica
+from cfs.core.raft.spares import Spares
 
 _DEPARTURE_ELECTIONS = 3
 """How many maximum election timeouts a Raft leader keeps notifying a removed peer.
@@ -67,6 +68,7 @@ class Leadership:
         Their replicas remain until they learn that they were removed.
         """
         self.reads = Reads(replica)
+        self.spares = Spares(replica, self.peers)
         self.resigned = False
         """Whether this leader has stepped down, so that the Raft replica must become a follower."""
         self.transfer_to: int | None = None
@@ -117,6 +119,7 @@ class Leadership:
         if peer == replica.node or peer not in replica.config.voters or peer == self.transfer_to:
             return
         self.transfer_to = peer
+        self.spares.suspend()
         self._transfer_deadline_ms = replica.now_ms + replica.settings.election_ms_min
         self._hand_over_if_ready()
 
@@ -128,6 +131,7 @@ class Leadership:
         Also step down if the local disk hangs, since committed entries cannot be applied then.
         """
         replica, now_ms = self._replica, self._replica.now_ms
+        self.spares.tick()
         for progress in self.peers.values() if missed_ms else ():
             progress.heard_ms += missed_ms
         if self.transfer_to is not None and now_ms >= self._transfer_deadline_ms:
@@ -217,6 +221,8 @@ class Leadership:
             self._follow_config()
         elif replica.node not in config.voters:
             self._leave(config.voters)
+        else:
+            self.spares.committed(index)
 
     def flush(self) -> None:
         """Send pending read replies, heartbeats, and pipelined Appends for each peer."""
@@ -232,8 +238,9 @@ class Leadership:
         for peer, progress in self.peers.items():
             if peer in self._departing and progress.match_index >= replica.membership.current_index:
                 continue
-            if progress.next_index <= replica.log.last_index or (
-                progress.state is ProgressState.PROBE and not progress.probing
+            if (progress.state is ProgressState.PROBE and not progress.probing) or (
+                progress.next_index <= replica.log.last_index
+                and not self.spares.must_wait(peer, progress.next_index)
             ):
                 self._feed(peer, progress)
 
@@ -259,6 +266,7 @@ class Leadership:
         replica = self._replica
         entry = LogEntry(replica.log.last_index + 1, replica.term, kind, data)
         replica.append((entry,))
+        self.spares.added(entry)
         self._uncommitted_bytes += entry_bytes(entry)
         return entry.index
 

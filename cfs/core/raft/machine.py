@@ -34,6 +34,7 @@ from cfs.core.raft.message import (
     Dropped,
     Effect,
     Event,
+    FeedSpares,
     Floor,
     HardState,
     LogEntry,
@@ -111,6 +112,10 @@ class Machine(View):
         log = self._replica.log
         return log.between(index + 1, log.last_index + 1)
 
+    def entry_at(self, index: int) -> LogEntry:
+        """Return a Raft log entry, which must be in memory."""
+        return self._replica.log.between(index, index + 1)[0]
+
     def step(self, event: Event) -> list[Effect]:
         """Process one event and return the effects, to be executed in order."""
         self._take(event)
@@ -127,10 +132,10 @@ class Machine(View):
     def _take(self, event: Event) -> None:  # noqa: C901, PLR0912  # one branch an event
         leadership = self._leadership
         match event:
-            case Received(message=message):
-                self._receive(message)
-            case Saved(number=number):
-                self._saved(number)
+            case Received():
+                self._receive(event.message)
+            case Saved():
+                self._saved(event.number)
             case Propose():
                 if leadership is None:
                     self._drop(event.token)
@@ -138,6 +143,9 @@ class Machine(View):
                     leadership.propose(event)
             case Tick():
                 self._tick(event.now_ms, event.missed_ms)
+            case FeedSpares():
+                if leadership is not None:
+                    leadership.spares.feed()
             case Read(token=token):
                 if leadership is None:
                     leader = self._replica.leader

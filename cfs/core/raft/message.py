@@ -14,6 +14,8 @@ One machine per replica of a group. The host calls `machine.step(event)` and exe
   `SnapshotSent` when it ended. On the receiver the host, having made the state durable, steps
   `SnapshotRestored`. A host that keeps compacted entries elsewhere may send them after the
   snapshot, or instead of one, by stepping `Backfill`.
+* While the machine `withholds` entries, the host steps `FeedSpares` within a few milliseconds.
+  Otherwise a commit may wait for the next `Tick`.
 """
 
 from __future__ import annotations
@@ -298,6 +300,10 @@ class Transfer(Event, frozen=True, kw_only=True):
     """The input event that asks a Raft leader to transfer leadership to a peer."""
 
     peer: int
+
+
+class FeedSpares(Event, frozen=True, kw_only=True):
+    """The input event that makes a leader send the entries that it withholds; see `spares`."""
 
 
 class Floor(Event, frozen=True, kw_only=True):

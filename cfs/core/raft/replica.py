@@ -89,7 +89,8 @@ class Replica:
     @property
     def is_voter(self) -> bool:
         """Whether this Raft replica is a voter."""
-        return self.node in voters_of(self.membership.current)
+        config = self.membership.current
+        return self.node in config.voters or self.node in config.outgoing
 
     @property
     def may_campaign(self) -> bool:

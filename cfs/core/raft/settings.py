@@ -44,6 +44,10 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The maximum number of unacknowledged Raft AppendEntries requests per follower."""
     inflight_bytes_max: int = 8 << 20
     """The maximum bytes of unacknowledged Raft log entries in flight per follower."""
+    spare_entries: int = 15
+    """The entries in a full batch for a spare follower. The host keeps 16 write sets for it."""
+    spare_bytes: int = 64 << 10
+    """The bytes in a full batch for a spare follower; larger ones would save little more."""
     log_bytes_max: int = 4 << 20
     """The most log bytes retained for slow followers after a compaction.
 

@@ -126,6 +126,11 @@ class View:
         return self._leadership is not None and self._leadership.lease_holds()
 
     @property
+    def withholds(self) -> bool:
+        """Whether this replica leads, and has entries that wait for `FeedSpares`."""
+        return self._leadership is not None and self._leadership.spares.withheld > 0
+
+    @property
     def others_over_ms(self) -> int:
         """The monotonic time by which all earlier Raft leaders had stopped serving reads.
 

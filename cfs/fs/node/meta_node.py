@@ -102,6 +102,7 @@ class MetaNode:
             threads=process.threads,
             seed=int.from_bytes(process.entropy.random_bytes(8), "big"),
             inline_log=process.ports.inline_log,
+            requests=lambda: process.usage.requests,
         )
         if begins_empty:
             process.node_directory.write_rebuilding({})

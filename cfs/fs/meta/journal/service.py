@@ -7,7 +7,6 @@ collection reports that term or a later one from then on, so no earlier leader f
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -19,6 +18,7 @@ from cfs.core.errors import Unavailable
 from cfs.core.ids import ALL_VOLUMES, GroupId, Ino, group_of, shard_of, shard_of_group
 from cfs.core.meta import journal, read, volumes
 from cfs.fs.meta.leases.leases import not_owned
+from cfs.fs.meta.log.lone_writer import WAIT_S
 from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.shard.leader import Belongs, ShardLeader
 from cfs.fs.meta.transactions.leaders import CALL_S, Leaders
@@ -29,10 +29,6 @@ from cfs.net.workers import Worker
 
 POLL_S = 0.3
 """How often to drop obsolete fsync journal records and check on recovering replicas."""
-WAIT_S = 0.002
-"""How long an otherwise idle event loop blocks for the sync of a record."""
-IDLE_CPU_S = 0.001
-"""The loop is otherwise idle if it used less CPU time between two records of one file."""
 
 
 class JournalService:
@@ -44,8 +40,6 @@ class JournalService:
         self._host = host
         self._leader_of = leader_of
         self._belongs = belongs
-        self._last_ino = 0
-        self._last_cpu_s = 0.0
         self.kept_count = 0
         """The number of fsync journal records accepted since startup."""
         self.handlers: Mapping[str, Handler] = {
@@ -110,10 +104,9 @@ class JournalService:
 
     def _write(self, ino: int) -> bool:
         """Start writing the log, and return whether it is already durable."""
-        writer, cpu_s = self._host.writer, time.thread_time()
-        idle = ino == self._last_ino and cpu_s - self._last_cpu_s < IDLE_CPU_S
-        self._last_ino, self._last_cpu_s = ino, cpu_s
-        if idle:
+        writer, lone_writer, file = self._host.writer, self._host.lone_writer, ("file", ino)
+        lone_writer.note(file)
+        if lone_writer.is_alone(file):
             return writer.write_within(WAIT_S)
         writer.submit()
         return False

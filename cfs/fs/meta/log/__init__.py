@@ -6,7 +6,9 @@ wal_live    tracks the records that each group still needs
 wal_replay  rebuilds each group's log from the records
 wal_check   verifies the log on disk, for scrub
 backlog     entries retained on disk for lagging replicas
-log_writer  the writer thread
+log_writer  fills one batch while the previous one syncs
+log_thread  the thread that appends and syncs
+lone_writer decides when the event loop waits for that thread
 log_owner   ties the log and the state to their node
 disk_space  tracks full disks, to move leadership and refuse writes
 """

@@ -8,6 +8,9 @@ applied index and digest are then the same as if it had executed the entry.
 This is only an optimisation: if an outcome is lost, late, too large or based on another state, the
 replica executes the entry. Every replica executes every `OWN_EVERY`th entry, so replicas that
 behave differently get different digests, which a scrub detects (`examiner`).
+
+A leader that waits for its followers executes the next entry ahead of its commit. The changes stay
+in a transaction that no reader sees, which is dropped if another entry is committed at that index.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from cfs.fs.meta.replicas.peers import Outbox
 from cfs.fs.meta.replicas.waiters import Waiters
 from cfs.fs.meta.state.overlay import Changes
 from cfs.fs.meta.state.state import GroupState, State
+from cfs.fs.meta.state.transaction import Transaction
 
 OWN_EVERY = 16
 COMMAND_BYTES_MAX = 32 << 10
@@ -96,6 +100,12 @@ class Applier:
         self._commands = commands
         self._waiters = waiters
         self._expected: dict[int, Outcome] = {}
+        self._prepared: tuple[LogEntry, Transaction, Any] | None = None
+
+    def prepare(self, entry: LogEntry) -> None:
+        """Execute the entry that follows the applied ones, without changing the state."""
+        if entry.kind is EntryKind.COMMAND and self._prepared is None:
+            self._prepared = (entry, *self._execute(entry))
 
     def expect(self, outcome: Outcome) -> None:
         """Store the leader's write set for a Raft entry that may soon be committed here."""
@@ -139,6 +149,7 @@ class Applier:
         Returns the command's result, or None if the leader's write set was adopted.
         """
         state, index = self._state, entry.index
+        prepared, self._prepared = self._prepared, None
         outcome = self._expected.pop(index, None) if self._expected else None
         if (
             outcome is not None
@@ -150,14 +161,21 @@ class Applier:
             else:
                 state.fold(outcome.changes)
             return None
-        transaction, before = state.transaction(), state.digest
-        result = self._commands.apply(transaction, index, entry.data)
+        before = state.digest
+        if prepared is not None and prepared[0] is entry:
+            _, transaction, result = prepared
+        else:
+            transaction, result = self._execute(entry)
         transaction.commit()
         if peers and index % OWN_EVERY and len(entry.data) <= COMMAND_BYTES_MAX:
             own = Outcome(state.group, index, entry.term, before, transaction.changes, state.digest)
             if len(data := _encode(own)) <= OUTCOME_BYTES_MAX:
                 self._host.outbox.add_outcome(peers, data)
         return result
+
+    def _execute(self, entry: LogEntry) -> tuple[Transaction, Any]:
+        transaction = self._state.transaction()
+        return transaction, self._commands.apply(transaction, entry.index, entry.data)
 
     def _wake_proposer(self, entry: LogEntry, result: Any) -> None:
         proposed = self._waiters.proposals.pop(entry.index, None)

@@ -345,6 +345,12 @@ class Group:
             self._execute(effect)
         self._push(raft.Saved(number=number))
 
+    def work_ahead(self) -> None:
+        """Execute the next entry while this leader waits for its followers to store it."""
+        machine = self.machine
+        if self.ready and not self.paused and self.state.applied < machine.durable:
+            self.applier.prepare(machine.entry_at(self.state.applied + 1))
+
     def resume(self, event: raft.Event | None) -> None:
         """Resume a paused Raft replica, processing `event` before the events queued meanwhile."""
         self.paused = False
@@ -370,8 +376,9 @@ class Group:
         if self.removed or self._host.stopped:
             raise Unavailable(f"group {self.group}: this replica is stopping", taken=False)
         token = self._host.next_token()
-        self._push(event_of(token))
-        return await self._waiters.park(token)
+        events = [(self, event_of(token))]
+        is_alone = not self._waiters.tasks and self._host.lone_writer.is_alone(self.group)
+        return await self._waiters.park(token, lambda: self._host.deliver(events, now=is_alone))
 
     def step(self, events: list[raft.Event]) -> None:
         """Step the Raft machine and execute its effects. State machine errors propagate."""
@@ -388,7 +395,7 @@ class Group:
                 if kind is raft.Save:
                     assert isinstance(effect, raft.Save)
                     barrier = self._last_save = effect.number
-                    self._host.writer.save(self, effect)
+                    self._host.save(self, effect)
                 elif barrier:
                     self._defer(barrier, effect)
                 elif kind is raft.Send:
@@ -413,6 +420,8 @@ class Group:
         if self.machine.doubtful and not self.doubtful:
             self.doubtful = True
             self._host.note_doubt(self)
+        if self.machine.withholds:
+            self._host.spare_timer.start()
         return effects
 
     def _caught_up(self) -> None:
@@ -462,7 +471,8 @@ class Group:
         self._applied()
 
     def _applied(self) -> None:
-        self._progress.unpark_all()
+        if self._progress:
+            self._progress.unpark_all()
         if self._host.state.wants_flush:
             self._host.want_flush()
 

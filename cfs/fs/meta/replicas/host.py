@@ -8,6 +8,9 @@ Decides when machines are stepped and when their effects happen; `group` execute
    thread as one batch, or join the next batch if the thread is busy (`log_writer`).
 3. When a batch is durable, the effects that waited for it run and the groups are stepped again.
 
+Where there is nothing to batch, the task that brings an event runs the turn itself (`deliver`), and
+for a lone writer it also waits briefly for the log (`lone_writer`).
+
 A flusher moves applied state to LMDB every `FLUSH_S` (but see `flush_delay`) or when the overlay is
 large, and then compacts the logs. Snapshots are sent and received in separate tasks; installing one
 pauses its group.
@@ -21,7 +24,7 @@ until there is space.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -37,6 +40,7 @@ from cfs.core.raft.machine import Machine
 from cfs.core.raft.settings import RaftSettings
 from cfs.fs.meta.log.disk_space import DiskSpace
 from cfs.fs.meta.log.log_writer import LogWriter
+from cfs.fs.meta.log.lone_writer import WAIT_S, LoneWriter
 from cfs.fs.meta.log.wal import SEGMENTS_MAX, LogFailed, LogFull, Replayed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.replicas.applier import decode_outcome
@@ -45,7 +49,7 @@ from cfs.fs.meta.replicas.group import Group
 from cfs.fs.meta.replicas.lost_tails import TornLogReport
 from cfs.fs.meta.replicas.peers import Outbox, Sender
 from cfs.fs.meta.replicas.reconcile import reconcile
-from cfs.fs.meta.replicas.ticks import send_ticks
+from cfs.fs.meta.replicas.ticks import SpareTimer, send_ticks
 from cfs.fs.meta.replicas.transfer import Transfers
 from cfs.fs.meta.state.flush_delay import FlushDelay
 from cfs.fs.meta.state.group_record import meta_key
@@ -68,6 +72,7 @@ class Host:
 
     Takes over what `log` replayed; raises Corrupt when log and state do not belong together.
     `inline_log` writes the log in the loop, at the pace of `threads`: for the simulator.
+    `requests` counts the RPCs that the node has received, apart from Raft messages.
     """
 
     def __init__(
@@ -82,6 +87,7 @@ class Host:
         seed: int,
         settings: RaftSettings | None = None,
         inline_log: bool = False,
+        requests: Callable[[], int] = lambda: 0,
     ) -> None:
         self.node = node
         self.state = state
@@ -101,6 +107,10 @@ class Host:
         self._seed = seed
         self.writer = LogWriter(log, self._written, inline=threads if inline_log else None)
         self._groups: dict[int, Group] = {}
+        self.spare_timer = SpareTimer(self._groups)
+        self.lone_writer = LoneWriter(requests)
+        self._saver: int | None = None
+        """The last group that has saved in this turn."""
         self._marked: dict[int, int] = {}
         self.outbox = Outbox()
         self._scheduled: list[Group] = []
@@ -135,6 +145,7 @@ class Host:
                 self.writer.start(nursery)
                 nursery.start_soon(self._pumping)
                 nursery.start_soon(send_ticks, self._groups)
+                nursery.start_soon(self.spare_timer.run)
                 nursery.start_soon(self._flushing)
                 task_status.started()
         finally:
@@ -222,7 +233,7 @@ class Host:
 
     def on_raft_messages(self, context: Any, request: RaftMessages, payload: Any) -> Empty:
         """Deliver a peer's Raft messages to their Raft groups. Raises Malformed."""
-        del context, payload
+        del payload
         if self.nursery is None:
             return Empty()
         self.disk_space.record_peer(request.sender, full=request.disk_full)
@@ -230,6 +241,7 @@ class Host:
             outcome = decode_outcome(data)
             if (group := self._groups.get(outcome.group)) is not None:
                 group.applier.expect(outcome)
+        events = []
         for data in request.messages:
             try:
                 message = raft.decode(data)
@@ -238,7 +250,8 @@ class Host:
             if message.sender != request.sender:
                 raise Malformed(f"node {request.sender} sent a message of node {message.sender}")
             if (group := self._groups.get(message.group)) is not None:
-                group.enqueue(raft.Received(message=message))
+                events.append((group, raft.Received(message=message)))
+        self.deliver(events, now=context is not None and not context.peer.has_unread)
         return Empty()
 
     async def on_snapshot_chunk(self, context: Any, request: SnapshotChunk, payload: Any) -> Empty:
@@ -251,6 +264,22 @@ class Host:
         return Empty()
 
     # --- for groups and transfers
+
+    def deliver(self, events: Iterable[tuple[Group, raft.Event]], *, now: bool) -> None:
+        """Queue events for their replicas. `now` also runs the turn, unless one is already due."""
+        now = now and self._pump_parked and not self._turning
+        self._turning |= now  # lets the pump sleep
+        for group, event in events:
+            group.enqueue(event)
+        if now:
+            self._turn()
+
+    def save(self, group: Group, save: raft.Save) -> None:
+        """Add a replica's entries and hard state to the log batch of this turn."""
+        self.writer.save(group, save)
+        self._saver = group.group
+        overlaps = not save.entries or save.entries[-1].index > save.state.commit + 1
+        self.lone_writer.note(group.group, overlaps=overlaps)
 
     def schedule(self, group: Group) -> None:
         """Schedule a Raft replica to process its queued events in the next round."""
@@ -296,7 +325,8 @@ class Host:
         """Deliver events to a Raft group immediately, for a reply that must not wait."""
         try:
             group.step(events)
-            self._submit_output()
+            self.outbox.flush(self.sender)
+            self.writer.submit()
         except Exception as bug:  # noqa: BLE001 - `run` raises it
             self.fail(bug)
 
@@ -349,16 +379,18 @@ class Host:
         """
         if self.stopped:
             return
-        self._turning = True
+        self._turning, self._saver = True, None
         try:
-            if saves is not None:
+            if saves:
                 for group, number in saves.items():
                     if not group.removed:
                         group.saved(number)
+                self.outbox.flush(self.sender)  # the leaders are waiting for these replies
             scheduled, self._scheduled = self._scheduled, []
             for group in scheduled:
                 group.run()
-            self._submit_output()
+            self.outbox.flush(self.sender)
+            self._write(saves)
         except Exception as bug:  # noqa: BLE001 - `run` raises it
             self.fail(bug)
         finally:
@@ -366,15 +398,20 @@ class Host:
         if self._scheduled:
             self._wake_pump()
 
-    def _submit_output(self) -> None:
-        self.outbox.flush(self.sender)
+    def _write(self, saves: Mapping[Group, int] | None) -> None:
+        """End a turn by starting the log batch. One that ends in time runs one nested turn."""
+        if saves is None and self.lone_writer.is_alone(self._saver):
+            self.writer.write_within(WAIT_S)
+            return
         self.writer.submit()
+        for group in saves or ():
+            group.work_ahead()
 
     def _written(self, saves: Mapping[Group, int], error: LogFailed | None) -> None:
-        """Handle a finished log batch. Runs as a trio callback, so it must not raise."""
+        """Handle a finished log batch. Runs in any task, so it must not raise."""
         if error is not None:
             self.fail(error)
-        else:
+        elif saves or self.writer.has_records:
             self._turn(saves)
 
     async def _flushing(self) -> None:

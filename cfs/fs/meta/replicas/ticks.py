@@ -1,4 +1,4 @@
-"""Clock ticks for the Raft machines, which also report how long the host was suspended."""
+"""The timers of the Raft machines. Clock ticks also report how long the host was suspended."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from cfs.core.raft import message as raft
 from cfs.fs.meta.replicas.group import Group
 
 TICK_S = 0.1
+SPARES_S = 0.008
+"""How long entries are withheld from spare followers, and so how long a stalled one delays them."""
 LATE_S = 0.25
 """The delay of a Raft clock tick above which the process is taken to have been suspended.
 
@@ -29,3 +31,25 @@ async def send_ticks(groups: Mapping[int, Group]) -> None:
                 group.stopped(missed_ms / 1000)
         due = trio.current_time() + TICK_S
         await trio.sleep(TICK_S)
+
+
+class SpareTimer:
+    """Makes the leaders among a node's replicas feed their spare followers, all in one turn."""
+
+    def __init__(self, groups: Mapping[int, Group]) -> None:
+        self._groups = groups
+        self._started = trio.Event()
+
+    def start(self) -> None:
+        """Feed the spares within `SPARES_S`."""
+        self._started.set()
+
+    async def run(self) -> None:
+        """Run the timer until cancelled."""
+        while True:
+            await self._started.wait()
+            await trio.sleep(SPARES_S)
+            self._started = trio.Event()
+            for group in self._groups.values():
+                if group.machine.withholds:
+                    group.enqueue(raft.FeedSpares())

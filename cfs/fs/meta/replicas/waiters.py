@@ -6,6 +6,8 @@ Each waiter has a token and is woken at most once. The result for a cancelled wa
 from __future__ import annotations
 
 import heapq
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import outcome
@@ -16,14 +18,22 @@ class Waiters:
     """The tasks that wait for proposals or reads of one Raft replica."""
 
     def __init__(self) -> None:
-        self.tasks: dict[int, trio.lowlevel.Task] = {}
+        self.tasks: dict[int, Callable[[outcome.Outcome[Any]], None]] = {}
+        """The function that passes each waiter its result, by token."""
         self.proposals: dict[int, tuple[int, int]] = {}
         """The term and waiter token of each pending Raft proposal, by log index."""
         self._reads: list[tuple[int, int]] = []
 
-    async def park(self, token: int) -> Any:
-        """Wait for a Raft proposal or linearizable read; return its result or raise its error."""
-        self.tasks[token] = trio.lowlevel.current_task()
+    async def park(self, token: int, start: Callable[[], None]) -> Any:
+        """Start a Raft proposal or linearizable read; return its result or raise its error."""
+        early: list[outcome.Outcome[Any]] = []
+        self.tasks[token] = early.append
+        start()
+        if early:
+            await trio.lowlevel.checkpoint_if_cancelled()
+            await trio.lowlevel.cancel_shielded_checkpoint()
+            return early.pop().unwrap()
+        self.tasks[token] = partial(trio.lowlevel.reschedule, trio.lowlevel.current_task())
 
         def abort(_raise_cancel: Any) -> trio.lowlevel.Abort:
             self.tasks.pop(token, None)
@@ -33,13 +43,13 @@ class Waiters:
 
     def complete(self, token: int, value: Any) -> None:
         """Wake the task that waits for a Raft proposal or read, passing it the result."""
-        if (task := self.tasks.pop(token, None)) is not None:
-            trio.lowlevel.reschedule(task, outcome.Value(value))
+        if (wake := self.tasks.pop(token, None)) is not None:
+            wake(outcome.Value(value))
 
     def refuse(self, token: int, error: Exception) -> None:
         """Wake the task that waits for a Raft proposal or read, raising an error in it."""
-        if (task := self.tasks.pop(token, None)) is not None:
-            trio.lowlevel.reschedule(task, outcome.Error(error))
+        if (wake := self.tasks.pop(token, None)) is not None:
+            wake(outcome.Error(error))
 
     def await_applied(self, token: int, index: int) -> None:
         """Queue a linearizable read to be answered once Raft log entry `index` is applied."""
