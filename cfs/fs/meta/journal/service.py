@@ -78,7 +78,9 @@ class JournalService:
         journal.check(record)
         shard, peer = shard_of(Ino(record.journal.ino)), context.peer
         group = self._group(group_of(shard))
-        if group.level < levels.JOURNALS or group.doubtful or record.at > group.last_index:
+        # A record stays until `at` is applied, so only a spare follower's lag is allowed for.
+        at_max = group.last_index + (0 if group.is_leader else self._host.settings.spare_entries)
+        if group.level < levels.JOURNALS or group.doubtful or record.at > at_max:
             raise Unavailable(f"this replica of shard {shard} is behind: commit")
         session = record.journal.session
         if not self._belongs(session, peer):
