@@ -26,7 +26,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
 
-import structlog
 import trio
 from msgspec.structs import replace
 
@@ -70,6 +69,7 @@ from cfs.fs.meta.shard.read_barrier import ReadBarrier
 from cfs.fs.meta.shard.session_sweep import SessionSweep
 from cfs.fs.meta.shard.spreader import Spreader
 from cfs.net.accounts import BOUNDS
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.rpc import Peer
@@ -77,7 +77,6 @@ from cfs.net.supervision import keep_running, run_once
 from cfs.net.tasks import try_start
 from cfs.net.workers import Worker
 
-_LOG = structlog.get_logger()
 _T = TypeVar("_T")
 
 ORPHANS_MAX = 1 << 20
@@ -262,7 +261,7 @@ class ShardLeader:
             except Exception as error:  # noqa: BLE001 - re-raised in the caller
                 errors.append(error)
                 if not isinstance(error, CfsError):
-                    _LOG.exception("background_failed", shard=self.shard)
+                    LOG.exception("background_failed", shard=self.shard)
             finally:
                 done.set()
 
@@ -367,7 +366,7 @@ class ShardLeader:
         Local damage stops the node with a diagnosis, and the client retries elsewhere. Otherwise
         raises `error`.
         """
-        _LOG.error("state_contradicts_itself", shard=self.shard, error=str(error))
+        LOG.error("state_contradicts_itself", shard=self.shard, error=str(error))
         await self.group.recount()
         raise error
 
@@ -626,7 +625,7 @@ class ShardLeader:
         return entry
 
     async def _conclude_revocations(self, session: int) -> None:
-        """Wait until all that a returning client is to lose has been taken from it."""
+        """Finish revoking the leases and locks of a stalled client that has returned."""
         entry = self.table.sessions.get(session)
         if entry is not None and entry.lapsed and not entry.doomed:
             entry.renewed_at = trio.current_time()  # so that further recalls wait for its answer
@@ -725,7 +724,7 @@ class ShardLeader:
             try:
                 await self.revocations.expire(session)
             except Retryable as error:
-                _LOG.info("session_expire_failed", session=session, error=str(error))
+                LOG.info("session_expire_failed", session=session, error=str(error))
 
 
 def not_leader(shard: int, group: Group | None) -> NotLeader:

@@ -21,7 +21,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import msgspec
-import structlog
 import trio
 
 from cfs.core.api.methods import META_INTERNAL, Internal, ReplyT
@@ -40,12 +39,11 @@ from cfs.fs.root.namespace import allowances
 from cfs.fs.root.namespace.allowances import ALLOWANCE_S, Allowance
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.runtime.sweep import Shards
+from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.tasks import run_all
 from cfs.net.workers import Worker
-
-_LOG = structlog.get_logger()
 
 POLL_S = 1.0
 CALL_TIMEOUT_S = 8.0
@@ -307,7 +305,7 @@ class Quotas:
             after = quotas.noted(record, used[record.domain][:2], now_ms)
             if after != record:
                 after = await self.put(after)
-                _LOG.info("quota_soft", of=record.name, over=bool(after.bytes_over_ms))
+                LOG.info("quota_soft", of=record.name, over=bool(after.bytes_over_ms))
             if self._limits(after) != self._enforced.get(record.domain):
                 await self.renew(after)
             if after.has_overdraft and not 0 <= after.bytes_hard < used[record.domain][0]:

@@ -26,7 +26,7 @@ resolving     applies or discards those changes
 volume_merge  reconciles the sites' volumes at failback
 class_merge   carries the old primary's storage classes over
 limit_merge   carries its quotas, volume limits and snapshot schedules over
-limit_changes decides which of those are safe
+limit_changes  decides which of those are safe
 rights_merge  carries its withdrawals of NFS and SMB rights over
 work_files    purges a failback's work files from the trash
 settings      reconciles the sites' settings at failback

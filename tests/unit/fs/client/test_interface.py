@@ -19,6 +19,7 @@ IMPLEMENTED_IN_FILES = {
     "restrict_links",
     "lend_to",
     "bursts",
+    "intakes",
     "handles",
     "expect_mapped_pages",
     "open_inodes",

@@ -29,7 +29,6 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import msgspec
 import pyfuse3
-import structlog
 
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import CfsError, FsError
@@ -47,8 +46,8 @@ from cfs.fs.gateway.fuse.page_reads import read_pages
 from cfs.fs.gateway.fuse.permissions import Permissions
 from cfs.fs.gateway.fuse.replaced_files import ReplacedFiles
 from cfs.fs.gateway.subtree import inode_in
+from cfs.net.log import LOG
 
-_LOG = structlog.get_logger()
 _G = TypeVar("_G", bound="FuseHandlers")
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -75,10 +74,10 @@ def translate_errors(
         except CfsError as error:
             number = errno_of(error)
             if number in LOGGED_ERRNOS:
-                _LOG.warning("fuse_error", operation=method.__name__, error=str(error))
+                LOG.warning("fuse_error", operation=method.__name__, error=str(error))
             raise pyfuse3.FUSEError(number) from None
         except Exception:  # noqa: BLE001 a defect must not end the mount
-            _LOG.exception("fuse_defect", operation=method.__name__)
+            LOG.exception("fuse_defect", operation=method.__name__)
             raise pyfuse3.FUSEError(errno.EIO) from None
 
     return handler  # type: ignore[return-value]  # wraps hides that `self` is positional

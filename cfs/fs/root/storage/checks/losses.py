@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-import structlog
 from msgspec.structs import replace
 
 from cfs.core.api.scrub import Finding
@@ -26,8 +25,7 @@ from cfs.core.root import commands, findings
 from cfs.core.root.findings import FRAGMENT, IN_VOLUME, LOSS, FindingRecord, FindingState
 from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
 from cfs.fs.root.runtime.replica import RootReplica
-
-_LOG = structlog.get_logger()
+from cfs.net.log import LOG
 
 LISTED_MAX = findings.KEPT_MAX - 100
 """The open findings above which no further loss is listed, to leave room for other kinds."""
@@ -75,7 +73,7 @@ async def record(
     new = sorted(set(segments) - covered - known.accepted)
     if not new:
         return
-    _LOG.error("segment_lost", segment=new[0].hex(), count=len(new))
+    LOG.error("segment_lost", segment=new[0].hex(), count=len(new))
     listed = [loss_of(segment, detail) for segment in new[: LISTED_MAX + 1]]
     await store(replica, listed, replica.now_ms(), is_explained=is_explained)
     known = read_shortfalls(replica.state)

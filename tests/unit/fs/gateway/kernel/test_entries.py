@@ -257,7 +257,7 @@ def test_a_series_of_changes_at_the_shard_has_no_entries_to_expire() -> None:
     async def main() -> None:
         entries = Entries(lambda *_: None, is_delegated=lambda ino: ino == 2)
         entries.enabled = True
-        entries.forget_change(entries.begin_change([(1, b"a"), (2, b"a")]))
+        entries.resume_caching(entries.begin_change([(1, b"a"), (2, b"a")]))
         assert not entries.grant_timeout(1, b"b", 3, raced=None)
         assert not entries.begin_change([(1, b"b")]).until
         assert entries.grant_timeout(1, b"sub", 3, raced=None, is_directory=True)
