@@ -145,6 +145,9 @@ class Writer:
     async def work(self, files: Any) -> None:
         """Write numbered files until the simulation ends or a failover makes the site read-only."""
         while not self._run.over and not self.stopped:
+            if self.set_aside and not self._run.is_read_only(self.site):
+                self.stopped = True  # it has slept through the failback, so its next file is a gap
+                return
             try:
                 await self._step(files, len(self.done) + 1)
             except FsError as error:
@@ -346,6 +349,10 @@ class SitesRun:
                     return
                 await trio.sleep(0.3)
         self.violate(f"{cluster.title} has no recovery point after {TIMEOUT_S} s")
+
+    def is_read_only(self, site: str) -> bool:
+        site_state = self._site_state(self.sites[site])
+        return site_state is not None and site_state.role != SiteRole.WRITES
 
     def _site_state(self, cluster: Cluster) -> Any:
         root = cluster.root()
@@ -592,10 +599,7 @@ class SitesRun:
             failing.start_soon(self._write, self.writers[-1])
             await trio.sleep(5 * self.rng.random())
         with trio.move_on_after(TIMEOUT_S):
-            while True:
-                site_state = self._site_state(self.sites[A])
-                if site_state is not None and site_state.role != SiteRole.WRITES:
-                    break
+            while not self.is_read_only(A):  # noqa: ASYNC110 - polls the root leader
                 await trio.sleep(0.2)
         state = "not begun"
         for writer in self.writers:
