@@ -183,7 +183,7 @@ async def connect(
     process: Process, nursery: trio.Nursery, register: Callable[[Files], None],
     adopt: Callable[[], Awaitable[ClientState]] | None = None, *, exclusive: bool = False,
     beside: bool = False, delegate: bool = True, disk: DiskCache | None = None,
-    reads: Calls | None = None, serves_programs: bool = False,
+    reads: Calls | None = None, serves_programs: bool = False, top: int | None = None,
 ) -> Files:  # fmt: skip
     """Create a client with volume encryption keys and a session, running its tasks in `nursery`.
 
@@ -192,7 +192,8 @@ async def connect(
     the conflicting one. With `beside`, the client starts even while another is exclusive, and the
     caller must respect `Files.beside_exclusive`. `adopt` is called when everything else is ready,
     to take over the session of another process. `reads` replaces the process's pool and the native
-    engine for reading file data. `Limits` explains `delegate` and `serves_programs`.
+    engine for reading file data. `Limits` explains `delegate` and `serves_programs`. `top` confines
+    the client to the volume with that root.
     """
     section = process.configuration.client
     keys = VolumeKeys(process)
@@ -243,7 +244,7 @@ async def connect(
         pacer=process.pool.pacer,
         limits=_limits(process, delegate=delegate, serves_programs=serves_programs),
     )
-    _apply_identity(files, process.member.role, keys, exclusive=exclusive)
+    _apply_identity(files, process.member.role, keys, top, exclusive=exclusive)
     nursery.start_soon(keys.follow, uploader, fetcher)
     register(files)
     handed = await adopt() if adopt is not None else None
@@ -263,14 +264,16 @@ def _limits(process: Process, *, delegate: bool, serves_programs: bool) -> Limit
     )
 
 
-def _apply_identity(files: Files, role: str, keys: VolumeKeys, *, exclusive: bool) -> None:
+def _apply_identity(
+    files: Files, role: str, keys: VolumeKeys, top: int | None, *, exclusive: bool
+) -> None:
     """Configure a client for its role and scope."""
     client = files.client
     # Calling a method that the role may not use closes the connection.
     client.access_times.enabled = role in META_ACCESSED.callers
     client.volume_space.enabled = role != Role.META
-    client.root, client.volume_name = keys.root, keys.name
-    client.reaches_volumes = keys.all_volumes and not exclusive
+    client.root, client.volume_name = top or keys.root, keys.name
+    client.reaches_volumes = keys.all_volumes and not exclusive and top is None
 
 
 async def _follow_limits(process: Process, nursery: trio.Nursery, volume: int) -> None:

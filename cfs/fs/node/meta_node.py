@@ -328,7 +328,7 @@ class MetaNode:
             "journal_records": self.journals.kept_count,
         }
 
-    async def _connect(self, nursery: trio.Nursery) -> Files:
+    async def _connect(self, nursery: trio.Nursery, top: int | None) -> Files:
         """Create a file system client for a job; it runs until `nursery` ends."""
 
         def register(files: Files) -> None:
@@ -341,7 +341,7 @@ class MetaNode:
             finally:
                 self._clients.remove(files)
 
-        return await connect(self.process, nursery, register, beside=True)
+        return await connect(self.process, nursery, register, beside=True, top=top)
 
     async def _recall(self, context: object, request: Recall, payload: object) -> Empty:
         for files in self._clients:

@@ -71,10 +71,10 @@ CHECKPOINT_S = 1.0
 """Interval at which a clone or restore job syncs its copy and saves its resume point."""
 CLOSE_TIMEOUT_S = 10.0
 
-Connect = Callable[[trio.Nursery], Awaitable[Files]]
+Connect = Callable[[trio.Nursery, int | None], Awaitable[Files]]
 """Callback that creates a file system client whose tasks run in a given trio nursery.
 
-`cfs.fs.node.client_node.connect` implements it.
+`cfs.fs.node.client_node.connect` implements it, and explains the second argument, `top`.
 """
 
 
@@ -335,17 +335,15 @@ class TreeJobs:
     @asynccontextmanager
     async def _client_in(self, volume: int) -> AsyncIterator[Files]:
         """Open an internal client whose paths start at a volume's root, and cannot leave it."""
-        top = self._admission.root_of(volume)
-        async with self.client() as files:
-            files.client.root, files.client.reaches_volumes = top, False
+        async with self.client(self._admission.root_of(volume)) as files:
             yield files
 
     @asynccontextmanager
-    async def client(self) -> AsyncIterator[Files]:
+    async def client(self, top: int | None = None) -> AsyncIterator[Files]:
         """Open an internal client, which closes in the background even after cancellation."""
         assert self._nursery is not None
         finished, lost = trio.Event(), trio.CancelScope()
-        files: Files | CfsError = await self._nursery.start(self._run_client, finished, lost)
+        files: Files | CfsError = await self._nursery.start(self._run_client, top, finished, lost)
         if isinstance(files, CfsError):
             raise files
         try:
@@ -358,6 +356,7 @@ class TreeJobs:
 
     async def _run_client(
         self,
+        top: int | None,
         finished: trio.Event,
         lost: trio.CancelScope,
         *,
@@ -366,7 +365,7 @@ class TreeJobs:
         started = False
         try:
             async with open_tasks() as nursery:
-                files = await self._connect(nursery)
+                files = await self._connect(nursery, top)
                 task_status.started(files)
                 started = True
                 await finished.wait()
