@@ -376,6 +376,9 @@ class LockTable:
 
         It is not cancellable, because the caller would lose track of that lock.
         """
+        if (shared := self._session.turns.of_locks(ino)) is not None:
+            # The previous lease idled while this request was queued, which is no reason to pause.
+            shared.paused_until = -math.inf
         deadline = trio.current_time() + CLAIM_S
         with trio.CancelScope(shield=True, deadline=deadline):
             await self.claim(ino, deadline, overtakes=True)

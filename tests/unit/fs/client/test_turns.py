@@ -300,3 +300,23 @@ def test_a_lock_of_a_turn_survives_a_stall_or_is_reported(stall_s: float, *, is_
             assert refused.value.errno == errno.EIO
 
     run(scenario, seeds=1)
+
+
+def test_a_pause_that_begins_in_the_lock_queue_does_not_cost_the_turn() -> None:
+    async def scenario(world: World) -> None:
+        holder, waiter = await clients_of(world, 2)
+        ino = await new_file(holder)
+        held, wanted = [await files.open(ino, os.O_RDWR) for files in (holder, waiter)]
+        await lock(holder, ino, held)
+        with pytest.raises(FsError):
+            await lock(waiter, ino, wanted, wait=False)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lock, waiter, ino, wanted)
+            await trio.sleep(0.1)
+            shared = waiter.client.turns.shared[ino]
+            shared.pause_s = PAUSE_S_MAX
+            shared.pause()  # as at the recall of a lease from before the request
+            await holder.setlk(ino, 1, 0, OFFSET_MAX, LockKind.NONE, 1, wait=False, fh=held)
+        assert waiter.client.locks.is_local(ino)
+
+    run(scenario)
