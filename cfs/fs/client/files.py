@@ -192,9 +192,7 @@ class Files:
             return self._snapshots.trust_s(ino)
         client = self.client
         inode = client.inodes.get(ino)
-        if inode is None or not client.cache.leased(inode) or inode.recall is not None:
-            return 0.0
-        if inode.changing:
+        if inode is None or not inode.lease.modes or inode.recall is not None or inode.changing:
             return 0.0
         if inode.file is not None and (inode.file.fenced or not inode.file.attrs_predictable):
             return 0.0

@@ -13,7 +13,7 @@ again.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 import trio
@@ -76,14 +76,12 @@ class Dedupe:
         oldest = trio.current_time() - RECENT_S
         while self._recent and next(iter(self._recent.values()))[1] < oldest:
             self._recent.popitem(last=False)
-        owner_of, version = self._owners(), first_key_version(volume)
-        for chunk_id in chunk_ids:
+        version = first_key_version(volume)
+        for chunk_id, owner in zip(chunk_ids, self._owners(chunk_ids), strict=True):
             ref, _ = self._recent.get(chunk_key(chunk_id, version), _UNKNOWN)
             if ref is not None and ref.segment not in avoid:
                 hits[chunk_id] = ref
-                continue
-            owner = owner_of(chunk_id)
-            if owner is not None:
+            elif owner is not None:
                 queries.setdefault(owner, []).append(chunk_id)
         if len(queries) == 1:
             [(node, ids)] = queries.items()
@@ -127,10 +125,9 @@ class Dedupe:
 
     async def publish(self, refs: Sequence[ChunkRef]) -> None:
         """Add durable chunks to the dedupe index, ignoring failures."""
-        owner_of = self._owners()
+        owners = self._owners([ref.chunk_id for ref in refs])
         by_node: dict[int, list[ChunkRef]] = {}
-        for ref in self._references.prove(refs):
-            owner = owner_of(ref.chunk_id)
+        for ref, owner in zip(self._references.prove(refs), owners, strict=True):
             if owner is not None:
                 by_node.setdefault(owner, []).append(ref)
         async with open_tasks() as nursery:
@@ -175,20 +172,11 @@ class Dedupe:
         except CfsError:
             self._mute(node)
 
-    def _owners(self) -> Callable[[bytes], int | None]:
-        """Return a function that maps a chunk id to its index node, or None if unavailable.
-
-        Results are memoized per member list, because a batch has thousands of chunks.
-        """
-        owners: dict[tuple[int, ...], int | None] = {}
-
-        def owner_of(chunk_id: bytes) -> int | None:
-            members = self._nodes.index_members(chunk_id)
-            if members not in owners:
-                owners[members] = self._first_live(members)
-            return owners[members]
-
-        return owner_of
+    def _owners(self, chunk_ids: Sequence[bytes]) -> list[int | None]:
+        """Return each chunk's index node, or None if that is unavailable."""
+        members = self._nodes.index_members(chunk_ids)
+        owners = {nodes: self._first_live(nodes) for nodes in set(members)}
+        return [owners[nodes] for nodes in members]
 
     def _first_live(self, members: Sequence[int]) -> int | None:
         for node in members:

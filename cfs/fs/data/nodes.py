@@ -11,7 +11,7 @@ These are only preferences: readers still try a suspect node if no other can ser
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 import trio
 
@@ -61,13 +61,13 @@ class Nodes:
             return ()
         return placement[placement_group_of(segment, len(placement), self._classes)]
 
-    def index_members(self, chunk_id: bytes) -> tuple[int, ...]:
-        """Return the nodes that can hold a chunk's dedupe entry, whatever its storage class."""
+    def index_members(self, chunk_ids: Sequence[bytes]) -> list[tuple[int, ...]]:
+        """Return the nodes that can hold each chunk's dedupe entry, whatever its storage class."""
         placement = self.map.placement
         if not placement:
-            return ()
+            return [()] * len(chunk_ids)
         count = len(placement) // (len(self._classes) + 1)
-        return placement[placement_group_of(chunk_id[:16], count)]
+        return [placement[placement_group_of(chunk_id[:16], count)] for chunk_id in chunk_ids]
 
     def candidates(self, segment: bytes) -> tuple[int, ...]:
         """Return all nodes that may hold a segment's fragments, including during a migration."""
