@@ -6,6 +6,7 @@ Replay by age is disabled here, because it would mask the behaviour that each sc
 from __future__ import annotations
 
 import errno
+import math
 import os
 import random
 from collections.abc import Awaitable, Callable
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 
 from cfs.core.api.insight import ExportState
 from cfs.core.api.journal import JournalRecord
-from cfs.core.api.meta import Commit
+from cfs.core.api.meta import Commit, Release
 from cfs.core.api.quota import USER
 from cfs.core.errors import FsError, Refused, Unavailable
 from cfs.core.ids import ROOT_INO
@@ -119,6 +120,34 @@ async def session_expiry_replays_and_drops_records(scene: Scene) -> None:
     assert await scene.read() == CONTENTS
     await trio.sleep(1.0)
     assert not any(map(records, scene.metas_by_records()))
+
+
+async def a_release_replays_only_the_journals_of_its_inodes(scene: Scene) -> None:
+    async def then(files: Any, fh: int) -> None:
+        async def release(*inos: int) -> None:
+            await files.client.session.mutate(0, Release(inos=inos), deadline=math.inf)
+
+        await release(ROOT_INO)
+        await files.write(fh, 0, b"more")
+        await files.fsync(fh)
+        assert scene.committed() == len(PAGES[0])
+        await release(ROOT_INO, scene.ino)
+        assert scene.committed() == len(CONTENTS) + 4
+        scene.writer.kill()
+
+    await scene.raise_level()
+    await scene.write(then)
+    assert await scene.read() == CONTENTS + b"more"
+
+
+async def an_empty_release_replays_all_journals_of_its_session(scene: Scene) -> None:
+    async def then(files: Any, _fh: int) -> None:
+        await files.client.session.mutate(0, Release(inos=()), deadline=math.inf)
+        assert scene.committed() == len(CONTENTS)
+        scene.writer.kill()
+
+    await scene.raise_level()
+    await scene.write(then)
 
 
 async def all_lose_power_and_the_leader_never_returns(scene: Scene) -> None:
@@ -371,6 +400,8 @@ async def a_burst_that_sends_nothing_leaves_the_data_dirty(scene: Scene) -> None
 SCENARIOS = (
     below_its_level_every_fsync_commits,
     session_expiry_replays_and_drops_records,
+    a_release_replays_only_the_journals_of_its_inodes,
+    an_empty_release_replays_all_journals_of_its_session,
     all_lose_power_and_the_leader_never_returns,
     the_lead_goes_to_a_replica_without_the_records,
     a_replica_that_lost_its_records_does_not_count,

@@ -5,15 +5,15 @@ term. It collects those of earlier terms from a majority and replays them once. 
 accepts no new records, and operations that depend on them wait (`replayed`).
 
 Invariant: from the start of a replay until the command that needed it is applied, or can no longer
-be applied, no record of the affected sessions is accepted.
+be applied, no record of the affected journals is accepted.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any
+from itertools import chain
+from typing import Any, NamedTuple
 
 import trio
 
@@ -31,7 +31,6 @@ from cfs.net.periodic import run_periodically
 from cfs.net.tasks import open_tasks
 from cfs.net.workers import Worker
 
-EVERY_SESSION = 0
 POLL_S = 1.0
 """The interval between checks for fsync journals that their client has not committed.
 
@@ -51,23 +50,40 @@ FetchRecords = Callable[[int, Collect], Awaitable[Collected]]
 """A function that fetches the fsync journal records of a local or remote Raft replica."""
 
 
-def ended_by(batch: Sequence[commands.Command]) -> int | None:
-    """Return the client session whose fsync journals these commands could invalidate, or None.
+class Selection(NamedTuple):
+    """A set of fsync journals: those of one session or of all, on some inodes or on all."""
 
-    The journals must be replayed first.
+    session: int | None = None
+    inos: frozenset[int] | None = None
 
-    The commands could otherwise end those journals unreplayed.
+    def covers(self, name: JournalId) -> bool:
+        """Return whether a journal is in this set."""
+        return self.session in (None, name.session) and (self.inos is None or name.ino in self.inos)
+
+
+EVERY_JOURNAL = Selection()
+
+
+def ended_by(batch: Sequence[commands.Command]) -> Selection | None:
+    """Return the fsync journals that these commands could end, which must be replayed first.
+
+    A `Release` without inodes stands for all journals of its session: see `client.recovery`.
     """
-    sessions = set()
+    ended = []
     for command in batch:
         match command:
-            case commands.ClientOps() if any(type(op) is Release for op in command.ops):
-                sessions.add(command.session)
+            case commands.ClientOps():
+                if released := [op.inos for op in command.ops if type(op) is Release]:
+                    inos = frozenset(chain(*released)) if all(released) else None
+                    ended.append(Selection(command.session, inos))
             case commands.ExpireSession() | commands.DropLeases() | commands.RevokeLeases():
-                sessions.add(command.session)
+                ended.append(Selection(command.session))
             case commands.RetireKeys() | commands.Follow():
-                sessions.add(EVERY_SESSION)
-    return EVERY_SESSION if len(sessions) > 1 else next(iter(sessions), None)
+                return EVERY_JOURNAL
+    if len(ended) <= 1:
+        return next(iter(ended), None)
+    session, *others = {selection.session for selection in ended}
+    return EVERY_JOURNAL if others else Selection(session)
 
 
 class Replayer:
@@ -77,10 +93,10 @@ class Replayer:
         self._group = group
         self._term = group.term
         self._propose = propose
-        self._blocked: Counter[int] = Counter()
-        """Sessions that may not add fsync journal records now, each with a nesting count."""
-        self._abandoned: Counter[int] = Counter()
-        """Client sessions barred from fsync journals while a cancelled Raft proposal may apply."""
+        self._blocked: list[Selection] = []
+        """The journals that may not get records now."""
+        self._abandoned: list[Selection] = []
+        """Those of them that stay blocked because a cancelled Raft proposal may still apply."""
         self._last_open: tuple[JournalId, int] | None = None
         """The journal that last took a record, and the applied index at which it was checked."""
         self._collected = trio.Event()
@@ -94,8 +110,7 @@ class Replayer:
             self._collected.is_set()
             and group.term == self._term
             and group.machine.config_settled
-            and EVERY_SESSION not in self._blocked
-            and record.journal.session not in self._blocked
+            and not any(blocked.covers(record.journal) for blocked in self._blocked)
             and self._takes_records(record.journal)
             and journal.is_replayable(group.state, record)
         )
@@ -109,10 +124,8 @@ class Replayer:
         return True
 
     @asynccontextmanager
-    async def replayed(self, session: int = EVERY_SESSION) -> AsyncIterator[None]:
-        """Replay a client's fsync journal, and block new records until the `with` block ends.
-
-        Only the session's durable records are replayed.
+    async def replayed(self, selection: Selection = EVERY_JOURNAL) -> AsyncIterator[None]:
+        """Replay fsync journals, and block new records of them until the `with` block ends.
 
         Raises Retryable.
         """
@@ -121,17 +134,14 @@ class Replayer:
                 await self._collected.wait()
         if not self._collected.is_set() or self._group.term != self._term:
             raise Unavailable(f"group {self._group.group} is collecting its journals", taken=False)
-        block = Counter([session])
-        self._blocked += block
+        self._blocked.append(selection)
         try:
-            await self._replay(
-                r for r in self._records() if session in (EVERY_SESSION, r.journal.session)
-            )
+            await self._replay(r for r in self._records() if selection.covers(r.journal))
             yield
         except BaseException:
-            self._abandoned += block
+            self._abandoned.append(selection)
             raise
-        self._blocked -= block
+        self._blocked.remove(selection)
 
     async def run(self, fetch: FetchRecords) -> None:
         """Replay earlier Raft terms' fsync journals, then any left uncommitted, until cancelled."""
@@ -148,7 +158,7 @@ class Replayer:
             nonlocal seen
             before, seen = seen, {record.journal for record in self._records()}
             for session in sorted({old.session for old in before & seen}):
-                async with self.replayed(session):
+                async with self.replayed(Selection(session)):
                     pass
             await self._unblock_abandoned()
 
@@ -174,8 +184,9 @@ class Replayer:
     async def _unblock_abandoned(self) -> None:
         if abandoned := self._abandoned.copy():
             await self._propose()  # a barrier for all earlier proposals
-            self._abandoned -= abandoned
-            self._blocked -= abandoned
+            for selection in abandoned:
+                self._abandoned.remove(selection)
+                self._blocked.remove(selection)
 
     async def _collect(self, fetch: FetchRecords) -> list[JournalRecord]:
         """Fetch the fsync journal records from as many voters as a Raft election needs.

@@ -281,10 +281,10 @@ class ShardLeader:
         Journals that they could end are replayed first. Raises NotLeader, Unavailable (the outcome
         is unknown).
         """
-        session = ended_by(batch)
-        if session is None:
+        journals = ended_by(batch)
+        if journals is None:
             return await self._propose(*batch)
-        async with self.replayer.replayed(session):
+        async with self.replayer.replayed(journals):
             return await self._propose(*batch)
 
     async def _propose(self, *batch: commands.Command) -> tuple[int, list[Any]]:
