@@ -28,8 +28,11 @@ LISTING_IDLE_SHARE = 0.08
 """The same for the turn of a listing, without a lookup."""
 SETUP_S_MIN = 0.05
 """The least time that a recall waits for the grant that it has overtaken."""
-DIRTY_BYTES_MAX = 8 << 20
-"""The dirty data that ends a turn, because the next client also waits for its upload."""
+DIRTY_BYTES_MAX = 32 << 20
+"""The dirty data that ends a turn, because the next client also waits for its upload.
+
+It is four batches of the upload pipeline, whose stages overlap only between batches.
+"""
 PAYING_CHANGES = 6
 """The changes from which a turn has paid even if it was cut short."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.05, 2.0
