@@ -130,8 +130,11 @@ class Device:
     def __new__(
         cls, reader: Reader, descriptor: int, latency_bounds_s: Sequence[float]
     ) -> Device: ...
-    def offer(self, request: bytes) -> bool:
-        """Take a READ if a table covers it. It is either answered or returned by `events`."""
+    def offer(self, request: bytes, end: int | None = None) -> bool:
+        """Take a READ if a table covers it. It is either answered or returned by `events`.
+
+        The reply stops at `end`, the file's size; without that, it is never short.
+        """
     def take_turn(self) -> None:
         """Read the device until `events` reports the end of the turn."""
     def take_writes(

@@ -238,9 +238,9 @@ impl Device {
         })
     }
 
-    /// Take a READ that Python has received, if a table covers it.
-    pub fn offer(self: &Arc<Self>, message: &[u8]) -> bool {
-        self.accept(message).map(Job::start).is_some()
+    /// Take a READ that Python has received, if a table covers it up to `end` of the file.
+    pub fn offer(self: &Arc<Self>, message: &[u8], end: Option<u64>) -> bool {
+        self.accept(message, end).map(Job::start).is_some()
     }
 
     /// Read the device until `Event::TurnEnded`.
@@ -272,8 +272,11 @@ impl Device {
         self.in_flight.load(SeqCst)
     }
 
-    fn accept(self: &Arc<Self>, message: &[u8]) -> Option<Job> {
-        let request = ReadRequest::decode(message)?;
+    fn accept(self: &Arc<Self>, message: &[u8], end: Option<u64>) -> Option<Job> {
+        let mut request = ReadRequest::decode(message)?;
+        if let Some(end) = end {
+            request.range.end = end.clamp(request.range.start, request.range.end);
+        }
         let table = self.reader.tables.get(request.ino)?;
         let extents = table.while_valid(|| table.covering(&request.range))??;
         if extents.len() > EXTENTS_MAX || self.in_flight() >= IN_FLIGHT_MAX {
@@ -296,7 +299,8 @@ impl Device {
         while !self.recalled.load(SeqCst) {
             match (&self.file).read(&mut inbox) {
                 Ok(count @ 1..) => {
-                    let job = contain(|| Ok(self.accept(&inbox[..count]))).unwrap_or_default();
+                    let job =
+                        contain(|| Ok(self.accept(&inbox[..count], None))).unwrap_or_default();
                     if job.is_none() {
                         self.events.post(Event::Request(inbox[..count].to_vec()));
                     }

@@ -283,6 +283,19 @@ def test_a_table_serves_only_lent_bytes_until_it_expires(run):
     run(test)
 
 
+def test_a_reply_stops_at_the_end_of_the_file_but_the_request_comes_back_whole(run):
+    async def test(storage):
+        with lent(storage, storage.extents) as (tables, device, kernel):
+            last = fuse_read(len(DATA) - 10, 4096)
+            assert device.offer(last, len(DATA))
+            assert await kernel.recv(100) == struct.pack("=IiQ", 26, 0, 2) + DATA[-10:]
+            assert device.offer(last, len(DATA))
+            tables.withdraw(INO)
+            assert await returned(device) == [last]
+
+    run(test)
+
+
 @pytest.mark.parametrize("end", ["withdrawn", "expired"])
 def test_a_read_in_flight_comes_back_when_its_loan_ends(run, end):
     async def test(storage):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from typing import Any
+from unittest import mock
 
 import trio
 
@@ -21,6 +22,8 @@ END = 1 << 63
 class Table:
     epoch: int
     ranges: list[tuple[int, int]] = dataclasses.field(default_factory=list)
+    end: int = END
+    """The size at which replies stop."""
 
 
 class FakeEngine:
@@ -50,10 +53,17 @@ class FakeEngine:
             handle = self._files._handles.files.get(result if name == "open" else first)
             if handle and handle.file.ino < SNAPSHOT_BIT and self._loans.renew(handle.file):
                 handle.file.loan.cover(0, END)
+                if name == "open":
+                    self._lend_whole(handle.file)
                 self.check()
             return result
 
         setattr(self._files, name, lending)
+
+    def _lend_whole(self, file: Any) -> None:
+        with mock.patch.object(self._files.client.fetches, "is_cold", return_value=True):
+            if (attr := self._loans.lend_whole(file)) is not None:
+                self._tables[file.ino].end = attr.size
 
     def check(self) -> None:
         for ino, table in self._tables.items():
@@ -62,6 +72,8 @@ class FakeEngine:
                 self._cluster.watch.violate(f"inode {ino} is still lent after its lease")
             elif any(file.is_dirty(start, stop - start) for start, stop in table.ranges):
                 self._cluster.watch.violate(f"inode {ino} is lent where it has dirty data")
+            elif file.dirty and file.dirty.end > table.end:
+                self._cluster.watch.violate(f"inode {ino} has grown beyond the end that was lent")
 
     def now(self) -> float:
         return trio.current_time()

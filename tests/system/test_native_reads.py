@@ -129,6 +129,51 @@ def test_every_change_is_visible_at_once(cluster, fd, tmp_path):
     assert (cluster.mount / "file").read_bytes() == expected
 
 
+def write_data_set(directory):
+    """Store small files that each have a chunk; return their contents by name, shuffled."""
+    rng = random.Random(directory.name)
+    files = {f"{directory.name}/{number}": rng.randbytes(70_001) for number in range(24)}
+    directory.mkdir()
+    for name, data in files.items():
+        with (directory.parent / name).open("wb", buffering=0) as file:
+            file.write(data)
+            os.fsync(file)
+    return dict(rng.sample(sorted(files.items()), len(files)))
+
+
+def test_the_engine_answers_reads_of_whole_small_files(cluster, tmp_path):
+    with cluster.mounted(tmp_path / "writer") as other:
+        files = write_data_set(other / "whole")
+    # Python would fetch each file once, and then find it in its cache.
+    expected = metric(cluster, NATIVE_BYTES) + 1.2 * sum(map(len, files.values()))
+
+    def are_fetched_repeatedly():
+        for name, data in files.items():
+            with (cluster.mount / name).open("rb", buffering=0) as file:
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                assert file.read(1 << 17) == data
+        return metric(cluster, NATIVE_BYTES) >= expected
+
+    until(are_fetched_repeatedly, seconds=30, what="Python reads the files")
+
+
+def test_a_small_file_that_grows_during_its_first_read_shows_no_padding(cluster, tmp_path):
+    tail = b"appended" * 1000
+
+    def append(path):
+        with path.open("ab", buffering=0) as file:
+            file.write(tail)
+
+    with cluster.mounted(tmp_path / "appender") as other, ThreadPoolExecutor() as pool:
+        for number, (name, data) in enumerate(write_data_set(other / "growing").items()):
+            with (cluster.mount / name).open("rb", buffering=0) as file:
+                appending = pool.submit(append, (cluster.mount, other)[number % 2] / name)
+                first = file.read(1 << 17)
+                appending.result()
+                assert len(first) >= len(data)
+                assert first + file.readall() == data + tail
+
+
 @pytest.mark.acceptance
 def test_a_remount_switches_the_engine_and_keeps_the_setting(cluster, fd):
     def remount(setting):

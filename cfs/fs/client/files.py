@@ -151,7 +151,7 @@ class Files:
 
     def lend_to(self, tables: Tables) -> Loans:
         """Return the means to lend the extents of open files to the native engine."""
-        return Loans(self.client, tables, self._reader.tiles)
+        return Loans(self.client, tables, self._reader)
 
     def bursts(self, native: NativeReader) -> Bursts:
         """Return the means to serve small fsyncs in the native engine."""

@@ -5,6 +5,8 @@ Invariant: a lent byte is what `Reader.try_read` would return for it.
 * Only committed extents that no dirty data covers are lent, and only under a lease.
 * A write withdraws its range before it is acknowledged. Any other change of the content, the loss
   of the lease or of a lock, and the last close withdraw the whole table (`File.end_loan`).
+* Once the engine knows the end of a small file, a write withdraws the whole table too: a short
+  reply must not follow an append.
 * The engine stops using a table when the lease would expire, even if this thread is stalled.
 
 A lent extent stays valid after the file's own cache has dropped it. If compaction moves its chunk,
@@ -13,7 +15,7 @@ the engine's read fails, which ends the loan.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -23,14 +25,13 @@ from cfs.core.api.meta import Attr, Extent
 from cfs.core.errors import CfsError
 from cfs.fs.client.buffers.file import File, LentExtents, clip
 from cfs.fs.client.client import Client
+from cfs.fs.client.reader import Reader
 from cfs.net.tasks import try_start
 
 MARGIN_BYTES = 32 << 20
 """How much is lent on each side of a read that missed: 1,000 extents, in about 1 ms."""
 RETRY_S = 2.0
 """How long Python reads a file after the engine has failed on it."""
-
-FetchLayout = Callable[[File, int, int], Awaitable[object]]
 
 
 class Tables(Protocol):
@@ -68,6 +69,7 @@ class Loan:
         self.reads_ahead = True
         """Whether the engine serves the file's reads, so that Python must not read ahead."""
         self.fetching = False
+        self.includes_end = False
         self._tables = tables
         self._file = file
 
@@ -86,7 +88,10 @@ class Loan:
 
     def withdraw_range(self, start: int, stop: int) -> None:
         """Withdraw a range that is being written."""
-        self._tables.withdraw_range(self._file.ino, start, stop)
+        if self.includes_end:
+            self._file.end_loan()
+        else:
+            self._tables.withdraw_range(self._file.ino, start, stop)
 
     def withdraw(self) -> None:
         """Withdraw the whole table."""
@@ -96,10 +101,10 @@ class Loan:
 class Loans:
     """Decides which of a client's files the engine may read, and until when."""
 
-    def __init__(self, client: Client, tables: Tables, fetch_layout: FetchLayout) -> None:
+    def __init__(self, client: Client, tables: Tables, reader: Reader) -> None:
         self._client = client
         self._tables = tables
-        self._fetch_layout = fetch_layout
+        self._reader = reader
 
     def renew(self, file: File) -> Attr | None:
         """Start or extend an open file's loan; return its attributes, or None if it cannot."""
@@ -115,6 +120,21 @@ class Loans:
             file.loan = Loan(self._tables, file)
         now = self._tables.now()  # first, so that a pause between the two clocks shortens the loan
         self._tables.renew(file.ino, now + client.session.trust_left_s(inode.shard))
+        return attr
+
+    def lend_whole(self, file: File) -> Attr | None:
+        """Lend a file with its end for a first read, unless Python has or is fetching its data."""
+        attr = self._client.cache.attr(file.ino)
+        if attr is None or file.unclean or file.view(attr).size != attr.size:
+            return None
+        tiles = file.cached_tiles(0, attr.size)
+        if not tiles or not self._client.fetches.is_cold(tiles):
+            return None
+        if (attr := self.renew(file)) is not None:
+            assert file.loan is not None
+            file.loan.includes_end = True
+            file.loan.cover(0, attr.size)
+            self._reader.siblings.reading(file)
         return attr
 
     def failed(self, ino: int) -> None:
@@ -136,7 +156,7 @@ class Loans:
         if attr is not None and attr.size:
             offset = min(offset, attr.size - 1)
             with suppress(CfsError):  # the actual read reports the error
-                await self._fetch_layout(file, offset, offset + 1)
+                await self._reader.tiles(file, offset, offset + 1)
             if file.loan is loan:
                 loan.cover(offset, offset + 1)
         loan.fetching = False

@@ -93,6 +93,10 @@ class Fetches(Protocol):
         """Return a file range's data if all of it is cached, else None."""
         ...
 
+    def is_cold(self, extents: Sequence[Extent]) -> bool:
+        """Return whether all extents are chunks that are neither cached nor being fetched."""
+        ...
+
     async def prefetch(self, extents: Sequence[Extent]) -> None:
         """Prefetch the chunks of these extents into the cache."""
         ...

@@ -48,10 +48,10 @@ class Reader:
         self._names = names
         self._handles = handles
         self._snapshot_view = snapshots.snapshot_view
-        self._siblings = SiblingPrefetcher(client)
+        self.siblings = SiblingPrefetcher(client)
         self._layouts: dict[int, trio.Event] = {}
         """The in-flight layout requests that other reads of the file wait for, by inode."""
-        client.ownership.begun = self._siblings.take
+        client.ownership.begun = self.siblings.take
 
     async def read(self, fh: int, offset: int, length: int) -> bytes:
         """Read up to `length` bytes at `offset`; the result is short only at end of file."""
@@ -64,7 +64,7 @@ class Reader:
         if file.ino >= SNAPSHOT_BIT:
             return await self._read_in_snapshot(cast("SnapshotFile", file), offset, length)
         if not offset:
-            self._siblings.reading(file)
+            self.siblings.reading(file)
         missing = 0
         while True:
             handle.check_read()

@@ -149,6 +149,15 @@ class Fetcher:
         plains, wanted = self._split_cached(used)
         return None if wanted else _assemble(used, plains, offset, length)
 
+    def is_cold(self, extents: Sequence[Extent]) -> bool:
+        """Return whether all extents are chunks that are neither cached nor being fetched."""
+        for extent in extents:
+            if extent.kind != ExtentKind.CHUNK:
+                return False
+            if (key := _key(extent)) in self._cache or key in self._flights:
+                return False
+        return True
+
     async def prefetch(self, extents: Sequence[Extent]) -> None:
         """Prefetch the chunks of these extents, up to the size of the cache.
 

@@ -175,9 +175,10 @@ impl Device {
         Ok(self.open()?.events.as_fd().as_raw_fd())
     }
 
-    fn offer(&self, request: &[u8]) -> PyResult<bool> {
+    #[pyo3(signature = (request, end=None))]
+    fn offer(&self, request: &[u8], end: Option<u64>) -> PyResult<bool> {
         let device = self.open()?;
-        Ok(contain(|| Ok(device.offer(request))).unwrap_or(false))
+        Ok(contain(|| Ok(device.offer(request, end))).unwrap_or(false))
     }
 
     fn take_turn(&self) -> PyResult<()> {

@@ -61,6 +61,7 @@ class LentExtents(Protocol):
 
     reads_ahead: bool
     fetching: bool
+    includes_end: bool
 
     def cover(self, start: int, stop: int) -> None: ...
     def withdraw_range(self, start: int, stop: int) -> None: ...

@@ -191,7 +191,7 @@ def build(
     )
     files.handles.finish_closes = functools.partial(operations.finish_closes, session.catch_up)
     if isinstance(session, StreamingSession) and native is not None:
-        session.share(files, native, operations.replies.prefetcher, meter)
+        session.share(operations.replies, native, meter)
         if adapter is None:  # the engine would bypass it
             session.allow_writes(operations)
     return operations, session, notifier

@@ -1,8 +1,9 @@
 """A FUSE session that shares /dev/fuse with the native engine.
 
-Python offers the engine each READ of a large file. After `TURN_READS` in a row it also gives the
-engine the turn: the engine reads the device until a request arrives that it cannot serve. That
-request and every failed read come back in wire format, and are dispatched like any other.
+Python offers the engine each READ of a large file, and a READ that fetches a whole small one. After
+`TURN_READS` in a row it also gives the engine the turn: the engine reads the device until a request
+arrives that it cannot serve. That request and every failed read come back in wire format, and are
+dispatched like any other.
 
 When `serve` returns, the engine holds no request, so a handover needs no native state.
 """
@@ -15,15 +16,16 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from cfs.fs.client.files import Files
+from cfs.core.api.meta import Attr
+from cfs.fs.client.handles import Handle
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.data.native_reader import NativeReader
+from cfs.fs.gateway.fuse.kernel.flags import READ_LOCKOWNER
 from cfs.fs.gateway.fuse.kernel.message import HEADER, Request
 from cfs.fs.gateway.fuse.kernel.metering import Meter
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
-from cfs.fs.gateway.fuse.kernel.prefetch import RegionPrefetcher
 from cfs.fs.gateway.fuse.kernel.relay import Relay
-from cfs.fs.gateway.fuse.kernel.replies import HandlerResult
+from cfs.fs.gateway.fuse.kernel.replies import HandlerResult, Replies
 from cfs.net.histogram import BOUNDS_S
 from cfs.net.tasks import open_tasks
 
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
     import cfs_engine
 
 FILE_BYTES_MIN = 1 << 20
-"""Smaller files are never lent: they take too few reads to repay a table."""
+"""Smaller files are lent only for one read of all their data; parts would not repay a table."""
 TURN_READS = 4
 """Consecutive native reads after which the engine gets the turn, which costs two wakeups."""
 INTERRUPTS_MAX = 256
@@ -41,15 +43,14 @@ INTERRUPTS_MAX = 256
 class SharedSession(Relay):
     """A `Relay` whose healthy reads the engine answers; call `share` before `serve`."""
 
-    def share(
-        self, files: Files, native: NativeReader, prefetcher: RegionPrefetcher, meter: Meter | None
-    ) -> None:
+    def share(self, replies: Replies, native: NativeReader, meter: Meter | None) -> None:
         """Route READ requests to the engine, and its statistics to the prefetcher and meter."""
-        self._files = files
+        self._files = replies.files
+        self._inodes = replies.inodes
         self._native = native
-        self._prefetcher = prefetcher
+        self._prefetcher = replies.prefetcher
         self._meter = meter
-        self._loans = files.lend_to(native.engine)
+        self._loans = self._files.lend_to(native.engine)
         self._engine: cfs_engine.Device | None = None
         """The engine's side of the device, while it accepts reads."""
         self._run_length = 0
@@ -100,8 +101,10 @@ class SharedSession(Relay):
         if file.ino >= SNAPSHOT_BIT or self._engine is None:
             return False
         cached = file.inode.attr
-        if cached is None or cached.size < FILE_BYTES_MIN:
+        if cached is None:
             return False
+        if cached.size < FILE_BYTES_MIN:
+            return not offset and cached.size <= size and self._offer_whole(request, handle)
         attr = self._loans.renew(file)
         # Python prefetches the next files at a first read, and tracks the padding of a short one.
         if attr is None or file.loan is None or not offset or offset + size > attr.size:
@@ -109,12 +112,28 @@ class SharedSession(Relay):
         taken = False
         if not file.is_dirty(offset, size):
             file.loan.cover(offset, offset + size)
-            self._native.share_keys()
-            taken = self._engine.offer(bytes(self._head))
+            taken = self._hand_over(handle, attr)
         # without cached extents, the engine takes over once Python has fetched them
         file.loan.reads_ahead = taken or file.cached_tiles(offset, offset + size) is None
+        return taken
+
+    def _offer_whole(self, request: Request, handle: Handle) -> bool:
+        """Offer a READ of a whole small file, unless it is direct: only Python would cache that."""
+        _, _, size, flags, *_ = request.fields
+        attr = None if flags & READ_LOCKOWNER else self._loans.lend_whole(handle.file)
+        if attr is None or not self._hand_over(handle, attr, end=attr.size):
+            return False
+        if attr.size < size:
+            self._inodes.padded(request.node, attr.size, request.pid)
+        return True
+
+    def _hand_over(self, handle: Handle, attr: Attr, end: int | None = None) -> bool:
+        """Pass the READ in the buffer to the engine; return whether it took it."""
+        assert self._engine is not None
+        self._native.share_keys()
+        taken = self._engine.offer(bytes(self._head), end)
         if taken and not handle.flags & os.O_NOATIME:
-            self._files.client.access_times.note(file.inode, attr, file.mtime_ns)
+            self._files.client.access_times.note(handle.file.inode, attr, handle.file.mtime_ns)
         return taken
 
     async def _pass_turn(self) -> None:
