@@ -18,9 +18,9 @@ from cfs.core.api.meta import Extent
 from cfs.core.api.store import DeleteSegments, GetFragment, PutFragment
 from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER, Limits, Scope
 from cfs.core.errors import Corrupt, NotFound
+from cfs.core.meta.extents import extent_of
 from cfs.fs.data.cache_directory import CacheDirectory
 from cfs.fs.data.disk_cache import DiskCache
-from cfs.fs.data.uploader import extent_of
 from cfs.net import native
 from cfs.net.certificates import Authority
 from cfs.net.histogram import BOUNDS_S

@@ -49,15 +49,24 @@ def cut(extent: Extent, start: int, stop: int) -> Extent:
     )
 
 
+def extent_of(offset: int, ref: ChunkRef) -> Extent:
+    """Return the extent for a whole chunk at a file offset."""
+    return _of_chunk(ref, offset, ref.raw, 0)
+
+
 def with_chunk(tile: Extent, ref: ChunkRef) -> Extent:
     """Return an extent that covers the same bytes of a file, but reads them from `ref`."""
+    return _of_chunk(ref, tile.offset, tile.length, tile.skip)
+
+
+def _of_chunk(ref: ChunkRef, offset: int, length: int, skip: int) -> Extent:
     return Extent(
-        offset=tile.offset,
-        length=tile.length,
+        offset=offset,
+        length=length,
         kind=ExtentKind.CHUNK,
         chunk_id=ref.chunk_id,
         raw=ref.raw,
-        skip=tile.skip,
+        skip=skip,
         key_version=ref.key_version,
         segment=ref.segment,
         data=ref.data,

@@ -13,8 +13,6 @@ import functools
 from collections.abc import Callable
 from itertools import islice
 
-from msgspec.structs import replace
-
 from cfs.core.api.meta import Extent
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import FsError
@@ -22,6 +20,7 @@ from cfs.core.ids import CHUNK_ID_BYTES, SEGMENT_ID_BYTES
 from cfs.core.meta import collection, keys, pages
 from cfs.core.meta.commands import Relocate
 from cfs.core.meta.draft import Draft
+from cfs.core.meta.extents import with_chunk
 from cfs.core.meta.records import since_of
 from cfs.core.meta.results import Relocated
 
@@ -90,16 +89,7 @@ def _changed(segment: bytes, refs: dict[bytes, ChunkRef], tile: Extent) -> Exten
     ref = refs.get(tile.chunk_id) if tile.segment == segment else None
     if ref is None or ref.raw != tile.raw or ref.key_version != tile.key_version:
         return tile
-    return replace(
-        tile,
-        segment=ref.segment,
-        data=ref.data,
-        parity=ref.parity,
-        segment_length=ref.segment_length,
-        at=ref.at,
-        stored=ref.stored,
-        frames=ref.frames,
-    )
+    return with_chunk(tile, ref)
 
 
 def _check(ref: ChunkRef, segment: bytes) -> None:

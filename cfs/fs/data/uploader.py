@@ -22,6 +22,7 @@ from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import ChunkCipher, EncryptedChunk
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import chunk_key, volume_of_key
+from cfs.core.meta.extents import extent_of
 from cfs.core.place import classes
 from cfs.fs.data.dedupe import Dedupe
 from cfs.fs.data.flow import Cut, Engine, Flow, Limits
@@ -34,7 +35,7 @@ from cfs.fs.data.write_batcher import SMALL_BYTES_MAX, WriteBatcher
 from cfs.net.ports import Calls, Threads
 from cfs.net.tasks import run_until_error
 
-__all__ = ["Limits", "Run", "Uploader", "extent_of"]
+__all__ = ["Limits", "Run", "Uploader"]
 
 _STREAM_BYTES = 4 << 20
 """Writes of at least this size are treated as streams and use fast compression."""
@@ -290,22 +291,3 @@ def _groups(chunks: Iterable[EncryptedChunk]) -> list[list[EncryptedChunk]]:
         groups.setdefault((volume_of_key(chunk.key_version), uses[key]), []).append(chunk)
         uses[key] += 1
     return list(groups.values())
-
-
-def extent_of(offset: int, ref: ChunkRef) -> Extent:
-    """Return the extent for a whole chunk at a file offset."""
-    return Extent(
-        offset=offset,
-        length=ref.raw,
-        kind=ExtentKind.CHUNK,
-        chunk_id=ref.chunk_id,
-        raw=ref.raw,
-        key_version=ref.key_version,
-        segment=ref.segment,
-        data=ref.data,
-        parity=ref.parity,
-        segment_length=ref.segment_length,
-        at=ref.at,
-        stored=ref.stored,
-        frames=ref.frames,
-    )

@@ -12,8 +12,8 @@ from cfs.core.api.meta import Extent
 from cfs.core.data.frames import FRAME_BYTES
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.meta import pages
-from cfs.core.meta.extents import cut
-from cfs.fs.data.uploader import Run, extent_of
+from cfs.core.meta.extents import cut, extent_of
+from cfs.fs.data.uploader import Run
 from cfs.net import native
 
 DATA = noise(900_000)

@@ -17,10 +17,10 @@ from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Unavailable
 from cfs.core.meta import keys, pages
+from cfs.core.meta.extents import extent_of
 from cfs.core.segment import container
 from cfs.fs.data.fragments import Segment
 from cfs.fs.data.segment_reader import SegmentReader
-from cfs.fs.data.uploader import extent_of
 from cfs.fs.root.sites import chunks, merge_plan
 from cfs.fs.root.sites.chunks import Chunks, Losses, Metered, Records, Transfers
 from cfs.fs.root.sites.differences import Tree
