@@ -107,6 +107,19 @@ def test_users_share_files_and_permissions_with_a_mount(office):
     assert "ACCESS_DENIED" in office.client("get report -", user="bob")
 
 
+@pytest.mark.parametrize("user", USERS)
+def test_a_create_includes_the_dos_attributes_that_samba_sets(office, user):
+    output = office.client(f"put /dev/null {user}-file; mkdir {user}-folder", user=user)
+    assert "NT_STATUS" not in output
+    for kind, attributes in ("file", "A (20)"), ("folder", "D (10)"):
+        found = (office.top / f"{user}-{kind}").stat()
+        assert found.st_uid == USERS[user]
+        assert found.st_ctime_ns == found.st_mtime_ns, "a second commit has changed the inode"
+        assert f"attributes: {attributes}" in office.client(f"allinfo {user}-{kind}")
+    office.client(f"setmode {user}-file +h", user=user)
+    assert "attributes: HA (22)" in office.client(f"allinfo {user}-file")
+
+
 def test_weak_logins_and_malformed_input_are_refused(office):
     assert "LOGON_FAILURE" in office.client("ls", password="wrong")
     assert "ACCESS_DENIED" in office.client("ls", user="", password="")

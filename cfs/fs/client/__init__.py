@@ -2,6 +2,7 @@
 
 files           `Files`: declares all operations and forwards them to the modules below
 names           lookup, getattr, create, link, unlink and rename
+labeling        sends a create together with the extended attribute that would follow it
 publishing      sends a rename together with the file's data and the release of its lease
 directories     directory listings
 listing         the entry type that `readdir` returns

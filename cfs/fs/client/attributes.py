@@ -377,9 +377,9 @@ class Attributes:
         check_space(name)
         if name == lists.ACCESS and not flags and self._set_as_mode(ino, value, caller):
             return
-        await self._change_xattr(
-            meta.SetXattr(ino=ino, name=name, value=value, flags=flags, caller=caller)
-        )
+        op = meta.SetXattr(ino=ino, name=name, value=value, flags=flags, caller=caller)
+        if not self._names.labeler.repeats_label(op):
+            await self._change_xattr(op)
 
     async def removexattr(self, ino: int, name: bytes, *, caller: Caller | None = None) -> None:
         """Remove an extended attribute. Raises ENODATA, ENOTSUP, EINVAL."""

@@ -27,6 +27,7 @@ from cfs.fs.client.handover import ClientState, Handover
 from cfs.fs.client.host_locks import HostLocks
 from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.intake import Intakes
+from cfs.fs.client.labeling import Label
 from cfs.fs.client.leases.recall import Recalls
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.listing import Listed
@@ -172,6 +173,10 @@ class Files:
     def restrict_links(self, check: Callable[[bytes], None]) -> None:
         """Let `check` refuse to read a symbolic link, by raising FsError for its target."""
         self._names.check_target = check
+
+    def label_new_inodes(self, label: Label) -> None:
+        """Create files and directories with an extended attribute; see `labeling`."""
+        self._names.labeler.label = label
 
     async def on_recall(self, context: Any, request: meta.Recall, payload: Any) -> meta.Empty:
         """Handle a lease recall; register this for `client.recall` with the connection pool."""

@@ -37,6 +37,7 @@ from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.unlinked import ANY_INODE
 from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
+from cfs.fs.client.labeling import Labeler
 from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
 from cfs.fs.client.publishing import Publisher
 from cfs.fs.client.snapshots import Snapshots
@@ -67,6 +68,7 @@ class Names:
         self.annexes = annexes
         self._snapshots = snapshots
         self.publisher = Publisher(client, self._renamed)
+        self.labeler = Labeler(client)
         self.keeps_versions = False
         """Whether this client may rename files under retention or legal hold.
 
@@ -381,7 +383,7 @@ class Names:
                 await self._pin_new(file)
             return created, file
         with client.replies.request() as token:
-            at, result = await client.session.mutate(shard, op, deadline=client.deadline())
+            at, result, xattrs = await self.labeler.create(op, client.deadline())
             if not result.attrs:  # happens only for a directory created in another shard
                 client.abandoned(op)
                 return await self.getattr(result.ino), None
@@ -391,9 +393,11 @@ class Names:
             client.cache.change_name(parent, entry, token)
             known = client.inodes.get(attr.ino)  # another task may have found and changed it
             is_pristine = shard_of(Ino(attr.ino)) == shard and not (known and known.modes)
-            inode = client.cache.store_attr(attr, lease, token) if is_pristine else None
-            if inode is not None:
-                inode.xattr_names = frozenset()
+            inode = None
+            if is_pristine and xattrs is not None:
+                inode = client.cache.store_attr(attr, lease, token)
+            if inode is not None and xattrs is not None:
+                inode.xattr_names, inode.xattrs = frozenset(xattrs), xattrs
                 inode.complete = stat.S_ISDIR(mode)
             if not regular:
                 if inode is not None and inode.modes & Lease.WRITE:

@@ -85,7 +85,14 @@ class InFlight:
         return False
 
     async def send(
-        self, lane: Lane, op: Any, touched: Touched, holder: MutationObserver, deadline: float
+        self,
+        lane: Lane,
+        op: Any,
+        touched: Touched,
+        holder: MutationObserver,
+        deadline: float,
+        *,
+        follow: Callable[[Lane], None] | None = None,
     ) -> tuple[int, meta.OpResult]:
         """Send a metadata change and return its result, bypassing affected cache entries meanwhile.
 
@@ -98,6 +105,8 @@ class InFlight:
             if touched.inos:
                 await holder.before_mutation(touched.inos)
             waiting = lane.enqueue(op)
+            if follow is not None:
+                follow(lane)
             return await lane.result(waiting, deadline=deadline)
         finally:
             if waiting is None or waiting.over:

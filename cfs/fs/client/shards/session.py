@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import errno
 import math
+from collections.abc import Callable
 from typing import Any
 
 import trio
@@ -255,10 +256,12 @@ class Session:
             await self.ensure(shard, deadline)
             return await self._call(shard, method, request, deadline)
 
-    async def mutate(self, shard: int, op: Any, *, deadline: float) -> tuple[int, meta.OpResult]:
+    async def mutate(
+        self, shard: int, op: Any, *, deadline: float, follow: Callable[[Lane], None] | None = None
+    ) -> tuple[int, meta.OpResult]:
         """Apply a metadata operation in its shard exactly once, after all queued operations.
 
-        Return (applied index, result).
+        Return (applied index, result). `follow` may queue further operations right behind it.
         """
         if self._pacer.is_limited and not isinstance(op, meta.Release):  # counted when it is sent
             await self._pacer.wait_operation()
@@ -273,7 +276,9 @@ class Session:
                 state = await self.ensure(shard, deadline)
             touched = self._holder.touched(op)  # a name may refer to another inode by now
             in_flight, sent = self._queue.in_flight, trio.current_time()
-            reply = await in_flight.send(state.names, op, touched, self._holder, deadline)
+            reply = await in_flight.send(
+                state.names, op, touched, self._holder, deadline, follow=follow
+            )
             self.turns.waited(touched.blocked, trio.current_time() - sent)
             return reply
 

@@ -12,6 +12,7 @@ fence              holds Samba back while the gateway's lease is in doubt
 set_ids            clears the set-id bits of the files that administrators modify
 names              translates the characters that Windows forbids
 forks              converts the resource forks of earlier releases
+dos_attributes     lets a create include the DOS attributes that Samba will set
 links              keeps symbolic links from leading to the gateway's own files
 permissions        keeps Windows permissions, and derives POSIX permissions from them
 domain             membership of an Active Directory domain

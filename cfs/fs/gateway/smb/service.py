@@ -32,7 +32,7 @@ from cfs.fs.gateway.fuse.mount_table import stack
 from cfs.fs.gateway.served_paths import CHECK_S, ServedPaths
 from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.service import listen_address
-from cfs.fs.gateway.smb import names
+from cfs.fs.gateway.smb import dos_attributes, names
 from cfs.fs.gateway.smb.configuration import Configuration
 from cfs.fs.gateway.smb.domain import winbind
 from cfs.fs.gateway.smb.forwarder import Forwarder
@@ -101,6 +101,7 @@ class SmbService:
         self._resigns_until = -math.inf
         volumes.adopt(files)
         files.restrict_links(check_target)
+        files.label_new_inodes(dos_attributes.INITIAL)
         files.name_snapshots(
             lambda snapshots: names_by_time(
                 snapshots, set[int]().union(*self._paths.inodes.values())

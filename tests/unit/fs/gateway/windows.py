@@ -73,6 +73,16 @@ def as_written(descriptor):
     return ndr.ndr_pack(value)
 
 
+def dos_attributes(attributes, created_ns):
+    """Return the DOS attributes of a new inode as Samba would write them."""
+    value, info = xattr.DOSATTRIB(), xattr.DosInfo5()
+    info.valid_flags = xattr.XATTR_DOSINFO_ATTRIB | xattr.XATTR_DOSINFO_CREATE_TIME
+    info.attrib = attributes
+    info.create_time = samba.unix2nttime(created_ns // 10**9) + created_ns % 10**9 // 100
+    value.version, value.info = 5, info
+    return ndr.ndr_pack(value)
+
+
 class Inodes:
     """The calls of `Files` that the gateway's permissions use."""
 
