@@ -15,9 +15,11 @@ from rich.table import Table
 
 from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import ADMIN, Detach, Directory, MaxRate, start_and_follow
+from cfs.cli.member_names import member_named
 from cfs.cli.output.report import Events, Json
 from cfs.cli.output.screen import Console
 from cfs.core.api import admin
+from cfs.core.api.cluster import Role
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.display.escaping import one_line
 from cfs.fs.node.discovery import mount_of
@@ -29,7 +31,9 @@ def scrub(
     path: Annotated[
         str, typer.Argument(help="Only this file or tree: a path on a mount, or from the CFS root.")
     ] = "",
-    node: Annotated[str, typer.Option(help="Only this storage node.")] = "",
+    node: Annotated[
+        str, typer.Option(help="Only this storage node; a machine's name works too.")
+    ] = "",
     everything: Annotated[  # noqa: FBT002
         bool, typer.Option("--all", help="Scrub the entire cluster (the default).")
     ] = False,
@@ -58,6 +62,7 @@ def scrub(
         spec["path"] = inside
         spec["ino"] = call_admin(directory, admin.Resolve(path=inside)).ino
     if node:
+        node = member_named(directory, node, [Role.STORAGE])
         nodes = call_admin(directory, admin.NodeList()).nodes
         ids = [n.node for n in nodes if n.name == node and n.role == "storage"]
         if not ids:

@@ -1,7 +1,11 @@
 """A machine's name stands for the member of it that a command is about."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from cfs.cli import member_names
+from cfs.cli.commands import scrub
 from cfs.cli.member_names import NODES, choose
 from cfs.core.api.admin import CertificateRow
 from cfs.core.api.cluster import Role
@@ -48,6 +52,16 @@ def test_a_members_own_name_comes_before_its_machines(capsys, name, roles, membe
     assert choose(ROWS, name, roles) == member
     printed = capsys.readouterr().err
     assert note in printed if note else not printed
+
+
+def test_scrub_takes_the_storage_node_of_a_machine(monkeypatch):
+    nodes = [SimpleNamespace(node=n, name=r.name, role=r.role) for n, r in enumerate(ROWS)]
+    reply, started = SimpleNamespace(certificates=ROWS, nodes=nodes), []
+    for module in member_names, scrub:
+        monkeypatch.setattr(module, "call_admin", lambda *_: reply)
+    monkeypatch.setattr(scrub, "start_and_follow", lambda *job, **_: started.append(job[2]))
+    scrub.scrub(node="c", detach=True)
+    assert [spec["nodes"] for spec in started] == [[list(MEMBERS).index("c-disk")]]
 
 
 def test_a_machine_with_several_fitting_members_is_refused():
