@@ -439,7 +439,7 @@ cfs s3 key remove CWX4ZK2QFN7LRJ3T5UYA
 cfs gateway list
 # Stop reporting a gateway whose machine is gone
 cfs gateway forget gateway2
-# Let a gateway that joined before feature level 7 serve volumes
+# Let a gateway that joined for the default volume serve all volumes
 cfs gateway allow-volumes gateway1
 # Issue gateways' HTTPS certificates only for one domain and one network
 cfs gateway domains s3.example.com 192.0.2.0/24

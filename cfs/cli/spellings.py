@@ -20,6 +20,31 @@ FORMER = {
     "cfs trash restore": "cfs undelete",
 }
 """Each hidden spelling, and the name of its command or group."""
+FOREIGN = {
+    "admin job list": "cfs admin jobs",
+    "admin status": "cfs status",
+    "config": "cfs admin settings",
+    "df": "cfs status",
+    "disk replace": "cfs node replace-disk",
+    "du": "cfs admin top-dirs",
+    "health": "cfs status",
+    "help": "cfs --help",
+    "logs": "cfs admin events",
+    "site add": "cfs site invite",
+    "snap": "cfs snapshot",
+    "start": "cfs up",
+    "stop": "cfs down",
+    "trash purge": "cfs trash empty",
+    "unmount": "cfs umount",
+    "version": "cfs --version",
+}
+"""The words of other programs that resemble no command, or the wrong one, and what to suggest."""
+_SYNONYMS = (
+    ("add", "create", "new"),
+    ("remove", "delete", "forget", "prune", "empty", "rm", "destroy"),
+    ("list", "show", "status", "ls", "get"),
+)
+"""The verbs that many groups have, under one name or another."""
 SUGGESTIONS_MAX = 5
 _SIMILARITY_MIN = 0.7
 
@@ -29,7 +54,20 @@ def suggestions(group: Sequence[str], rest: Sequence[str], commands: Iterable[st
 
     The command line began with the words of `group`, which has no command `rest[0]`.
     """
+    for length in 1, 2:
+        if name := FOREIGN.get(" ".join((*group, *rest[:length]))):
+            return [name]
     paths = [name.split()[1:] for name in commands if " " in name]
+    if group and (verbs := next((verbs for verbs in _SYNONYMS if rest[0] in verbs), ())):
+        if own := [" ".join(("cfs", *group, verb)) for verb in verbs if [*group, verb] in paths]:
+            return [FORMER.get(name, name) for name in own]
+        # The same verb in an unrelated group would act on another kind of object.
+        paths = [path for path in paths if len(path) == 1 or group[-1] in path]
+    return _similar(group, rest, paths)
+
+
+def _similar(group: Sequence[str], rest: Sequence[str], paths: list[list[str]]) -> list[str]:
+    """Return the commands that have the most words in common with a command line."""
     known = {word for path in paths for word in path}
     wrong = _meanings(rest[0], known)
     typed = {*group, *wrong, *(word for word in known if _stem(word) in map(_stem, rest[1:]))}

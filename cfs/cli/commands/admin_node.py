@@ -130,9 +130,7 @@ def drain(
     undo: Annotated[  # noqa: FBT002
         bool, typer.Option("--undo", help="Return the node or disk to service.")
     ] = False,
-    disk: Annotated[
-        str | None, typer.Option(help="Drain and remove only this disk. Needs feature level 7.")
-    ] = None,
+    disk: Annotated[str | None, typer.Option(help="Drain and remove only this disk.")] = None,
 ) -> None:
     """Move all data off a node, or off one disk, before removing it.
 
@@ -239,7 +237,7 @@ def processes(
     """Set how many processes, and so cores, a metadata node uses.
 
     The node starts or stops them, and its shards move between them online. Each has its own port,
-    which all nodes and clients must be able to reach. Needs feature level 5.
+    which all nodes and clients must be able to reach.
     """
     name = member_named(directory, name, [Role.META])
     request = admin.NodeProcesses(node=name, count=count, first_port=first_port)

@@ -47,7 +47,7 @@ def audit(
     """Show or verify the audit log.
 
     The log records administrative actions and refused sign-ins from the command line, the admin API
-    and the console. It needs feature level 4. The setting audit_days limits its age.
+    and the console. The setting audit_days limits its age.
     """
     if verify and (csv or limit or after is not None):
         raise ConfigurationError("--verify checks the whole log; omit --limit, --after and --csv")

@@ -54,7 +54,7 @@ def list_gateways(directory: AnyMember = ADMIN, as_json: Json = False) -> None: 
         for s in g.services or (_NO_SERVICE,)
     ]
     columns = "gateway", "state", "protocol", "listens at", "service addresses", "clients"
-    print_table(columns, rows, "No gateway has reported. Gateways report from feature level 4 on.")
+    print_table(columns, rows, "No gateway has reported.")
 
 
 @app.command()
@@ -81,7 +81,7 @@ def allow_volumes(
     """Let a gateway that serves only the default volume serve all volumes.
 
     Restart the gateway afterwards. It then obtains a new certificate, and the keys of every volume.
-    Gateways that joined at feature level 7 have these already.
+    A gateway has these already, unless it joined for the default volume only.
     """
     name = member_named(directory, name, [Role.GATEWAY])
     restart = call_admin(directory, admin.GatewayAllowVolumes(name=name)).restart

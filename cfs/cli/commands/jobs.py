@@ -159,8 +159,8 @@ def abort(
 ) -> None:
     """End an unfinished snapshot restore or clone, and remove its work.
 
-    This removes what the job has created. From feature level 7, it also puts back the files that a
-    restore has replaced or removed. Files that users have written meanwhile stay.
+    This removes what the job has created, and puts back the files that a restore has replaced or
+    removed. Files that users have written meanwhile stay.
     """
     if on is None:
         started = call_admin(directory, admin.JobControl(id=number, action="abort")).job

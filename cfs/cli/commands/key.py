@@ -105,7 +105,8 @@ def rotate(
     snapshots and the trash. If that is interrupted, run the command again.
 
     If you take metadata backups, take one after --reseal: until then no space is freed, and the
-    old ciphertext stays. Below feature level 6, earlier metadata backups become unusable at once.
+    old ciphertext stays. In a cluster whose upgrade is unfinished, the earlier metadata backups
+    may become unusable at once.
     """
     if not reseal:
         if max_rate:

@@ -40,7 +40,7 @@ def maintenance(
 
     Moves Raft leadership and service addresses to other machines, and postpones the rebuild of this
     machine's data until the time is over. It is refused if the cluster cannot serve without the
-    machine. Repeat it to set a new end. Needs feature level 7.
+    machine. Repeat it to set a new end.
     """
     if bool(duration) + end != bool(name) or (detach and not duration):
         raise ConfigurationError(

@@ -83,7 +83,7 @@ Renumber = Annotated[
     bool,
     typer.Option(
         "--renumber-inodes",
-        help="Give files from before feature level 6 inode numbers that differ in 32 bits.",
+        help="Give the old files of an upgraded cluster inode numbers that differ in 32 bits.",
     ),
 ]
 

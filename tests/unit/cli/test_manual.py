@@ -13,7 +13,7 @@ from cfs.cli.examples import LINES, examples_of
 from cfs.cli.main import tree
 from cfs.cli.manual import _walk, pages
 from cfs.cli.sections import SECTIONS
-from cfs.cli.spellings import FORMER
+from cfs.cli.spellings import FOREIGN, FORMER
 from tests.system.cluster import run
 
 TOP = Path(__file__).parents[3]
@@ -165,6 +165,14 @@ def test_no_message_or_page_uses_a_former_spelling():
         ("smb share lst", "'cfs smb share list'"),
         ("snapshots", "'cfs snapshot'"),
         ("trash undelete /x", "'cfs undelete'"),
+        ("volume delete x", "'cfs volume remove'"),
+        ("snapshot rm x", "'cfs snapshot delete'"),
+        ("s3 key add", "'cfs s3 key create'"),
+        ("tier list", "'cfs tier status'"),
+        ("cluster status", "'cfs status'"),
+        ("admin node ls", "'cfs node usage'"),
+        ("nfs list", "'cfs nfs export list'"),
+        *((typed, repr(name)) for typed, name in FOREIGN.items()),
     ],
 )
 def test_a_wrong_guess_names_the_command_wherever_it_is(typed, meant):
@@ -172,6 +180,18 @@ def test_a_wrong_guess_names_the_command_wherever_it_is(typed, meant):
         completion.listing(typed.split())(typed.split(), prog_name="cfs", standalone_mode=False)
     assert caught.value.exit_code == 2
     assert caught.value.format_message().partition(" Did you mean ")[2] == f"{meant}?"
+
+
+def test_the_help_of_commands_describes_a_new_cluster():
+    texts = {name: text for name, text in pages().items() if name.endswith(".1")}
+    assert texts
+    assert [name for name, text in texts.items() if re.search(r"\blevels? \d", text)] == []
+
+
+def test_foreign_words_lead_to_commands_that_exist():
+    names = {name for name, _ in _walk(top_command(), "cfs")} - FORMER.keys()
+    groups = {name.rpartition(" ")[0] for name in names}
+    assert set(FOREIGN.values()) - names - groups == {"cfs --help", "cfs --version"}
 
 
 @pytest.mark.parametrize("line", ["status", "-v node list x", "node drain -h", "--version"])
