@@ -108,8 +108,9 @@ def test_users_share_files_and_permissions_with_a_mount(office):
 
 
 @pytest.mark.parametrize("user", USERS)
-def test_a_create_includes_the_dos_attributes_that_samba_sets(office, user):
-    output = office.client(f"put /dev/null {user}-file; mkdir {user}-folder", user=user)
+def test_a_create_includes_the_dos_attributes_that_samba_sets(office, user, tmp_path):
+    (empty := tmp_path / "empty").touch()
+    output = office.client(f"put {empty} {user}-file; mkdir {user}-folder", user=user)
     assert "NT_STATUS" not in output
     for kind, attributes in ("file", "A (20)"), ("folder", "D (10)"):
         found = (office.top / f"{user}-{kind}").stat()
