@@ -176,7 +176,7 @@ class Files:
 
     def label_new_inodes(self, label: Label) -> None:
         """Create files and directories with an extended attribute; see `labeling`."""
-        self._names.labeler.label = label
+        self._names.label_new_inodes(label)
 
     async def on_recall(self, context: Any, request: meta.Recall, payload: Any) -> meta.Empty:
         """Handle a lease recall; register this for `client.recall` with the connection pool."""

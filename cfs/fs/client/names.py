@@ -37,7 +37,7 @@ from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.unlinked import ANY_INODE
 from cfs.fs.client.client import Client
 from cfs.fs.client.inodes.name import UNKNOWN_COOKIE, CachedEntry
-from cfs.fs.client.labeling import Labeler
+from cfs.fs.client.labeling import Label, Labeler
 from cfs.fs.client.numbers import SNAPSHOT_BIT, check_not_snapshot
 from cfs.fs.client.publishing import Publisher
 from cfs.fs.client.snapshots import Snapshots
@@ -340,6 +340,10 @@ class Names:
         return bool(reply.exists)
 
     # --- creating
+
+    def label_new_inodes(self, label: Label) -> None:
+        """Create files and directories with an extended attribute; see `labeling`."""
+        self.labeler.label = label
 
     async def create(  # noqa: C901 - applies each part of the reply in sequence
         self,
