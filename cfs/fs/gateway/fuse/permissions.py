@@ -27,6 +27,7 @@ from cfs.core.meta import access, acl
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.callers import NO_ID, Callers, Capability, Creator, read_thread
 from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.fs.gateway.privileges import may_have_privileges
 from cfs.fs.gateway.squashing import NOBODY
 
 _T = TypeVar("_T")
@@ -57,6 +58,8 @@ class Permissions:
         self.callers = callers
         self.kernel_strips_group_id = False
         """Whether the kernel clears setgid on a new file whose creator is not in its group."""
+        self.kernel_flags_set_ids = True
+        """Whether the kernel flags each write and truncation that must clear the set-id bits."""
 
     def caller(self, origin: Origin) -> Caller | None:
         """Return the credentials for rechecking a FUSE request that the kernel has permitted.
@@ -158,6 +161,19 @@ class Permissions:
         # must never be enough to make a program run as that owner.
         grants = bool((mode or 0) & _SET_IDS) and not stat.S_ISDIR(attr.mode)
         return self._inodes.has_owner(attr) and not (grants and attr.ino in self._inodes.reowned)
+
+    def drops_set_ids(self, origin: Origin, ino: int, *, flagged: bool) -> bool:
+        """Return whether a write or truncation must clear a file's set-id bits.
+
+        Before Linux 5.11 the kernel clears them itself, but not for O_TRUNC, and not if another
+        mount has set them since it last saw the mode.
+        """
+        if flagged or self.callers.squash:
+            return True
+        if self.kernel_flags_set_ids or not may_have_privileges(self._files, ino, ids=True):
+            return False
+        thread = read_thread(origin.pid)
+        return bool(origin.uid) if thread is None else not thread.has(Capability.FSETID)
 
     async def drop_group_id(self, origin: Origin, ino: int) -> None:
         """Clear a setgid file's set-id bits before a user not entitled to setgid modifies it.

@@ -166,7 +166,9 @@ class Attributes(Handlers):
                 return self.attributes(attr)
         squash = permissions.callers.squash
         owner = bool(valid & _OWNER or not valid & _SETTABLE)
-        drop_ids = bool(owner or (valid & _SIZE and (valid & _KILL or squash)))
+        drop_ids = owner or bool(
+            valid & _SIZE and permissions.drops_set_ids(request, ino, flagged=bool(valid & _KILL))
+        )
 
         async def change(caller: Caller | None) -> Attr:
             new_size = size if valid & _SIZE else None

@@ -96,12 +96,14 @@ class Contents(Handlers):
         fh = None if filled else self.files.try_open(ino, flags, caller=caller)
         if fh is not None:
             return self._opened(fh, ino, flags, request.pid)
-        return self._open(ino, flags, fuse_flags, caller, request.pid)
+        ids = bool(flags & os.O_TRUNC) and self.permissions.drops_set_ids(
+            request, ino, flagged=bool(fuse_flags & OPEN_KILL_SUIDGID)
+        )
+        return self._open(ino, flags, caller, request.pid, ids=ids)
 
     async def _open(
-        self, ino: int, flags: int, fuse_flags: int, caller: Caller | None, thread: int
+        self, ino: int, flags: int, caller: Caller | None, thread: int, *, ids: bool
     ) -> bytes:
-        ids = self.permissions.callers.squash or bool(fuse_flags & OPEN_KILL_SUIDGID)
         fh = await self.files.open(ino, flags, caller=caller, drop_ids=ids)
         if flags & os.O_TRUNC:
             self.inodes.truncated(ino, 0)
@@ -233,7 +235,7 @@ class Contents(Handlers):
         placed = flags & WRITE_CACHE != 0
         appends = how & os.O_APPEND and not placed
         how &= self.open_flags
-        ids = flags & WRITE_KILL_SUIDGID != 0 or self.permissions.callers.squash
+        ids = self.permissions.drops_set_ids(request, ino, flagged=flags & WRITE_KILL_SUIDGID != 0)
         is_behind = appends and ino in self._appending
         if not is_behind and not may_have_privileges(self.files, ino, ids=ids):
             written = self.files.try_write(

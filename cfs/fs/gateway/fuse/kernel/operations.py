@@ -87,6 +87,7 @@ class Operations:
         replies, contents = self.replies, self._contents
         permissions = replies.permissions
         permissions.kernel_strips_group_id = bool(flags & Init.ALLOW_IDMAP)  # Linux 6.0 and 6.12
+        permissions.kernel_flags_set_ids = bool(flags & Init.HANDLE_KILLPRIV_V2)
         self._attributes.extended_setxattr = bool(flags & Init.SETXATTR_EXT)
         contents.drops_first = bool(flags & Init.DIRECT_IO_ALLOW_MMAP)  # both came with Linux 6.6
         replies.inodes.writes_back = bool(flags & Init.WRITEBACK_CACHE)
