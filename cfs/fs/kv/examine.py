@@ -44,6 +44,8 @@ _MAP_BYTES = 1 << 40
 
 It takes address space only.
 """
+_GROWTH_BYTES = 1 << 28
+"""The room for growth in a smaller map. If the file outgrows it, the check has no result."""
 _NICE = 10
 _EXIT_DAMAGED = 3
 """The exit code with which the LMDB integrity check subprocess reports damage."""
@@ -126,6 +128,7 @@ def damage_of(path: Path, parent: int = 0) -> str:
     """Check an LMDB database in this process, which damage may crash; return the first fault.
 
     Other processes may use the environment meanwhile. Stops early if process `parent` exits.
+    Raises LMDB's error if memory or the map is too small.
     """
     boot = _BOOT.read_text().strip() if _BOOT.exists() else ""
     progress = path / PROGRESS
@@ -133,7 +136,7 @@ def damage_of(path: Path, parent: int = 0) -> str:
     began = time.monotonic()
     niced = False
     try:
-        with lmdb.open(str(path), readonly=True, map_size=_MAP_BYTES, max_readers=1024) as env:
+        with _open(path) as env:
             with env.begin():
                 if damage := miscount_of(path / "data.mdb"):
                     return damage
@@ -149,9 +152,20 @@ def damage_of(path: Path, parent: int = 0) -> str:
                     niced = bool(os.nice(_NICE))
             if after is None:
                 progress.unlink(missing_ok=True)
+    except (lmdb.MemoryError, lmdb.MapResizedError):
+        raise  # this process lacks memory, which says nothing about the file
     except lmdb.Error as error:
         return str(error)
     return ""
+
+
+def _open(path: Path) -> lmdb.Environment:
+    """Open an environment for reading, with a small map where address space is limited."""
+    try:
+        return lmdb.open(str(path), readonly=True, map_size=_MAP_BYTES, max_readers=1024)
+    except lmdb.MemoryError:
+        size = (path / "data.mdb").stat().st_size + _GROWTH_BYTES
+        return lmdb.open(str(path), readonly=True, map_size=size, max_readers=1024)
 
 
 def _damage_after(txn: lmdb.Transaction, after: bytes) -> tuple[str, bytes | None]:

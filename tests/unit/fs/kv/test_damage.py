@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import random
+import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -133,6 +135,33 @@ def test_a_killed_integrity_check_has_no_result(tmp_path: Path) -> None:
     examination.stop()
     assert examination.wait() is None
     assert examine.examine(tmp_path) == ""
+
+
+def test_the_integrity_check_works_in_a_limited_address_space(tmp_path: Path) -> None:
+    def check() -> tuple[int, str]:
+        command = ["prlimit", f"--as={8 << 30}", sys.executable, "-m", examine.__name__, tmp_path]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        return done.returncode, done.stdout
+
+    store = LmdbStore(tmp_path, map_bytes=lmdb_store.MAP_BYTES_MAX)
+    store.write([(b"key", b"intact")], sync=True)
+    store.close()
+    assert check() == (0, "")
+    file = tmp_path / "data.mdb"
+    file.write_bytes(file.read_bytes().replace(b"intact", b"broken"))
+    assert "checksum" in check()[1]
+
+
+def test_a_lack_of_memory_is_not_reported_as_damage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_arguments: object, **_options: object) -> None:
+        raise lmdb.MemoryError("Cannot allocate memory")
+
+    LmdbStore(tmp_path).close()
+    monkeypatch.setattr(lmdb, "open", fail)
+    with pytest.raises(lmdb.MemoryError):
+        examine.damage_of(tmp_path)
 
 
 def test_an_io_error_is_not_reported_as_corruption(
