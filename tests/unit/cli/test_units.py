@@ -44,6 +44,11 @@ def test_units_wait_for_readiness_never_give_up_and_allow_a_whole_stop(role, lon
     assert int(unit["TimeoutStopSec"]) > longest_stop_s
 
 
+@pytest.mark.parametrize("role", ["meta", "mount", "smb-gateway"])
+def test_a_unit_with_several_processes_outlives_one_that_runs_out_of_memory(role):
+    assert settings(role).get("OOMPolicy") == "continue"  # on cgroup v2, the default stops all
+
+
 def test_the_mount_unit_seals_its_directory_and_allows_a_whole_start_and_reload():
     unit = settings("mount")
     startup = mount_options.parse(unit["Environment"].removeprefix("CFS_MOUNT_OPTIONS=")).startup
