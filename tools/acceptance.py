@@ -43,6 +43,7 @@ PARTS = {
     "kubernetes": "kubernetes/*",
     "readme": "guests/readme",
     "guest-gateways": "guests/gateway* guests/rdma",
+    "guest-kernels": "guests/kernel_* guests/cgroups",
     "guest-smb": "guests/domain guests/smb*",
     "guest-upgrades": "guests/canary guests/rollback",
     "guests": "guests/*",

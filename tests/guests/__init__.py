@@ -8,11 +8,13 @@ fresh     a guest with nothing but Debian, which reaches the package registries
 software  CFS as a Debian package or a wheel, and its installation in a guest
 playbook  runs deploy/ansible against guests; `repository` gives them Debian packages
 
-The NFS and SMB tests need a guest with its own kernel instead:
+Other tests need a guest with its own kernel instead:
 
 network   machines as network namespaces on a private bridge
 kernel    User-Mode Linux on this machine's root directory
-gateways  a cluster, two gateways and that guest, with everything mounted
+booted    the same with systemd and cgroup v2; `csi_containers` runs in it
+servers   the smallest cluster on that bridge
+gateways  that cluster, two gateways and a `kernel` guest, with everything mounted
 domain    an Active Directory controller on the same bridge
-emulated  a Debian kernel under QEMU, for the RDMA test; `smc_setup` runs in it
+emulated  a Debian kernel under QEMU; `smc_setup` runs in it for the RDMA test
 """

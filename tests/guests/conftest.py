@@ -2,6 +2,7 @@ import shutil
 
 import pytest
 
+from tests.guests import emulated
 from tests.guests.software import build_dist
 from tests.system.cluster import FULL
 from tests.system.conftest import REASON
@@ -15,6 +16,12 @@ def _can_boot_guests():
         pytest.skip(REASON)
     if not (shutil.which("systemd-nspawn") and shutil.which("mmdebstrap")):
         pytest.skip("needs systemd-nspawn and mmdebstrap, which 'make guests' installs")
+
+
+@pytest.fixture(scope="session")
+def can_emulate():
+    if not all(map(shutil.which, emulated.PROGRAMS)):
+        pytest.skip("needs QEMU and BusyBox, which 'make guests' installs")
 
 
 @pytest.fixture(scope="session")

@@ -8,8 +8,6 @@
 import contextlib
 import functools
 import json
-import shutil
-import sys
 from pathlib import Path
 
 import boto3
@@ -17,10 +15,10 @@ from botocore.config import Config
 
 from tests.guests.kernel import KernelGuest
 from tests.guests.network import SUBNET, Host, address_of, kill
-from tests.system.cluster import Cluster, make_accessible, until
+from tests.guests.servers import CFS, Servers
+from tests.system.cluster import make_accessible, until
 from tests.system.samba import PASSWORD, USERS, remove_runtime
 
-CFS = (sys.executable, "-m", "cfs.cli.main")
 SERVICE = address_of(100)
 PORTS = {"nfs": 2049, "smb": 445, "s3": 9000}
 CIFS_OPTIONS = "vers=3.1.1,seal,hard,nosharesock,mfsymlinks,iocharset=utf8"
@@ -73,7 +71,7 @@ class Gateway:
         assert self.process.wait(120) == 0, self.log.read_text()
 
 
-class Rig:
+class Rig(Servers):
     """A test cluster with NFS and SMB gateways on a private network.
 
     Starts everything below `base`, and ends it when `stack` closes. `prefix` is a command that
@@ -89,12 +87,8 @@ class Rig:
         prefix=(),
         token=(),
     ):
-        self.base, self.protocols = base, protocols
-        self.hub = Host(stack, 1)
-        self.cluster = Cluster(base / "state", base / "mnt", functools.partial(self.hub.run, *CFS))
-        stack.callback(shutil.rmtree, self.cluster.state, ignore_errors=True)
-        stack.callback(self.cluster.down)
-        self._start_cluster()
+        super().__init__(stack, base)
+        self.protocols = protocols
         self.data = self.cluster.mount / "data"
         self.data.mkdir()
         self.data.chmod(0o777)
@@ -116,9 +110,6 @@ class Rig:
     def start_guest(self):
         self.guest = KernelGuest(self.hub, self.base / "guest", 9)
         self.mount_in_guest()
-
-    def admin(self, *args, **options):
-        return self.cluster.cfs(*args, "--dir", self.cluster.state / "admin", **options).stdout
 
     def serving(self):
         """Wait until a gateway has the floating IP address, and return it."""
@@ -156,50 +147,6 @@ class Rig:
             aws_secret_access_key=key["secret"],
             config=Config(proxies={}),
         )
-
-    def _start_cluster(self):
-        state, host = self.cluster.state, self.hub.address
-        self.cluster.cfs(
-            "cluster",
-            "init",
-            "--dir",
-            state / "meta1",
-            "--admin",
-            state / "admin",
-            "--node",
-            "meta1",
-            "--host",
-            host,
-            "--port",
-            7101,
-            "--profile",
-            "1+0",
-            "--shards",
-            2,
-            "--groups",
-            16,
-        )
-        self.hub.start(*CFS, "serve", "meta", "--dir", state / "meta1", log=self.base / "meta.log")
-        until(lambda: self.hub.listens(7101), seconds=120, what="the metadata node listens")
-        self.cluster.cfs(
-            "node",
-            "join",
-            "--token",
-            self.admin("node", "token", "--role", "storage").strip(),
-            "--dir",
-            state / "storage1",
-            "--name",
-            "storage1",
-            "--host",
-            host,
-            "--port",
-            7102,
-        )
-        log = self.base / "storage.log"
-        self.hub.start(*CFS, "serve", "storage", "--dir", state / "storage1", log=log)
-        self.cluster.second_mount(self.cluster.mount)
-        self.cluster.settle()
-        self.admin("admin", "upgrade", "finish")
 
     def _configure(self):
         self.admin("gateway", "address", "add", SERVICE)

@@ -87,13 +87,15 @@ class Agent:
 class KernelGuest(Agent):
     """A User-Mode Linux guest that is attached to the tests' private network bridge."""
 
+    init, memory = _INIT, "512M"
+
     def __init__(self, hub: Host, home: Path, number: int):
         self.address = address_of(number)
         self._hub, self._home, self._number = hub, home, number
         for name in ("sm", "sm.bak"):
             (home / "nfs" / name).mkdir(parents=True)
         files = {
-            "init": _INIT.format(home=home, address=self.address),
+            "init": self.init.format(home=home, address=self.address),
             "agent.py": AGENT,
             "modprobe": '#!/bin/sh\nexec /usr/sbin/modprobe -d /run "$@"\n',
             "hosts": f"127.0.0.1 localhost\n{self.address} guest\n",
@@ -114,7 +116,7 @@ class KernelGuest(Agent):
             "-c",
             max(os.sched_getaffinity(0)),
             "linux.uml",
-            "mem=512M",
+            f"mem={self.memory}",
             "root=/dev/root",
             "rootfstype=hostfs",
             "rootflags=/",

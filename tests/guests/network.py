@@ -64,6 +64,10 @@ class Host:
         self._stack.callback(kill, process)
         return process
 
+    def at_exit(self, function):
+        """Call a function when the stack closes."""
+        self._stack.callback(function)
+
     def call(self, function, *args, **options):
         """Call a function in a thread whose new sockets and child processes belong to this host."""
 

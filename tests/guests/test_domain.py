@@ -16,8 +16,9 @@ from cfs.core.api.smb_domain import DEFAULT_IDS
 from cfs.fs.gateway.smb.configuration import runtime_directory
 from tests.guests import domain, kernel
 from tests.guests.domain import DOMAIN_PASSWORD, REALM, Controller, resolving
-from tests.guests.gateways import CFS, CIFS_OPTIONS, SERVICE, Gateway, Rig
+from tests.guests.gateways import CIFS_OPTIONS, SERVICE, Gateway, Rig
 from tests.guests.network import address_of
+from tests.guests.servers import CFS
 from tests.system.cluster import Cluster, run, until
 from tests.system.samba import MODIFY, PASSWORD, needs, remove_runtime
 

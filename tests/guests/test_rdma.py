@@ -13,7 +13,6 @@ import json
 import random
 import re
 import shlex
-import shutil
 import sys
 import time
 from pathlib import Path
@@ -21,11 +20,11 @@ from pathlib import Path
 import pytest
 
 from tests.guests import smc_setup
-from tests.guests.emulated import PROGRAMS, EmulatedGuest, debian_kernel
+from tests.guests.emulated import EmulatedGuest, debian_kernel
 from tests.guests.network import Host, address_of
 from tests.system.cluster import until
 
-pytestmark = pytest.mark.acceptance
+pytestmark = [pytest.mark.acceptance, pytest.mark.usefixtures("can_emulate")]
 
 CFS = (sys.executable, "-m", "cfs.cli.main")
 GUEST_CFS = f"cd {Path(__file__).parents[2]}; {shlex.join(CFS)}"
@@ -155,8 +154,6 @@ class Rig:
 
 @pytest.fixture(scope="module")
 def rig(tmp_path_factory):
-    if not all(map(shutil.which, PROGRAMS)):
-        pytest.skip("needs QEMU and BusyBox, which 'make guests' installs")
     with contextlib.ExitStack() as stack:
         yield Rig(stack, tmp_path_factory.mktemp("rdma"))
 

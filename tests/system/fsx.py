@@ -5,7 +5,7 @@ the last operations and the first difference. Several FILEs are the same file on
 and each operation picks one at random. Besides the classic mix (write, read, truncate, append,
 mapped reads and writes), it punches, zeroes, allocates and copies ranges, reopens, syncs, and
 writes through a second descriptor. Operations that a local file system may lack are emulated there
-with writes.
+with writes. `CFS_FSX_WITHOUT` names an operation that the kernel does not pass on to FUSE.
 """
 
 from __future__ import annotations
@@ -64,7 +64,8 @@ class Exerciser:
         self.history = deque(maxlen=40)
 
     def run(self, steps):
-        names, weights = zip(*CALLS.items(), strict=True)
+        names = [name for name in CALLS if name != os.environ.get("CFS_FSX_WITHOUT")]
+        weights = [CALLS[name] for name in names]
         for number in range(steps):
             name = self._rng.choices(names, weights)[0]
             self.history.append([number, name])

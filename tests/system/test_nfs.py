@@ -21,8 +21,9 @@ from pathlib import Path
 import pytest
 
 from cfs.core.meta.spreading import SPREAD_XATTR
-from tests.guests.gateways import CFS, SERVICE, Rig
+from tests.guests.gateways import SERVICE, Rig
 from tests.guests.network import SUBNET
+from tests.guests.servers import CFS
 from tests.system import nfs_wire as rpc
 from tests.system.cluster import LENIENT, RELEASE_MOUNTS, full, run, until
 from tests.system.libnfs import DENIED, GRANTED, Client, Locker

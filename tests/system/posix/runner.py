@@ -1,13 +1,15 @@
 """Execute all conformance test cases in a directory and print the unexpected outcomes.
 
-Run as a program: python -m tests.system.posix.runner DIRECTORY. Prints JSON: how many rows there
-are, and a list of [row, outcome] where the outcome is not the expected one.
+Run as a program: python -m tests.system.posix.runner DIRECTORY [STEP]. Prints JSON: how many rows
+it ran, and a list of [row, outcome] where the outcome is not the expected one. With STEP, it runs
+only one row in so many, and those with set-id bits, which kernels treat differently.
 """
 
 # ruff: noqa: PTH101, PTH102
 
 import json
 import os
+import re
 import sys
 
 from tests.system.posix import contents, metadata, names, paths, permissions
@@ -18,9 +20,10 @@ USERS = {"root": (0, ()), "ann": (20001, ()), "bob": (20002, ()), "cat": (20003,
 TABLES = (paths, names, permissions, contents, metadata)
 
 
-def table():
-    """Return the test cases of all conformance tables."""
-    return [row for module in TABLES for row in module.ROWS]
+def table(step=1):
+    """Return the test cases of all conformance tables, or a sample."""
+    rows = enumerate(row for module in TABLES for row in module.ROWS)
+    return [row for n, row in rows if not n % step or re.search(r" 0[246]\d{3}\b", str(row))]
 
 
 def run_row(base, row, number):
@@ -54,7 +57,7 @@ def run_row(base, row, number):
 def main():
     base = sys.argv[1]
     wrong = []
-    rows = table()
+    rows = table(*map(int, sys.argv[2:]))
     for number, row in enumerate(rows):
         actual = run_row(base, row, number)
         if actual != row.expected and not (row.expected == "ok" and not actual.startswith("E")):
