@@ -377,7 +377,8 @@ class Bar:
             self._progress.start()
             title = f"{job.kind} (job {job.id})" if job.id else job.kind
             self._task = self._progress.add_task("", title=title, text=text, total=total)
-        self._progress.update(self._task, completed=job.done, total=total, text=text)
+        self._progress.tasks[0].total = total  # `update` cannot make a total unknown again
+        self._progress.update(self._task, completed=job.done, text=text)
 
     def stop(self) -> None:
         """Stop updating the progress bar, leaving its last line on the screen."""

@@ -30,7 +30,10 @@ class Meter:
     """A context manager that counts completed work and periodically displays progress."""
 
     def __init__(self, kind: str, *, unit: str, total: int = 0, as_json: bool = False) -> None:
-        """Create a progress meter; a `total` of 0 means that the total is unknown."""
+        """Create a progress meter; a `total` of 0 means that the total is unknown.
+
+        A total is an estimate. Once the work exceeds it, the total is unknown until the end.
+        """
         self._kind, self._unit, self._total = kind, unit, total
         self.done = 0
         """The units of work that the progress meter has counted as completed."""
@@ -64,16 +67,18 @@ class Meter:
 
     def _display(self, state: str) -> None:
         speed = self.done / max(0.001, time.monotonic() - self._began)
-        left = max(0, self._total - self.done)
+        total = self._total
+        if 0 < total < self.done:
+            total = self.done if state == "done" else 0
         job = Job(
             id=0,
             kind=self._kind,
             state=state,
             done=self.done,
-            total=self._total,
+            total=total,
             unit=self._unit,
             speed=round(speed, 1),
-            eta_s=round(left / speed) if speed and self._total else None,
+            eta_s=round((total - self.done) / speed) if speed and total else None,
             rate=0,
             findings=0,
             message=self._message,
