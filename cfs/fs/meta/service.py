@@ -418,7 +418,13 @@ class MetaService:
                 at=leader.group.applied,
             )
 
-        return leader.serve_read(now)
+        async def during_switch() -> meta.StatFsReply:
+            await leader.group.read_barrier()
+            return now()
+
+        # The status takes a silent shard for one without a leader, and a secondary's switch to a
+        # large recovery point lasts minutes. Each shard's totals are from the old or the new one.
+        return during_switch() if leader.barrier.closed else leader.serve_read(now)
 
     def _changes(self, _context: Context, request: GetChanges, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)

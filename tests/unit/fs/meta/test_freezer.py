@@ -115,3 +115,20 @@ def test_a_newer_snapshot_replaces_an_abandoned_one():
         await stage(world, b, 2, Stage.THAW)
 
     run(test)
+
+
+def test_totals_are_served_while_a_secondary_switches_recovery_points():
+    """The status would report a shard that does not answer as having no leader."""
+
+    async def test(world, a, b):
+        await world.mutate(a, 1, 0, create(1, b"f"))
+        before = await world.call(b, "meta.statfs", meta.StatFs(shard=0))
+        await stage(world, b, 1, Stage.HIDE)
+        with trio.move_on_after(1) as lookup:
+            await world.lookup(b, 2, 1, b"f")
+        assert lookup.cancelled_caught
+        with trio.fail_after(1):
+            during = await world.call(b, "meta.statfs", meta.StatFs(shard=0))
+        assert during.inodes == before.inodes > 0
+
+    run(test)
