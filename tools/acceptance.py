@@ -44,7 +44,7 @@ PARTS = {
     "readme": "guests/readme",
     "guest-gateways": "guests/gateway* guests/rdma",
     "guest-smb": "guests/domain guests/smb*",
-    "guest-upgrades": "guests/canary guests/rollback",
+    "guest-upgrades": "guests/canary* guests/rollback",
     "guests": "guests/*",
 }
 """The directories or modules of each part. A module belongs to the first part that matches it."""

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import shutil
 import sys
+import tempfile
 from pathlib import Path
 
 from tests.guests.guest import HOST_PACKAGES, Guest
 from tests.system.cluster import run
+from tools.dist import cache
 
 TOP = Path(__file__).parents[2]
 SOURCES = ("cfs", "docs", "examples", "man", "packaging", "pyproject.toml", "README.md", "LICENSE")
+SETUP_S = 3600
 SITE = f"/opt/cfs/lib/python{sys.version_info.major}.{sys.version_info.minor}/site-packages"
 
 
@@ -31,26 +34,32 @@ def build_package(directory: Path, version: str = "", source: Path = TOP) -> Pat
     return next(directory.glob(f"cfs_{version or '*'}_*.deb"))
 
 
+def released_package(commit: str) -> Path:
+    """Return the Debian package of an earlier commit, from the cache of `tools.dist` if possible.
+
+    It is built by that commit's own tools, with its locked dependencies and its native engine.
+    """
+
+    def build(directory: Path) -> None:
+        (TOP / "build").mkdir(exist_ok=True)  # its programs are run, and /tmp may be noexec
+        with tempfile.TemporaryDirectory(dir=TOP / "build", prefix="release-") as source:
+            _extract(commit, Path(source))
+            run("make", "setup", cwd=source, timeout=SETUP_S)
+            command = (f"{source}/.venv/bin/python", "-m", "tools.dist", "--fast", "--only=deb")
+            run(*command, "--out", directory, cwd=source, timeout=SETUP_S)
+
+    return next(cache.cached("released-package", [commit], build).glob("*.deb"))
+
+
 def build_wheel(directory: Path, commit: str = "") -> Path:
     """Build the wheel of a commit, or of the working tree, in an empty directory."""
     source, archive = directory / "source", directory / "source.tar"
+    source.mkdir()
     if commit:
-        run(
-            "git",
-            "-C",
-            TOP,
-            "-c",
-            f"safe.directory={TOP}",
-            "archive",
-            "-o",
-            archive,
-            commit,
-            *SOURCES,
-        )
+        _extract(commit, source, *SOURCES)
     else:
         run("tar", "-C", TOP, "--exclude=__pycache__", "-cf", archive, *SOURCES)
-    source.mkdir()
-    run("tar", "-C", source, "-xf", archive)
+        run("tar", "-C", source, "-xf", archive)
     options = ("--quiet", "--no-deps", "--no-index", "--no-build-isolation")
     run(sys.executable, "-m", "pip", "wheel", *options, "-w", directory, source, timeout=300)
     shutil.rmtree(source)
@@ -64,6 +73,13 @@ def install(guest: Guest, package: Path) -> None:
         guest.run(f"dpkg --force-unsafe-io --install /root/{package.name}")
     else:
         _install_wheel(guest, package)
+
+
+def _extract(commit: str, directory: Path, *paths: str) -> None:
+    with tempfile.NamedTemporaryFile() as archive:
+        git = ("git", "-C", TOP, "-c", f"safe.directory={TOP}")
+        run(*git, "archive", "-o", archive.name, commit, *paths)
+        run("tar", "-C", directory, "-xf", archive.name)
 
 
 def _install_wheel(guest: Guest, wheel: Path) -> None:

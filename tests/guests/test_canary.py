@@ -57,10 +57,10 @@ def build_releases(directory, key):
         sign_directory(directory / version, key)
 
 
-def create_cluster(a, b, c, d):
+def create_cluster(a, b, c, d, *, level):
     a.run(
         "cfs cluster init --dir /var/lib/cfs/meta --admin /var/lib/cfs/admin --node a "
-        "--host a.example --port 7001 --shards 2 --groups 16 --level 1 --start"
+        f"--host a.example --port 7001 --shards 2 --groups 16 --level {level} --start"
     )
     for guest in (a, b, c):
         token = a.output(f"cfs node token --role {'' if guest is a else 'meta,'}storage,client")
@@ -80,20 +80,28 @@ def cluster(tmp_path_factory):
     build_releases(directory, key)
     with guests(directory / "guests", "a", "b", "c", "d") as machines:
         for guest in machines:
-            assert not guest.succeeds("command -v gcc")
-            install(guest, next((directory / OLD).glob("*.deb")))
-            guest.write("/etc/cfs/release.pub", public_pem(key))
-            guest.write("/usr/local/bin/load", LOAD)
+            prepare(guest, next((directory / OLD).glob("*.deb")), key)
             shutil.copytree(directory / BROKEN, guest.root / RELEASES / BROKEN)
         a = machines[0]
         shutil.copytree(directory / GOOD, a.root / "srv/mirror")
         a.run("systemd-run --quiet python3 -m http.server --directory /srv/mirror 8000")
-        create_cluster(*machines)
-        a.run("mkdir -m 1777 /cfs/load")
-        for guest in machines:
-            for user in USERS:
-                start_load(guest, user)
+        create_cluster(*machines, level=1)
+        start_loads(machines)
         yield machines
+
+
+def prepare(guest, package, key):
+    assert not guest.succeeds("command -v gcc")
+    install(guest, package)
+    guest.write("/etc/cfs/release.pub", public_pem(key))
+    guest.write("/usr/local/bin/load", LOAD)
+
+
+def start_loads(machines):
+    machines[0].run("mkdir -m 1777 /cfs/load")
+    for guest in machines:
+        for user in USERS:
+            start_load(guest, user)
 
 
 def start_load(guest, user):
@@ -105,6 +113,16 @@ def rounds(guest, user):
     return len(guest.run(f"cat /tmp/{user}/rounds", check=False).stdout)
 
 
+def stop_and_verify_loads(machines, reader):
+    """End the users' programs, and read on one machine every file that they have written."""
+    for guest in machines:
+        guest.run("touch /run/stop-load")
+        until(lambda g=guest: not g.succeeds("pgrep -f 'bin/[l]oad'"), seconds=60, what="the load")
+    written = sum(rounds(guest, user) for guest in machines for user in USERS)
+    verify = "ls /cfs/load/*/log | xargs -n 1 -P 6 sha256sum --check --strict"
+    assert reader.run(verify, timeout=UPGRADE_S).stdout.count(": OK") == written
+
+
 def assert_serving(machines, version):
     """Assert that all processes run a given release, no upgrade is pending and no I/O failed."""
     for guest in machines:
@@ -113,10 +131,14 @@ def assert_serving(machines, version):
         assert guest.output("dpkg-query --show cfs").split() == ["cfs", version]
         left = set(guest.output("ls -A /opt/cfs").split()) - {"bin", "current", "previous"}
         assert left == {OLD, version}
+    assert_progress(machines)
+    wait_for_health(machines[0])
+
+
+def assert_progress(machines):
     done = {(guest, user): rounds(guest, user) for guest in machines for user in USERS}
     for load, count in done.items():
         until(lambda load=load, count=count: rounds(*load) > count, seconds=60, what="progress")
-    wait_for_health(machines[0])
 
 
 def units(guest):
@@ -243,10 +265,5 @@ def test_a_good_version_rolls_out_although_the_leader_and_an_agent_are_killed(cl
     assert json.loads(a.output("cfs admin upgrade status --json"))["level"] == 1
     assert "never downgrade" in upgrade(a, BROKEN).stderr
 
-    for guest in cluster:
-        guest.run("touch /run/stop-load")
-        until(lambda g=guest: not g.succeeds("pgrep -f 'bin/[l]oad'"), seconds=60, what="the load")
-    written = sum(rounds(guest, user) for guest in cluster for user in USERS)
-    verify = "ls /cfs/load/*/log | xargs -n 1 -P 6 sha256sum --check --strict"
-    assert c.run(verify, timeout=UPGRADE_S).stdout.count(": OK") == written
+    stop_and_verify_loads(cluster, c)
     a.run("cfs admin upgrade finish")
