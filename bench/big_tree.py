@@ -20,7 +20,7 @@ from collections import Counter
 from pathlib import Path
 
 from bench.big_tree_files import DATA_BYTES_MAX, FANOUT, PROJECT_FILES, Tree
-from bench.big_tree_steps import TITLES, Steps
+from bench.big_tree_steps import TITLES, Steps, with_prerequisites
 from bench.growth_cluster import Cluster
 
 TIMEOUT_S = 6 * 3600
@@ -75,7 +75,7 @@ def main():
     if not path.exists():
         require_space(directory, tree, tree.files)
     results = Results(path, {name: getattr(options, name) for name in SHAPE})
-    steps = [step for step in TITLES if not results.of(step)]
+    steps = [step for step in TITLES if step in options.steps and not results.of(step)]
     if steps:
         require_space(directory, tree, tree.files - results.imported())
         cluster = Cluster(
@@ -89,10 +89,13 @@ def main():
         finally:
             for number in (signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, signal.SIG_IGN)
-            cluster.stop()
+            try:
+                Steps(cluster, tree).stop_copies()
+            finally:
+                cluster.stop()
     results.close()
     print_table(tree, results)
-    return int(not all(map(results.of, TITLES)))
+    return int(not all(map(results.of, options.steps)))
 
 
 def parse_options():
@@ -109,7 +112,16 @@ def parse_options():
         metavar="PERCENT",
         help=f"the share of files that have up to {DATA_BYTES_MAX} bytes; the others are empty",
     )
+    parser.add_argument(
+        "--steps",
+        nargs="+",
+        default=list(TITLES),
+        choices=TITLES,
+        metavar="STEP",
+        help=f"what to measure after the import, of: {', '.join(TITLES)}; the default is all",
+    )
     options = parser.parse_args()
+    options.steps = with_prerequisites(options.steps)
     if options.files <= 0 or options.files % PROJECT_FILES:
         parser.error(f"the number of files must be a multiple of {PROJECT_FILES}")
     if os.geteuid():
@@ -143,6 +155,7 @@ def run(cluster, tree, names, results):
             f"{cost.cpu_s / work * 1e6:.0f} µs of CPU each, {cost.memory_mb:.0f} MB"
         )
     steps = Steps(cluster, tree)
+    steps.stop_copies()
     for name in names:
         _say(TITLES[name])
         try:
@@ -150,6 +163,7 @@ def run(cluster, tree, names, results):
         except Exception as error:  # noqa: BLE001 - the other steps still run
             traceback.print_exc()
             results.add(name, {"error": repr(error)})
+            steps.stop_copies()
             cluster.restart()
 
 

@@ -10,6 +10,8 @@ import hashlib
 import multiprocessing
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import NamedTuple
 
 from cfs.cli.mount_control import open_control
@@ -21,6 +23,8 @@ RUNS = [f"run{n:02}" for n in range(FANOUT)]
 DATA_BYTES_MAX = 1000
 IMPORTERS = 10
 """Processes for each mount. On a busy machine, one alone leaves its batches nearly empty."""
+READERS = 8
+"""Threads of a survey, which keep the mount busy."""
 CHECKED_DIRECTORIES = 20
 """A check reads about this many directories, or one of each project if that is more."""
 
@@ -84,6 +88,34 @@ class Tree(NamedTuple):
                 count += FANOUT
         return count
 
+    def survey(self, mount, projects):
+        """Check every name, owner and byte of projects; return a digest of each one's attributes.
+
+        Equal digests mean equal inode numbers, modes, groups, link counts and times. Raises
+        ValueError.
+        """
+        _expect(_listing(mount), sorted(map(_project, self.projects)), mount)
+        digests = {}
+        with ThreadPoolExecutor(READERS) as readers:
+            for project in projects:
+                top = mount / _project(project)
+                _expect(_listing(top), RUNS, top)
+                runs = readers.map(partial(self._survey_run, top, project), range(len(RUNS)))
+                attributes = _attributes(top.stat()) + b"".join(runs)
+                digests[top.name] = hashlib.sha256(attributes).hexdigest()
+        return digests
+
+    def _survey_run(self, top, project, run):
+        directory = top / RUNS[run]
+        with os.scandir(directory) as entries:
+            files = {entry.name: entry.stat() for entry in entries}
+        _expect(sorted(files), NAMES, directory)
+        for number, name in enumerate(NAMES):
+            data = (directory / name).read_bytes() if files[name].st_size else b""
+            expected = _owner(run), self._data(project, run, number)
+            _expect((files[name].st_uid, data), expected, f"{directory}/{name}")
+        return b"".join(map(_attributes, (directory.stat(), *map(files.get, NAMES))))
+
     def _import(self, tops, first_run):
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, signal.SIG_DFL)
@@ -123,6 +155,11 @@ def _project(number):
 
 def _owner(run):
     return 1000 + run % 7
+
+
+def _attributes(status):
+    identity = status.st_ino, status.st_mode, status.st_uid, status.st_gid, status.st_nlink
+    return b"%d %d %d %d %d %d %d\n" % (*identity, status.st_mtime_ns, status.st_ctime_ns)
 
 
 def _listing(directory):

@@ -8,7 +8,10 @@ import shutil
 import time
 
 from bench.big_tree_files import FANOUT, NAMES
+from bench.growth_cluster import wait_until
+from cfs.cli.calls import call_admin
 from cfs.cli.commands.jobs import fetch_jobs, unfinished
+from cfs.core.api.admin import SiteStatus
 from cfs.fs.meta.shard.packer import PAUSE_S
 from cfs.fs.node.process import configuration_of
 
@@ -23,7 +26,33 @@ TITLES = {
     "restart": "start with a cold page cache, and the check of the database",
     "recovery": "the same after a crash",
     "check": "check of the count and of a sample",
+    "survey": "survey of every tenth project, for the comparisons",
+    "restore": "`backup restore` into a new cluster",
+    "restored": "comparison of every restored file",
+    "initial_sync": "initial sync of a second site",
+    "failover": "`failover` to it",
+    "replicated": "comparison of every file there",
+    "failback": "`failback`",
 }
+PREREQUISITES = {
+    "restore": ("backup",),
+    "restored": ("survey", "restore"),
+    "failover": ("initial_sync",),
+    "replicated": ("survey", "failover"),
+    "failback": ("failover",),
+}
+SYNC_S = 6 * 3600
+PROBE = "probe"
+"""A file that shows which site accepts writes, and that a failover loses none."""
+
+
+def with_prerequisites(names):
+    """Return these steps and those whose results they use, in the order in which they run."""
+    needed = set(names)
+    for name in reversed(TITLES):
+        if name in needed:
+            needed.update(PREREQUISITES.get(name, ()))
+    return [name for name in TITLES if name in needed]
 
 
 class Steps:
@@ -33,6 +62,16 @@ class Steps:
         self._cluster, self._tree = cluster, tree
         self._node = cluster.state / "meta1"
         self._inodes = tree.files + tree.directories + 1
+        self._digests = cluster.directory / "digests.json"
+        self._restored = cluster.another("restored")
+        self._secondary = cluster.another("secondary", follows=True)
+
+    def stop_copies(self):
+        """Stop the restored cluster and the second site."""
+        try:
+            self._restored.stop()
+        finally:
+            self._secondary.stop()
 
     def packing(self):
         wait_s = configuration_of(self._node).meta.pack_after_s + 2 * PAUSE_S
@@ -43,21 +82,14 @@ class Steps:
 
         cost = self._cluster.measure(self._tree.files, wait, settle=False)
         sizes = {
-            "database": (self._node / "state" / "data.mdb").stat().st_size,
+            "database": _database_bytes(self._cluster),
             "metadata node": _disk_bytes(self._node),
             "storage node": _disk_bytes(self._cluster.state / "storage1"),
         }
         return cost._asdict() | {"bytes": sizes}
 
     def fsck(self):
-        if job := unfinished(self._cluster.admin, "fsck"):
-            self._cluster.cfs("admin", "job", "cancel", job.id)
-        figures = self._command("admin", "fsck")
-        result = [job for job in fetch_jobs(self._cluster.admin) if job.kind == "fsck"][-1].result
-        _expect("the faults that fsck found", result["findings"], 0)
-        _expect("the inodes that fsck found", result["inodes"], self._inodes)
-        _expect("the names that fsck found", result["names"], self._inodes - 1)
-        return figures
+        return self._fsck(self._cluster)
 
     def metadata_backup(self):
         target = self._cluster.directory / "metadata-backup"
@@ -106,6 +138,98 @@ class Steps:
         figures = self._measure(lambda: read.append(self._tree.check(self._cluster.mounts)))
         return figures | {"work": read[0]}
 
+    def survey(self):
+        """Record the attributes with which the copies are compared."""
+
+        def record():
+            digests = self._tree.survey(self._cluster.mount, self._tree.projects[::10])
+            self._digests.write_text(json.dumps(digests))
+
+        return self._measure(record)
+
+    def restore(self):
+        """Restore the result of the step `backup`, from nothing but it and the master key."""
+        new = self._restored
+        new.remove()
+        new.start()
+        new.unmount()
+        key = self._node / "master.key"
+        words = ("backup", "restore", self._cluster.directory / "backup")
+        cost = new.measure(self._tree.files, new.cfs, *words, "--master-key", key)
+        new.stop()
+        return cost._asdict() | {"bytes": {"database": _database_bytes(new)}}
+
+    def restored(self):
+        self._restored.start()
+        figures = self._compare(self._restored)
+        self._restored.stop()
+        return figures
+
+    def initial_sync(self):
+        """Measure from the creation of the site until it has a recovery point."""
+        site = self._secondary
+
+        def sync():
+            site.start()
+            wait_until(lambda: _site(site).behind_ms is not None, "no recovery point", SYNC_S)
+
+        site.remove()
+        if _site(self._cluster).peer:
+            self._cluster.cfs("site", "forget", site.name)
+        cost = site.measure(self._tree.files, sync, settle=False)
+        return cost._asdict() | {"bytes": {"database": _database_bytes(site)}}
+
+    def failover(self):
+        return self._switch(self._cluster, self._secondary, "failover", self._secondary.name)
+
+    def replicated(self):
+        self._promote(self._secondary)
+        return self._compare(self._secondary)
+
+    def failback(self):
+        return self._switch(self._secondary, self._cluster, "failback")
+
+    def _switch(self, old, new, *command):
+        """Measure a planned failover, which must carry over a file written just before it."""
+        self._promote(old)
+        text = str(time.time_ns())
+        (old.mount / PROBE).write_text(text)
+        site = self._secondary
+        cost = site.measure(self._tree.files, new.cfs, *command, settle=False)
+        if (new.mount / PROBE).read_text() != text:
+            raise ValueError(f"{new.mount / PROBE} lacks the last write at {old.name}")
+        (new.mount / PROBE).unlink()
+        return cost._asdict()
+
+    def _promote(self, cluster):
+        """Run both sites, with this one as the primary."""
+        self._secondary.start()
+        if _site(cluster).role != "writes":
+            cluster.cfs("failover", cluster.name)
+        (cluster.mount / PROBE).unlink(missing_ok=True)
+
+    def _compare(self, copy):
+        """Check every file of a copy, and the attributes that `survey` recorded; then run fsck."""
+        expected = json.loads(self._digests.read_text())
+
+        def compare():
+            found = self._tree.survey(copy.mount, self._tree.projects)
+            if differing := [name for name in expected if found[name] != expected[name]]:
+                raise ValueError(f"attributes in {copy.mount / differing[0]} have changed")
+
+        cost = copy.measure(self._tree.files, compare, settle=False)
+        return cost._asdict() | {"fsck": self._fsck(copy, settle=False)}
+
+    def _fsck(self, cluster, *, settle=True):
+        if job := unfinished(cluster.admin, "fsck"):
+            cluster.cfs("admin", "job", "cancel", job.id)
+        cost = cluster.measure(self._tree.files, cluster.cfs, "admin", "fsck", settle=settle)
+        result = [job for job in fetch_jobs(cluster.admin) if job.kind == "fsck"][-1].result
+        _expect("the faults that fsck found", result["findings"], 0)
+        _expect("the inodes that fsck found", result["inodes"], self._inodes)
+        _expect("the names that fsck found", result["names"], self._inodes - 1)
+        return cost._asdict()
+
     def _cold_start(self):
         """Measure until every project has answered. The CPU time includes what follows."""
 
@@ -130,6 +254,14 @@ class Steps:
 
     def _measure(self, job, *arguments):
         return self._cluster.measure(self._tree.files, job, *arguments)._asdict()
+
+
+def _site(cluster):
+    return call_admin(cluster.admin, SiteStatus())
+
+
+def _database_bytes(cluster):
+    return (cluster.state / "meta1" / "state" / "data.mdb").stat().st_size
 
 
 def _disk_bytes(directory):

@@ -49,16 +49,29 @@ class Cost(NamedTuple):
 
 
 class Cluster:
-    """One metadata node, one storage node, and mounts, of which the first has an S3 gateway."""
+    """One metadata node, one storage node, and mounts, of which the first has an S3 gateway.
 
-    def __init__(self, directory, *, shards=1, mounts=1, timeout_s=TIMEOUT_S):
+    With a `primary`, it is that cluster's secondary site, and its measurements cover both sites.
+    """
+
+    def __init__(self, directory, *, shards=1, mounts=1, timeout_s=TIMEOUT_S, primary=None):
         self.directory, self.mount = directory, directory / "mnt"
         self.mounts = [self.mount, *(directory / f"mnt{n}" for n in range(2, mounts + 1))]
         self.state = directory / "state"
         self.admin = self.state / "admin"
-        self._shards, self._timeout_s = shards, timeout_s
+        self.name = "secondary" if primary else "local"
+        self._shards, self._timeout_s, self._primary = shards, timeout_s, primary
         self._pids = {}
         self._idle_cores = self._command_mb = 0
+
+    def another(self, name, *, follows=False):
+        """Return a cluster in a subdirectory, with the same shards and one mount."""
+        return Cluster(
+            self.directory / name,
+            shards=self._shards,
+            timeout_s=self._timeout_s,
+            primary=self if follows else None,
+        )
 
     def start_filled(self, fill):
         """Start from the saved copy of the filled cluster, making that first if there is none."""
@@ -86,7 +99,8 @@ class Cluster:
     def start(self):
         """Create the cluster, or start all its processes again."""
         shape = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", self._shards)
-        self.cfs("up", "--state", self.state, "--mount", self.mount, *shape, "--no-trial")
+        site = ("--name", self.name, *self._invitation())
+        self.cfs("up", "--state", self.state, "--mount", self.mount, *shape, *site, "--no-trial")
         for mount in self.mounts[1:]:
             self._add_mount(mount)
         files = self.state.glob(f"*/{processes.PID_FILE}")
@@ -97,10 +111,18 @@ class Cluster:
         if self.state.exists():
             self.cfs("down", "--state", self.state)
 
-    def crash(self):
-        """Stop the cluster, but kill the metadata node."""
+    def remove(self):
+        self.stop()
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def unmount(self):
         for mount in self.mounts:
             self.cfs("umount", mount)
+        self._pids = {name: pid for name, pid in self._pids.items() if "client" not in name}
+
+    def crash(self):
+        """Stop the cluster, but kill the metadata node."""
+        self.unmount()
         os.kill(self._pids["meta1"], signal.SIGKILL)
         self.stop()
 
@@ -193,6 +215,15 @@ class Cluster:
             last = keys[-1]
             query["ContinuationToken"] = "".join(re.findall("<NextContinuationToken>([^<]*)", page))
 
+    def _invitation(self):
+        """Return the options of `cfs up` that create a secondary site, if this is a new one."""
+        if self._primary is None or self.state.exists():
+            return ()
+        self.directory.mkdir(exist_ok=True)
+        file = self.directory / "invitation"
+        file.write_text(self._primary.cfs("site", "invite", self.name))
+        return "--follow", file
+
     def _add_mount(self, mount):
         name = mount.name.replace("mnt", "client")  # cfs down stops the clients by this name
         home = self.state / name
@@ -211,7 +242,7 @@ class Cluster:
 
     def _cpu_s(self):
         """Return the CPU time so far of each daemon, and of the commands that have ended."""
-        used = Counter({name: cpu_s(pid) for name, pid in self._pids.items()})
+        used = Counter({name: cpu_s(pid) for name, pid in self._daemons().items()})
         for pid in self._helpers():
             with contextlib.suppress(OSError):
                 used["meta1"] += cpu_s(pid)
@@ -220,10 +251,14 @@ class Cluster:
 
     def _memory_mb(self):
         total = 0
-        for pid in (*self._pids.values(), *self._helpers()):
+        for pid in (*self._daemons().values(), *self._helpers()):
             with contextlib.suppress(OSError):
                 total += memory_mb(pid)
         return total
+
+    def _daemons(self):
+        others = self._primary._pids if self._primary else {}  # noqa: SLF001
+        return self._pids | {f"primary {name}": pid for name, pid in others.items()}
 
     def _written(self):
         return written_bytes(self._pids["meta1"]) if self._pids else 0
