@@ -24,9 +24,9 @@ from bench.big_tree_steps import TITLES, Steps, with_prerequisites
 from bench.growth_cluster import Cluster
 
 TIMEOUT_S = 6 * 3600
-FILE_BYTES = 700
-DATA_FILE_BYTES = 1500 + 2 * DATA_BYTES_MAX
-"""The disk space planned for every file, and also for one with data, including the backups."""
+FILE_BYTES = 1900
+DATA_FILE_BYTES = 1500 + 4 * DATA_BYTES_MAX
+"""The disk space planned for every file, and also for one with data, with all copies."""
 SPARE_BYTES = 2 << 30
 """The index and the metadata backup stop when less than 1 GiB is free."""
 SPARE_SHARE = 0.02
