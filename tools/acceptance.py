@@ -45,7 +45,7 @@ PARTS = {
     "guest-gateways": "guests/gateway* guests/rdma",
     "guest-kernels": "guests/kernel_* guests/cgroups",
     "guest-smb": "guests/domain guests/smb*",
-    "guest-upgrades": "guests/canary guests/rollback",
+    "guest-upgrades": "guests/canary* guests/rollback",
     "guests": "guests/*",
 }
 """The directories or modules of each part. A module belongs to the first part that matches it."""
