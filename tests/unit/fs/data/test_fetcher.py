@@ -273,7 +273,10 @@ def test_tiny_chunks_take_no_more_memory_than_the_limit() -> None:
     try:
         for number in range(20_000):
             fetcher.keep(number.to_bytes(32), number.to_bytes(10))
-        used, _ = tracemalloc.get_traced_memory()
+        snapshot = tracemalloc.take_snapshot()
     finally:
         tracemalloc.stop()
-    assert used < 1.5 * 400_000
+    # Other threads and finalizers of the process allocate meanwhile.
+    own = tracemalloc.Filter(inclusive=True, filename_pattern="*fetcher.py")
+    traces = snapshot.filter_traces([own]).traces
+    assert 400_000 < sum(trace.size for trace in traces) < 1.5 * 400_000
