@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.acceptance, pytest.mark.usefixtures("can_emulate")]
 SLOW_S = 900
 GROUP = "/sys/fs/cgroup/nodes"
 LIMIT = f"""
-echo +memory +cpu >{GROUP}/../cgroup.subtree_control; mkdir {GROUP}; echo 2G >{GROUP}/memory.max
+mkdir {GROUP}; echo +memory +cpu >{GROUP}/../cgroup.subtree_control; echo 2G >{GROUP}/memory.max
 """
 START = f"""
 echo 0 >{GROUP}/cgroup.procs
