@@ -9,6 +9,7 @@ import random
 import re
 import socket
 import stat
+from pathlib import Path
 
 import lmdb
 
@@ -202,11 +203,12 @@ def _json_output(cluster, *args):
 
 def _picture(top):
     """Describe a tree, including device numbers and holes."""
-    seen = describe_tree(top)
-    for name, entry in seen.items():
-        path = top / name
-        info = path.lstat()
-        seen[name] = (*entry, info.st_rdev, _holes(path) if stat.S_ISREG(info.st_mode) else [])
+    with contextlib.chdir(top):  # each path through `.snapshots` would cost a request
+        seen = describe_tree(Path())
+        for name, entry in seen.items():
+            path = Path(name)
+            info = path.lstat()
+            seen[name] = (*entry, info.st_rdev, _holes(path) if stat.S_ISREG(info.st_mode) else [])
     return seen
 
 
