@@ -6,13 +6,14 @@ import trio
 import trio.testing
 
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role, ShardPlacement
-from cfs.core.api.rollout import Report, State
+from cfs.core.api.rollout import IDLE_POLL_S, Report, State
 from cfs.core.api.root import GroupLoad, Heartbeat, NodeStatus, RequestTotals, Status
 from cfs.core.errors import CfsError, Refused
 from cfs.core.raft.message import Config
 from cfs.core.root.records import JobRecord, JobState
 from cfs.fs.root.cluster.members import Step, next_step
 from cfs.fs.root.cluster.rollout import checks
+from cfs.fs.root.cluster.rollout.agents import Agents
 from cfs.fs.root.cluster.rollout.job import Rollout
 from cfs.fs.root.cluster.rollout.plan import plan_waves
 from cfs.fs.root.cluster.rollout.progress import Progress, order_for, read_progress, read_spec
@@ -288,3 +289,23 @@ def test_the_stored_position_keeps_its_meaning():
         "staged",
         (2,),
     )
+
+
+def test_a_plan_waits_for_all_agents_again_if_the_leader_is_reelected():
+    """A machine without nodes would otherwise be left out of the upgrade without an error."""
+    agents, report = Agents(), Report(version=OLD)
+
+    async def poll(machine, first_s):
+        await trio.sleep(first_s)
+        for _ in range(5):
+            agents.note(1 if trio.current_time() < 1.5 * IDLE_POLL_S else 2, machine, report)
+            await trio.sleep(IDLE_POLL_S)
+
+    async def plan():
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(poll, "client/early", 0.2 * IDLE_POLL_S)
+            tasks.start_soon(poll, "late", 0.8 * IDLE_POLL_S)
+            return await agents.all_reports(1)
+
+    reports = trio.run(plan, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert set(reports) == {"client/early", "late"}

@@ -39,7 +39,10 @@ class Agents:
     async def all_reports(self, term: int) -> dict[str, Report]:
         """Return the upgrade agents' reports, once all have had time to poll in this Raft term."""
         self._enter(term)
-        await trio.sleep_until(self._listening_since + ROUND_S)
+        awaited = None
+        while awaited != self._term:  # a new term discards the reports, and restarts the wait
+            awaited = self._term
+            await trio.sleep_until(self._listening_since + ROUND_S)
         return self.reports()
 
     def _enter(self, term: int) -> None:
