@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from cfs.fs.client.buffers.space import SETTLED_S
 from tests.system.cluster import LENIENT, Cluster, cfs, full, until
 from tests.system.nodes import configure, remount, runs, stop, storage_status
 
@@ -20,6 +21,8 @@ META_BYTES = 96 * MIB
 RESERVE_BYTES = 8 * MIB
 FILE_BYTES = full(16, 3) * MIB
 FILES_MAX = 2 * (SMALL_BYTES + OTHER_BYTES) // FILE_BYTES
+REFUSAL_S = SETTLED_S + 1 * LENIENT
+"""A write that follows others first waits for free-space statistics that include them."""
 
 
 class Image:
@@ -124,7 +127,7 @@ def add(cluster, written):
                 assert os.write(descriptor, content[at : at + (128 << 10)]) == 128 << 10
             except OSError as error:
                 assert error.errno == errno.ENOSPC  # noqa: PT017 - anything else is raised below
-                assert time.monotonic() - began < 1 * LENIENT
+                assert time.monotonic() - began < REFUSAL_S
                 break
         else:
             if number % 2:
@@ -167,7 +170,7 @@ def test_with_all_disks_full_writes_fail_and_no_accepted_data_is_lost(cluster, w
     # more than once, and in small pieces
     assert not add(cluster, written)
     with (cluster.mount / "more").open("wb", buffering=0) as file:
-        assert write_until_full(file, MIB, 64 * FILE_BYTES // MIB) < 1 * LENIENT
+        assert write_until_full(file, MIB, 64 * FILE_BYTES // MIB) < REFUSAL_S
     (cluster.mount / "more").unlink()
     assert_all_there(cluster, written)
     remount(cluster)
