@@ -15,6 +15,8 @@ from tests.system import recorder
 from tests.system.cluster import Cluster, full, run, until
 
 RECORDERS = 2
+BATCH_FILES = 250
+"""The files that share one time limit, which is there to detect a hang."""
 FS_IOC_SHUTDOWN = 0x8004587D
 NO_LOG_FLUSH = 2
 IMAGE_BYTES = 4 << 30  # sparse
@@ -41,7 +43,8 @@ class Recorders:
                 with log.with_suffix(".errors").open("w") as errors:
                     process = subprocess.Popen([str(w) for w in args], stderr=errors)
                 self._running.append(process)
-            until(lambda: self._done() >= until_done, seconds=120, what="files are recorded")
+            for count in (*range(BATCH_FILES, until_done, BATCH_FILES), until_done):
+                until(lambda n=count: self._done() >= n, seconds=120, what=f"{count} files")
             yield
             for process in self._running:
                 process.wait(timeout=60)
