@@ -35,6 +35,8 @@ class Lane:
     rest_s: float
     remote: bool
     """Whether the steps use a gateway or the root leader, and no mount that is ever killed."""
+    first_passes: int = 1
+    """The passes over all steps that have no pauses, so that a short run tries every step too."""
 
 
 class Lanes:
@@ -61,8 +63,8 @@ class Lanes:
     def _run(self, lane: Lane) -> None:
         unshare_descriptors()
         for number, step in enumerate(itertools.cycle(lane.steps)):
-            first_pass = number < len(lane.steps)  # a short run tries every step too
-            if self._stopping.wait(0 if first_pass else lane.rest_s / self._pace):
+            is_early = number < lane.first_passes * len(lane.steps)
+            if self._stopping.wait(0 if is_early else lane.rest_s / self._pace):
                 return
             threading.current_thread().name = step.__name__
             self.perform(lane, step)

@@ -23,6 +23,8 @@ from tests.system.users import shell
 FILES = 12
 STEPS_PER_PROJECT = 12
 TRANSACTIONS = 5
+FILLING_PASSES = 160
+"""Fills the inode caches of both gateways, which would take the whole run at a low pace."""
 COMMIT = """
 git init -q --template= .
 cp "$1"/* .
@@ -140,7 +142,8 @@ class GatewayClients:
     def __init__(self, cluster: Deployment, seed: int) -> None:
         self._cluster, self._rng = cluster, random.Random(f"{seed}/gateways")
         self._scratch, self._back = cluster.base / "gateway-sources", cluster.base / "downloads"
-        self.lane = Lane((self.s3_rclone, self.nfs_libnfs, self.smb_smbclient), 1.0, remote=True)
+        steps = self.s3_rclone, self.nfs_libnfs, self.smb_smbclient
+        self.lane = Lane(steps, 1.0, remote=True, first_passes=FILLING_PASSES)
 
     @contextlib.contextmanager
     def _transfer(self, name: str, count: int) -> Iterator[tuple[str, str, str]]:
