@@ -285,11 +285,12 @@ def test_a_table_serves_only_lent_bytes_until_it_expires(run):
 
 def test_a_reply_stops_at_the_end_of_the_file_but_the_request_comes_back_whole(run):
     async def test(storage):
-        with lent(storage, storage.extents) as (tables, device, kernel):
-            last = fuse_read(len(DATA) - 10, 4096)
+        last = fuse_read(len(DATA) - 10, 4096)
+        with lent(storage, storage.extents) as (_, device, kernel):
             assert device.offer(last, len(DATA))
             assert await kernel.recv(100) == struct.pack("=IiQ", 26, 0, 2) + DATA[-10:]
-            assert device.offer(last, len(DATA))
+        with lent(storage, storage.extents) as (tables, device, kernel):  # nothing is cached
+            assert device.offer(last, len(DATA))  # it waits for this thread, which runs the nodes
             tables.withdraw(INO)
             assert await returned(device) == [last]
 
