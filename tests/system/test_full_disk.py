@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from cfs.fs.client.buffers.space import SETTLED_S
 from tests.system.cluster import LENIENT, Cluster, cfs, full, until
 from tests.system.nodes import configure, remount, runs, stop, storage_status
 
@@ -21,8 +20,8 @@ META_BYTES = 96 * MIB
 RESERVE_BYTES = 8 * MIB
 FILE_BYTES = full(16, 3) * MIB
 FILES_MAX = 2 * (SMALL_BYTES + OTHER_BYTES) // FILE_BYTES
-REFUSAL_S = SETTLED_S + 1 * LENIENT
-"""A write that follows others first waits for free-space statistics that include them."""
+REFUSAL_S = 3 + 1 * LENIENT
+"""A write that follows others first waits up to 3 s for free-space statistics that include them."""
 
 
 class Image:
