@@ -36,7 +36,7 @@ class Lane:
     remote: bool
     """Whether the steps use a gateway or the root leader, and no mount that is ever killed."""
     first_passes: int = 1
-    """The passes over all steps that have no pauses, so that a short run tries every step too."""
+    """How often all steps run without pauses at the start; once lets a short run try them all."""
 
 
 class Lanes:
