@@ -1,6 +1,7 @@
 """A mount whose daemon is killed: what programs keep, what they are told, and how it ends."""
 
 import contextlib
+import ctypes
 import errno
 import fcntl
 import mmap
@@ -32,6 +33,7 @@ main()
 """
 """A daemon that treats the kernel as one before Linux 6.9, and so do its successors."""
 WAITER = "import fcntl, sys; f = open(sys.argv[1]); print(flush=True); fcntl.flock(f, 2)"
+PTRACE_DETACH, PTRACE_SEIZE, PTRACE_O_TRACEEXIT = 17, 0x4206, 0x40
 
 
 class Mount:
@@ -390,6 +392,23 @@ def test_unmounting_right_after_a_crash_leaves_no_process(mount, command):
         run(program, *options, mount.point)
     until(lambda: not mount.processes(), seconds=10, what="the processes exit")
     cfs(*mount.arguments)
+
+
+@pytest.mark.acceptance
+def test_unmounting_waits_for_the_successor_of_a_daemon_that_is_slow_to_die(mount):
+    """A tracer holds the killed daemon at the start of its exit, as a busy machine may."""
+    pid, ptrace = mount.daemon, ctypes.CDLL(None).ptrace
+    ptrace.argtypes = [ctypes.c_long] * 4
+    assert mount.keeper
+    assert ptrace(PTRACE_SEIZE, pid, 0, PTRACE_O_TRACEEXIT) == 0
+    mount.kill()
+    os.waitpid(pid, 0)
+    with ThreadPoolExecutor(1) as pool:
+        unmounting = pool.submit(cfs, "umount", mount.point)
+        time.sleep(2)  # the command gives no sign that it has seen the daemon
+        assert ptrace(PTRACE_DETACH, pid, 0, 0) == 0
+        unmounting.result()
+    until(lambda: not mount.processes(), seconds=10, what="the processes exit")
 
 
 @pytest.mark.acceptance

@@ -135,7 +135,8 @@ def await_revival(mountpoint: Path, timeout_s: float = REVIVAL_S) -> None:
 def _is_served(mountpoint: Path) -> bool:
     """Return whether a mount has a daemon that has finished starting, without accessing it."""
     return any(
-        not was_revived(daemon) or processes.running(daemon.directory) == daemon.pid
+        (not was_revived(daemon) or processes.running(daemon.directory) == daemon.pid)
+        and not processes.is_dying(daemon.pid)
         for daemon in daemons(mountpoint)
     )
 

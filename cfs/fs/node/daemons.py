@@ -66,14 +66,26 @@ def keeper_of(mountpoint: Path, directory: Path | None = None) -> int | None:
     point = os.fsencode(resolved(mountpoint))
     for pid, words in processes.command_lines():
         match words:
-            case [_, b"-I", b"-S", program, _, _, _, client, kept, b""] if (
+            case [_, b"-I", b"-S", program, link, _, _, client, kept, b""] if (
                 kept == point
                 and program.endswith(b"/keeper.py")
                 and (directory is None or client == os.fsencode(resolved(directory)))
-                and is_connected(pid)
+                and (_has_unread_descriptors(pid, link) or is_connected(pid))
             ):
                 return pid
     return None
+
+
+def _has_unread_descriptors(pid: int, link: bytes) -> bool:
+    """Return whether a connection waits in a keeper's socket, as it does while the keeper starts.
+
+    Linux reports that since 5.6.
+    """
+    try:
+        info = Path(f"/proc/{pid}/fdinfo/{int(link)}").read_text()
+    except (OSError, ValueError):
+        return False
+    return "scm_fds:" in info and "scm_fds: 0" not in info
 
 
 def was_revived(daemon: Daemon) -> bool:

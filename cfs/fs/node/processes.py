@@ -111,6 +111,17 @@ def alive(pid: int) -> bool:
     return start_time(pid) is not None
 
 
+def is_dying(pid: int) -> bool:
+    """Return whether a process has been killed or dumps core, even if it has not exited yet."""
+    try:
+        lines = Path(f"/proc/{pid}/status").read_bytes().split(b"\n")
+    except OSError:
+        return True
+    status = dict(line.partition(b":\t")[::2] for line in lines)
+    pending = int(status[b"ShdPnd"], 16)  # SIGKILL stays in this set until the process is reaped
+    return bool(pending & 1 << (signal.SIGKILL - 1)) or status.get(b"CoreDumping") == b"1"
+
+
 def start(
     arguments: list[str],
     directory: Path,

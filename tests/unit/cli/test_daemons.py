@@ -1,9 +1,13 @@
+import os
+import signal
+import socket
 import subprocess
 import sys
 
 import pytest
 
-from cfs.fs.node.daemons import daemons
+from cfs.fs.gateway.fuse.kernel import keeper
+from cfs.fs.node.daemons import daemons, keeper_of
 
 SLEEPER = "import sys, time; print('up', flush=True); time.sleep(60)"
 
@@ -30,3 +34,19 @@ def test_a_daemon_is_found_however_its_paths_were_given(tmp_path, words):
     finally:
         process.kill()
         process.wait()
+
+
+def test_a_keeper_is_found_before_it_has_read_its_first_message(tmp_path):
+    link, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with link, theirs:
+        command = keeper.command(theirs, os.getpid(), str(tmp_path), str(tmp_path))
+        process = subprocess.Popen(command, pass_fds=[theirs.fileno()])
+        try:
+            process.send_signal(signal.SIGSTOP)
+            os.waitpid(process.pid, os.WUNTRACED)
+            assert keeper_of(tmp_path) is None
+            socket.send_fds(link, [keeper.HOLD], [link.fileno()])
+            assert keeper_of(tmp_path) == process.pid
+        finally:
+            process.kill()
+            process.wait()
