@@ -141,6 +141,11 @@ class Accidents(Changes):
         if violations := await self._check_findings():
             return violations
         await self.upgrades.finish(rng)
+        for node in map(cluster_map.node, members):
+            for label in node.labels[:1]:  # a replacement disk starts with its detected class
+                await self.operator.command(
+                    "disks_label", node=node.name, disk_class=label.disk_class
+                )
         await self.operator.command("accept_losses")
         with trio.move_on_after(REPAIR_S):
             while (await self.operator.status()).health != "ok":  # noqa: ASYNC110 - a poll
