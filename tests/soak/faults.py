@@ -163,6 +163,9 @@ class Recovery:
         up = [gateway["name"] for gateway in status["gateways"] if gateway["state"] == "up"]
         if len(up) < len(GATEWAYS):
             left.append(f"of the gateways, only {up} are up")
+        holders = [address["gateway"] for address in status["service_addresses"]]
+        if len(set(holders)) < len(holders):  # the move back will reset connections too
+            left.append(f"the service addresses are not spread evenly: {holders}")
         return left + [
             f"{address['address']} is not served"
             for address in status["service_addresses"]

@@ -80,7 +80,10 @@ def status(*, now_ms=2000, applied=(9, 9, 9), health="ok", gateway="up", server=
         "health": health,
         "problems": [],
         "gateways": [{"name": "f", "state": "up"}, {"name": "g", "state": gateway}],
-        "service_addresses": [{"address": "192.0.2.100", "gateway": server}],
+        "service_addresses": [
+            {"address": "192.0.2.100", "gateway": server},
+            {"address": "192.0.2.101", "gateway": "g"},
+        ],
     }
 
 
@@ -93,6 +96,7 @@ def status(*, now_ms=2000, applied=(9, 9, 9), health="ok", gateway="up", server=
         {"health": "degraded"},
         {"gateway": "down"},
         {"server": ""},
+        {"server": "g"},
     ],
 )
 def test_recovery_waits_for_every_part(unwell):
