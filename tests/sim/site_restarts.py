@@ -28,7 +28,7 @@ class RestartsRun(SitesRun):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        recovery_point.PIECE_BYTES = 600
+        recovery_point.PIECE_BYTES = 300  # the two interruptions need four checkpoints
         tracker.RUN_BYTES = 200
         self._copied: list[int] = []
         self._resumed = 0
