@@ -216,6 +216,8 @@ class Worker:
 
     def pause(self, mean_s: float = PAUSE_S) -> None:
         self._rest(self.rng.expovariate(1 / mean_s))
+        if self.client.life != self.life:  # paths now lead to another client of the history
+            raise OSError(errno.ENOTCONN, "the mount was replaced during a pause")
 
     def perform(
         self, object_: str, kind: str, args: tuple[Any, ...], call: Callable[[], Any]
