@@ -107,6 +107,15 @@ def make_segment_id(session: SessionId, sequence: int) -> SegmentId:
     return SegmentId(session.to_bytes(8, "big") + sequence.to_bytes(8, "big"))
 
 
+def segment_before(segment: bytes) -> bytes:
+    """Return the cursor after which a listing continues with a given data segment.
+
+    The id of all zeroes does occur: restored files refer to it for data that their backup lacks.
+    """
+    number = int.from_bytes(segment, "big")
+    return (number - 1).to_bytes(len(segment), "big") if number else b""
+
+
 def session_of_segment(segment: SegmentId) -> SessionId:
     """Return the client session that wrote a data segment."""
     return SessionId(int.from_bytes(segment[:8], "big"))

@@ -421,6 +421,13 @@ def test_a_damaged_backup_is_reported_salvaged_and_replaced(tmp_path):
             new.up()
             with pytest.raises(OSError, match="Input/output"):
                 (new.mount / "home" / "large").read_bytes()
+            until(
+                lambda: "data is lost" in str(new.status()["problems"]),
+                seconds=WAIT_S,
+                what="the loss is reported",
+            )
+            assert "/home/large" in command(new, "admin", "scrub", "--deep").stdout
+            assert "LOST" in command(new, "explain", "/home/large").stdout
             assert "could not read" in refusal(new, "create", tmp_path / "incomplete")
         backup(old, "create", *place)
         assert backup(old, "verify", *place)["problems"] == []

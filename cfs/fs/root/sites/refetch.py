@@ -19,7 +19,7 @@ from cfs.core.api.site import GetSite
 from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import CfsError, Corrupt, NotFound, Refused
-from cfs.core.ids import ChunkId
+from cfs.core.ids import ChunkId, segment_before
 from cfs.core.meta.chunk_search import MISSING
 from cfs.core.meta.queries import Reference
 from cfs.core.root import commands
@@ -109,9 +109,7 @@ class Refetcher:
         self, _context: Context, request: api.ReplaceLost, _payload: Any
     ) -> api.Replaced:
         shard, segment = self._require_shard(request.shard), request.segment
-        number = int.from_bytes(segment, "big")
-        before = (number - 1).to_bytes(len(segment), "big") if number else b""
-        rows = await self._locator.page(shard, before, 1)
+        rows = await self._locator.page(shard, segment_before(segment), 1)
         if not rows or rows[0].segment != segment:  # its files have changed meanwhile
             return api.Replaced(chunks=0, left=0)
         intact = await self._readable(rows[0])

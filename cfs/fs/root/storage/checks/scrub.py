@@ -26,6 +26,7 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.methods import STORE_VERIFY
 from cfs.core.api.scrub import Finding, VerifyFragments
 from cfs.core.errors import DeadlineExceeded, Malformed, Retryable
+from cfs.core.ids import segment_before
 from cfs.core.root import commands
 from cfs.core.root.rates import growth, scale
 from cfs.fs.membership.view import ClusterView
@@ -207,7 +208,7 @@ class ScrubJob:
             for segment in listed.gaps:
                 if segment <= progress.after:
                     continue  # the step for an earlier gap already covered this segment
-                before = (int.from_bytes(segment, "big") - 1).to_bytes(len(segment), "big")
+                before = segment_before(segment)
                 step = await self._stripes.step(before, repair=spec.repair, pace=_pace(context))
                 await self._note(step.findings, progress, context)
                 progress.after = max(segment, step.after)

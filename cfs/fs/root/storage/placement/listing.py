@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 import trio
 
 from cfs.core.api.moving import Encoding, Held, ListHeld, ListHeldReply
-from cfs.core.ids import SEGMENT_ID_BYTES
+from cfs.core.ids import segment_before
 from cfs.core.place.group import placement_group_of
 from cfs.core.place.repair import Copies
 from cfs.net.tasks import run_all
@@ -62,7 +62,7 @@ async def list_window(
             if reply.end:
                 return
             cursor = reply.after, reply.after_index
-            end = _predecessor(reply.after)  # the last segment may continue on the next page
+            end = segment_before(reply.after)  # the last segment may continue on the next page
         ends.append(end)
 
     await run_all(read_page, groups_of)
@@ -87,8 +87,3 @@ async def _merge(
                 listing.setdefault(group, {})[row.segment] = copies
             copies.held.append((node, row))
     return listing
-
-
-def _predecessor(segment: bytes) -> bytes:
-    number = int.from_bytes(segment, "big")
-    return (number - 1).to_bytes(SEGMENT_ID_BYTES, "big") if number else b""

@@ -52,6 +52,7 @@ from cfs.core.ids import (
     ShardId,
     class_of_segment,
     group_of,
+    segment_before,
     volume_of_key,
     volume_of_segment,
 )
@@ -450,7 +451,7 @@ class Relinker:
         members = set(lists[group_of_segment(self._view.map, name)])
         nodes = self._nodes()
         state = {name: _Referred(segment.profile.data)}
-        before = (int.from_bytes(name, "big") - 1).to_bytes(len(name), "big")
+        before = segment_before(name)
         for some in ([n for n in nodes if n in members], [n for n in nodes if n not in members]):
             await self._mark_held(before, name, state, some, SINGLE_SEGMENT_PAGE)
             if state[name].is_readable:
