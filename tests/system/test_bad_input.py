@@ -436,7 +436,7 @@ def test_the_ca_is_rotated_while_files_are_in_use(cluster, tmp_path):
         assert is_closed_on(address, context, HELLO + frame("root.map"))
         until(
             lambda name=name, counted=counted: (
-                counters_of(cluster, name)["handshake_refused"]
+                counters_of(cluster, name).get("handshake_refused", 0)
                 > counted.get("handshake_refused", 0)
             ),
             seconds=20,
