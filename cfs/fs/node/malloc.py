@@ -26,7 +26,7 @@ from cfs.net.periodic import run_periodically
 _MMAP_THRESHOLD, _TRIM_THRESHOLD, _ARENA_MAX = -3, -1, -8
 """Options of mallopt(3)."""
 TRIM_S = 30.0
-GROWN_BYTES = 64 << 20
+GROWN_BYTES = cache_limit(64 << 20)
 """Memory growth that triggers a garbage collection (about 0.1 s per million objects)."""
 
 
