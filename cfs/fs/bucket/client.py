@@ -245,7 +245,10 @@ class S3Bucket:
                 or (failure.detail.get("credentials") and self._renewed(account))
             )
             if not retryable or attempts >= retries.attempts or time.monotonic() > deadline:
-                raise failure
+                try:
+                    raise failure
+                finally:
+                    del failure  # or a cycle through this frame would keep the callers' data
             time.sleep(random.uniform(pause_s / 2, pause_s))  # noqa: S311 - only jitter
 
     def _renewed(self, rejected: Account) -> bool:

@@ -1,5 +1,8 @@
 """The bucket client against a server that fails, and against SeaweedFS and MinIO."""
 
+import gc
+import weakref
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -45,6 +48,22 @@ def check_contract(bucket):
 def test_the_contract_holds_with_short_pages(server):
     server.page_size = 3
     check_contract(server.client("some/prefix", retries=QUICK))
+
+
+def test_an_error_does_not_keep_the_data_of_its_caller(server):
+    """Each upload to a tier first asks for an object that does not exist."""
+
+    def upload():
+        data = memoryview(DATA)
+        with suppress(NotFound):
+            server.client().get("none")
+        return weakref.ref(data)
+
+    gc.disable()
+    try:
+        assert upload()() is None
+    finally:
+        gc.enable()
 
 
 @pytest.mark.acceptance
