@@ -21,6 +21,7 @@ from cfs.cli.output.report import Json, report
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused
 from cfs.fs.gateway.fuse import user_table
 from cfs.fs.gateway.fuse.attachment import abort, detach
+from cfs.fs.gateway.fuse.kernel.signals import is_killed
 from cfs.fs.gateway.fuse.mount_table import KIND, Mount, mount_at, mounts, resolved
 from cfs.fs.gateway.unstored_query import GIVE_UP, Unstored, query_unstored
 from cfs.fs.node import processes
@@ -136,7 +137,7 @@ def _is_served(mountpoint: Path) -> bool:
     """Return whether a mount has a daemon that has finished starting, without accessing it."""
     return any(
         (not was_revived(daemon) or processes.running(daemon.directory) == daemon.pid)
-        and not processes.is_dying(daemon.pid)
+        and not (processes.is_dumping_core(daemon.pid) or is_killed(daemon.pid))
         for daemon in daemons(mountpoint)
     )
 

@@ -111,15 +111,12 @@ def alive(pid: int) -> bool:
     return start_time(pid) is not None
 
 
-def is_dying(pid: int) -> bool:
-    """Return whether a process has been killed or dumps core, even if it has not exited yet."""
+def is_dumping_core(pid: int) -> bool:
+    """Return whether a process has crashed, and has not exited because it writes a core dump."""
     try:
-        lines = Path(f"/proc/{pid}/status").read_bytes().split(b"\n")
+        return b"\nCoreDumping:\t1" in Path(f"/proc/{pid}/status").read_bytes()
     except OSError:
-        return True
-    status = dict(line.partition(b":\t")[::2] for line in lines)
-    pending = int(status[b"ShdPnd"], 16)  # SIGKILL stays in this set until the process is reaped
-    return bool(pending & 1 << (signal.SIGKILL - 1)) or status.get(b"CoreDumping") == b"1"
+        return False
 
 
 def start(
