@@ -12,6 +12,7 @@ from typing import Annotated
 import msgspec
 
 from cfs.core.api.tier import TierStat
+from cfs.core.ids import segment_before
 from cfs.core.levels import Since
 
 CHUNKS_MAX = 1024
@@ -117,6 +118,11 @@ class ListFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     after_index: int = 0
     limit: int = 1000
     age_min_s: int = 0
+
+    @classmethod
+    def of_segment(cls, segment: bytes) -> ListFragments:
+        """Return the request for one segment's fragments; the reply may include later segments."""
+        return cls(after=segment_before(segment), after_index=65535, limit=16)
 
 
 class ListFragmentsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -22,7 +22,7 @@ from cfs.core.api.admin import Explained, SegmentRow
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.methods import META_LAYOUT, STORE_LIST
 from cfs.core.errors import CfsError
-from cfs.core.ids import Ino, group_of, segment_before, shard_of
+from cfs.core.ids import Ino, group_of, shard_of
 from cfs.core.place import classes
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health.census import Census
@@ -148,8 +148,7 @@ class Explainer:
         async def list_node(node: int) -> None:
             slowest = 0.0
             for segment, state in chosen.items():
-                before = segment_before(segment)
-                request = store.ListFragments(after=before, after_index=65535, limit=16)
+                request = store.ListFragments.of_segment(segment)
                 began = trio.current_time()
                 try:
                     reply, _ = await self._calls.call(node, STORE_LIST, request, timeout_s=STORE_S)

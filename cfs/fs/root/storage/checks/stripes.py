@@ -35,7 +35,7 @@ from cfs.core.api.methods import (
 )
 from cfs.core.api.scrub import Chunk, Finding, Stripe
 from cfs.core.errors import suppress_errno
-from cfs.core.ids import ShardId, group_of, segment_before
+from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import queries
 from cfs.core.place.classes import group_of_segment
 from cfs.fs.membership.view import ClusterView
@@ -217,8 +217,7 @@ class Stripes:
         await run_all(list_node, self._serving())
 
     async def _holders_of(self, node: int, segment: bytes, state: _Segment) -> None:
-        before = segment_before(segment)
-        request = store.ListFragments(after=before, after_index=65535, limit=16)
+        request = store.ListFragments.of_segment(segment)
         reply = await self._call(node, STORE_LIST, request)
         state.holders += [(node, i.index) for i in reply.fragments if i.segment == segment]
 

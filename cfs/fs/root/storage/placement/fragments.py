@@ -27,7 +27,6 @@ from cfs.core.api.moving import (
 from cfs.core.api.store import FragmentInfo, ListFragments
 from cfs.core.code.erasure import fragment_length
 from cfs.core.errors import CfsError, Unavailable
-from cfs.core.ids import segment_before
 from cfs.core.place import classes, repair
 from cfs.core.place.repair import owner_of
 from cfs.core.segment.record import ALIGNMENT
@@ -181,8 +180,7 @@ class Fragments:
 
     async def locate(self, segment: bytes) -> list[tuple[int, FragmentInfo]]:
         """Return a segment's fragments on the running nodes where a read looks for them."""
-        before = segment_before(segment)
-        request = ListFragments(after=before, after_index=65535, limit=16)
+        request = ListFragments.of_segment(segment)
         cluster_map = self._view.map
         held: list[tuple[int, FragmentInfo]] = []
         for node in cluster_map.holders(classes.group_of_segment(cluster_map, segment)):
