@@ -33,8 +33,9 @@ from collections.abc import AsyncIterator, Iterable
 from typing import Any, Protocol
 
 import trio
+from msgspec.structs import replace
 
-from cfs.core.api.meta import Acquire, Release, ReserveInos
+from cfs.core.api.meta import Acquire, Attr, Release, ReserveInos
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.inodes.inode import Inode, Inodes
@@ -147,6 +148,30 @@ class Queue:
                 inode.refs += 1
                 self.recovery_log.queued(ino)
             inode.pending = waiting
+
+    def count_commit(self, attr: Attr, behind: Iterable[PendingOp]) -> None:
+        """Add a stored commit to a file's version in the cache and in the operations behind it.
+
+        A commit is not counted when it is queued. If it then failed, another client's change would
+        produce the expected version, and the shard would accept outdated operations.
+        """
+        inode = self._inodes.get(attr.ino)
+        if inode is None:
+            return
+        expected = []
+        for waiting in behind if inode.pending else ():
+            if waiting.versions and attr.ino in waiting.versions:
+                expected.append(waiting.versions)
+            if waiting is inode.pending:
+                break
+        cached = inode.attr
+        assumed = expected[0][attr.ino] if expected else (cached or attr).version
+        if assumed >= attr.version:  # another reply has overtaken that of the commit
+            return
+        for versions in expected:
+            versions[attr.ino] += 1
+        if cached is not None:
+            inode.attr = replace(cached, version=cached.version + 1)
 
     def _on_reply(self, waiting: PendingOp) -> None:
         self.length -= 1

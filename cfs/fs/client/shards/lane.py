@@ -188,6 +188,7 @@ class Lane:
         limits: Limits,
         overtake: bool,
         abandoned: Callable[[Any], None],
+        committed: Callable[[meta.Attr, Iterable[PendingOp]], None],
         programs: Programs,
         log: QueueLog,
     ) -> None:
@@ -201,6 +202,7 @@ class Lane:
         self._limits = limits
         self._overtake = overtake
         self._abandoned = abandoned
+        self._committed = committed
         self._queue: deque[PendingOp] = deque()
         self._sent_at: dict[int, float] = {}
         self._in_flight: dict[PendingOp, None] = {}
@@ -437,6 +439,10 @@ class Lane:
             self._urgent = True
 
     def _settle(self, waiting: PendingOp) -> None:
+        result = waiting.result
+        if isinstance(waiting.op, meta.Commit) and result is not None and result.error is None:
+            behind = (w for w in chain(self._in_flight, self._queue) if not w.done.is_set())
+            self._committed(result.attrs[0], behind)
         waiting.settle()
         self._log.ended(waiting.log_key)
         if waiting.abandoned and waiting.failure is None:

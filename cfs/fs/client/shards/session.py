@@ -341,6 +341,7 @@ class Session:
                 limits=self._limits,
                 overtake=overtake,
                 abandoned=self._holder.abandoned,
+                committed=self._queue.count_commit,
                 programs=self._queue.programs,
                 log=self.queue_log,
             )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -229,6 +230,37 @@ def test_nothing_is_replayed_onto_a_changed_file(change: str) -> None:
             await a.sync()
         assert await b.read_file("/work/counter") == b"101"
         assert (await b.getattr(ino)).mode & 0o044
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("is_changed", [False, True], ids=["read", "changed"])
+@pytest.mark.parametrize("is_overtaken", [False, True], ids=["in_order", "overtaken"])
+def test_changes_behind_a_stored_commit_fail_only_if_another_client_changed_the_file(
+    *, is_changed: bool, is_overtaken: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world, batch_ops=1)
+        ino = (await a.lookup(work, b"counter")).ino
+        fh = await a.open(ino, os.O_WRONLY)
+        await a.write(fh, 0, b"101")
+        world.reply_delay = lambda method, _: 0.2 if method == "meta.mutate" else 0
+        world.nursery.start_soon(a.client.writeback.flush_all, a.client.deadline())
+        await trio.sleep(0.1)
+        world.cut.add("a")  # the commit is stored, and its reply is on the way
+        if is_overtaken:
+            with a.client.replies.request() as token:
+                a.client.cache.store_attr(read.inode(world.shared.state, ino).attr(ino), 0, token)
+        await a.rename(work, b"counter", work, b"first")
+        await a.rename(work, b"first", work, b"second")
+        await trio.sleep(0.2)
+        await a.rename(work, b"second", work, b"third")
+        assert a.client.queue.length == 3
+        await (b.setattr(ino, mode=0o600) if is_changed else b.getattr(ino))
+        world.cut.clear()
+        with pytest.raises(FsError, match="were lost") if is_changed else nullcontext():
+            await a.sync()
+        assert await b.read_file("/work/counter" if is_changed else "/work/third") == b"101"
 
     run(scenario, seeds=1)
 
