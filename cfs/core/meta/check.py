@@ -14,6 +14,7 @@ from cfs.core.api.meta import Extent, ExtentKind
 from cfs.core.ids import volume_of_key, volume_of_segment
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.meta import keys, pages, read
+from cfs.core.meta.intents import Phase
 from cfs.core.meta.mirror import ABSENT
 from cfs.core.meta.records import ENTRIES, INODE, Inode
 
@@ -94,11 +95,15 @@ class EntriesOf(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class Missing(msgspec.Struct, frozen=True, array_like=True):
-    """The queried inodes that do not exist."""
+    """The queried inodes that do not exist, and the state by which fsck detects a change."""
 
     inos: tuple[int, ...]
     volumes: dict[int, int] = {}
     """The volumes of the other queried inodes, unless they are in the default one."""
+    versions: dict[int, int] = {}
+    """The version of every queried inode, 0 if it is missing. Older software sends none."""
+    prepared: tuple[bytes, ...] = ()
+    """The cross-shard transactions whose part in this shard is neither committed nor aborted."""
 
 
 def entry_rows(kv: Reader, query: EntryPage) -> EntryRows:
@@ -153,6 +158,8 @@ def missing(kv: Reader, query: EntriesOf) -> Missing:
     return Missing(
         tuple(ino for ino in query.inos if inodes[ino] is None),
         {ino: inode.volume for ino, inode in inodes.items() if inode and inode.volume},
+        {ino: inode.version if inode else 0 for ino, inode in inodes.items()},
+        tuple(part.txid for part in read.open_transactions(kv) if part.phase is Phase.PREPARED),
     )
 
 

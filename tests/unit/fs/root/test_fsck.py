@@ -1,4 +1,4 @@
-"""The cost of fsck and of path lookups grows only linearly with the namespace."""
+"""fsck takes no concurrent change for a fault, and its cost and that of path lookups is linear."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from typing import Any
 
 import msgspec
 import pytest
+import trio
 
 from cfs.core.api.methods import InternalReply
 from cfs.core.errors import Unavailable
 from cfs.core.ids import ROOT_INO
 from cfs.core.kv import MemoryStore
-from cfs.core.meta import keys, queries
+from cfs.core.meta import commands, keys, queries
 from cfs.core.meta.records import INODE
 from cfs.core.root.records import JobRecord, JobState
+from cfs.fs.meta.transactions import coordinator
 from cfs.fs.root.runtime.jobs.jobs import JobContext
 from cfs.fs.root.runtime.jobs.pace import Pace
 from cfs.fs.root.runtime.paths import Paths
@@ -48,6 +50,21 @@ class Shards:
             return await self.world.serve(1, method, request, None)  # type: ignore[arg-type]
         self.call_counts[type(msgspec.msgpack.decode(request.command)[0]).__name__] += 1
         return InternalReply(result=queries.answer(self.world.shared.state, request.command))
+
+
+class RacingShards(Shards):
+    """Runs a change before each query for the entries, and another one after it."""
+
+    def __init__(self, world: World, before: Any, after: Any) -> None:
+        super().__init__(world)
+        self.before, self.after = before, after
+
+    async def call(self, group: int, method: str, request: Any, *, timeout_s: float) -> Any:
+        races = method == "meta.internal" and b"entrypage" in request.command
+        await (self.before if races else nothing)()
+        reply = await super().call(group, method, request, timeout_s=timeout_s)
+        await (self.after if races else nothing)()
+        return reply
 
 
 async def nothing(*_words: Any) -> str:
@@ -129,6 +146,58 @@ def test_the_number_of_queries_is_linear_in_the_number_of_inodes(
         wrong = msgspec.structs.replace(INODE.decode(state.get(key)), nlink=7)
         state.write([(key, INODE.encode(wrong, 0))], sync=False)
         assert (await check(world, Shards(world)))["findings"] == 1
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_a_name_that_comes_and_goes_during_both_scans_is_no_fault(*, is_listed: bool) -> None:
+    async def scenario(world: World) -> None:
+        files = await world.client("a")
+        ino = (await files.write_file("/token", b"data", sync=True)).ino
+
+        async def toggle() -> None:
+            if (await files.getattr(ino)).nlink == 1:
+                await files.link(ino, ROOT_INO, b"lock")
+            else:
+                await files.unlink(ROOT_INO, b"lock")
+            await files.sync()
+
+        if not is_listed:
+            await toggle()
+        result = await check(world, RacingShards(world, toggle, toggle))
+        assert result["findings"] == 0
+        assert result["links not counted, too busy: inodes"] == f"{ROOT_INO}, {ino}"
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("late", ["entry", "inode"])
+def test_a_link_that_only_one_shard_has_applied_is_no_fault(
+    late: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(coordinator, "RESOLVE_AFTER_S", 1000)
+
+    async def scenario(world: World) -> None:
+        files = await world.client("a")
+        ino = (await files.write_file("/file", b"data", sync=True)).ino
+        propose = world.services[1].shard_leader(0).propose
+        parts = {
+            "entry": commands.Attach(parent=ROOT_INO, name=b"link", ino=ino, kind=stat.S_IFREG),
+            "inode": commands.Adjust(ino=ino, nlink_delta=1),
+        }
+
+        async def apply(name: str) -> None:
+            txid = name.encode()
+            await propose(commands.TxnPrepare(txid=txid, coordinator=1, steps=(parts[name],)))
+            await trio.sleep(30 if name == late else 0)
+            await propose(commands.TxnFinish(txid=txid, commit=True))
+
+        for name in parts:
+            world.nursery.start_soon(apply, name)
+        await trio.sleep(1)
+        assert (await check(world, Shards(world)))["findings"] == 0
+        assert INODE.decode(world.shared.state.get(keys.inode(ino))).nlink == 2
 
     run(scenario, seeds=1)
 

@@ -6,7 +6,8 @@
 A scan reads all directory entries and then all inodes of every shard, once each. The entry counts
 are kept sorted by inode (`tallies`). While clients are active, reads at different times may
 disagree. So suspect inodes are scanned again after `RECHECK_S`, and a fault counts only if it is
-unchanged.
+unchanged. A lock file can mislead both scans alike, so a disagreement between an inode and the
+entries also needs the inode's version to stay the same throughout the second scan.
 
 Detected: entries whose inode is missing or of another type; inodes without an entry; wrong link
 counts and directory sizes; unlinked inodes that are not being reclaimed; extents that do not tile a
@@ -20,7 +21,7 @@ nothing is ever deleted to make counts agree.
 from __future__ import annotations
 
 import stat
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing
 from functools import partial
 from typing import Any
@@ -31,7 +32,7 @@ import trio
 from cfs.core import levels
 from cfs.core.api.methods import META_INTERNAL, Internal, ReplyT
 from cfs.core.api.scrub import Finding
-from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, Refused, Retryable
+from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, Refused, Retryable, Unavailable
 from cfs.core.ids import ROOT_INO, Ino, ShardId, group_of, shard_of
 from cfs.core.meta import check, index_check, keys, queries
 from cfs.core.meta import commands as shard_commands
@@ -78,6 +79,12 @@ class Fault(msgspec.Struct, frozen=True):
     fix: shard_commands.Mend | shard_commands.DropEntry | shard_commands.Recount | Index | None = (
         None
     )
+
+    @property
+    def compares_entries(self) -> bool:
+        """Whether the fault rests on an inode and on entries that were read at different times."""
+        repairs = shard_commands.Mend | shard_commands.DropEntry
+        return self.what == "lost" or isinstance(self.fix, repairs)
 
 
 class Scan(msgspec.Struct):
@@ -130,7 +137,7 @@ class FsckJob:
         context.done = 0
         context.message = "names"
         scan = await self._scan(None, context)
-        confirmed = await self._confirm(scan.faults, context)
+        confirmed, changing = await self._confirm(scan.faults, context)
         if self._view.map.level >= levels.SHARD_INDEXES:
             context.message = "indexes"
             confirmed += await self._check_indexes()
@@ -146,8 +153,11 @@ class FsckJob:
             "inodes": scan.inodes,
             "names": scan.names,
         }
-        busy = ", ".join(map(str, scan.busy))
-        return result | ({"quotas not counted, too busy: shards": busy} if busy else {})
+        skipped = {
+            "quotas not counted, too busy: shards": scan.busy,
+            "links not counted, too busy: inodes": changing,
+        }
+        return result | {what: ", ".join(map(str, ids)) for what, ids in skipped.items() if ids}
 
     # --- scanning
 
@@ -247,16 +257,11 @@ class FsckJob:
     async def _check_entries(
         self, rows: tuple[check.EntryRow, ...], suspects: set[int] | None
     ) -> list[Fault]:
-        wanted: dict[int, list[int]] = {}
-        for row in rows:
-            if suspects is None or row.ino in suspects:
-                wanted.setdefault(shard_of(Ino(row.ino)), []).append(row.ino)
+        wanted = _by_shard(row.ino for row in rows if suspects is None or row.ino in suspects)
         gone: set[int] = set()
         volume_of: dict[int, int] = {}
         for shard, inos in wanted.items():
-            query = check.EntriesOf(inos=tuple(inos))
-            answer = await self._query(shard, query)
-            found = msgspec.msgpack.decode(answer, type=check.Missing)
+            found = await self._look_up(shard, inos)
             gone.update(found.inos)
             volume_of |= dict.fromkeys(inos, 0) | found.volumes
         state, found_rows = self._replica.state, (row for row in rows if row.ino in volume_of)
@@ -267,16 +272,41 @@ class FsckJob:
             and (detail := boundaries.of_entry(state, row, volume_of[row.ino]))
         ]
 
-    async def _confirm(self, faults: list[Fault], context: JobContext) -> list[Fault]:
+    async def _confirm(
+        self, faults: list[Fault], context: JobContext
+    ) -> tuple[list[Fault], list[int]]:
+        """Return the faults that a second scan proves, and the inodes that changed too often."""
         if not faults:
-            return []
+            return [], []
         context.message = f"rechecking {len(faults)} suspected faults"
         await trio.sleep(RECHECK_S)
         suspects = {f.ino for f in faults}
         totals = any(f.ino < 0 for f in faults)
-        again = await self._scan(suspects, None, totals=totals)
-        still = set(again.faults)
-        return [f for f in dict.fromkeys(faults) if f in still]
+        compared = {f.ino for f in faults if f.compares_entries}
+        before = await self._versions(compared)
+        await self._await_transactions()  # those that have changed an inode, but not yet its entry
+        again = set((await self._scan(suspects, None, totals=totals)).faults)
+        await self._await_transactions()  # those that have changed an entry, but not yet its inode
+        unchanged = {ino for ino, _ in before & await self._versions(compared)}
+        doubtful = {f for f in again if f.compares_entries and f.ino not in unchanged}
+        proven = again - doubtful
+        return [f for f in dict.fromkeys(faults) if f in proven], sorted({f.ino for f in doubtful})
+
+    async def _versions(self, inos: set[int]) -> set[tuple[int, int]]:
+        """Return (inode, version) pairs."""
+        replies = [await self._look_up(shard, part) for shard, part in _by_shard(inos).items()]
+        return {pair for reply in replies for pair in reply.versions.items()}
+
+    async def _await_transactions(self) -> None:
+        """Wait until every cross-shard transaction that is now partly applied has finished."""
+
+        async def require_finished(shard: int, txids: set[bytes]) -> None:
+            if txids.intersection((await self._look_up(shard, [])).prepared):
+                raise Unavailable(f"shard {shard} cannot finish a transaction; see cfs status")
+
+        for shard in self._shard_numbers():
+            if txids := set((await self._look_up(shard, [])).prepared):
+                await _retry(partial(require_finished, shard, txids))
 
     async def _check_indexes(self) -> list[Fault]:
         """Return one fault for each wrong index. These need no confirmation; see `index_check`."""
@@ -371,6 +401,10 @@ class FsckJob:
                 continue
         return parents
 
+    async def _look_up(self, shard: int, inos: list[int]) -> check.Missing:
+        answer = await self._query(shard, check.EntriesOf(inos=tuple(inos)))
+        return msgspec.msgpack.decode(answer, type=check.Missing)
+
     async def _entries(self, shard: int, query: check.EntryPage) -> check.EntryRows:
         return msgspec.msgpack.decode(await self._query(shard, query), type=check.EntryRows)
 
@@ -388,6 +422,13 @@ class FsckJob:
 async def _retry(call: Callable[[], Awaitable[ReplyT]]) -> ReplyT:
     """Repeat a request to a shard until it has a leader, for at most `RETRY_TIMEOUT_S`."""
     return await retry(call, pause_s=RETRY_S, deadline=trio.current_time() + RETRY_TIMEOUT_S)
+
+
+def _by_shard(inos: Iterable[int]) -> dict[int, list[int]]:
+    shards: dict[int, list[int]] = {}
+    for ino in inos:
+        shards.setdefault(shard_of(Ino(ino)), []).append(ino)
+    return shards
 
 
 def _count(
