@@ -24,6 +24,13 @@ def wait_for_health(guest):
     )
 
 
+def init_previous_release(guest):
+    """Create a cluster with `PREVIOUS_RELEASE`, whose `--start` returns before the node serves."""
+    guest.run(INIT)
+    is_serving = "journalctl --unit=cfs-meta | grep event=node_serving"
+    until(lambda: guest.succeeds(is_serving), seconds=120, what="the metadata node")
+
+
 def test_three_machines_follow_the_guide_and_boot_one_after_another(deb, tmp_path):
     with guests(tmp_path / "guests", "a", "b", "c") as machines:
         by_name = {guest.name: guest for guest in machines}
@@ -77,7 +84,7 @@ def test_an_upgrade_and_its_rollback_keep_files_open(wheel, tmp_path):
     previous = build_wheel(tmp_path, PREVIOUS_RELEASE)
     with guests(tmp_path / "guests", "a") as (guest,):
         install(guest, previous)
-        guest.run(INIT)
+        init_previous_release(guest)
         guest.run(JOIN)
         until(lambda: guest.succeeds("mountpoint /cfs"), seconds=120, what="a mount")
         guest.run("head -c 2M /dev/urandom | tee /root/data >/cfs/data; sync /cfs/data")

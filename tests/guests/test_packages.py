@@ -4,8 +4,8 @@ import pytest
 
 from tests.guests.guest import HOST_PACKAGES, guests
 from tests.guests.software import build_package, build_wheel, install
-from tests.guests.test_machines import PREVIOUS_RELEASE, wait_for_health
-from tests.guests.test_units import INIT, JOIN, UNITS
+from tests.guests.test_machines import PREVIOUS_RELEASE, init_previous_release, wait_for_health
+from tests.guests.test_units import JOIN, UNITS
 from tests.system.cluster import until
 
 pytestmark = pytest.mark.acceptance
@@ -63,7 +63,7 @@ def test_the_single_file_runs_a_cluster_without_python_or_a_compiler(guest, dist
 def test_the_package_replaces_a_source_installation_and_never_deletes_data(guest, deb, tmp_path):
     version = deb.name.split("_")[1]
     install(guest, build_wheel(tmp_path, PREVIOUS_RELEASE))
-    guest.run(INIT)
+    init_previous_release(guest)
     guest.run(JOIN)
     until(lambda: guest.succeeds("mountpoint /cfs"), seconds=120, what="a mount")
     guest.run("head -c 2M /dev/urandom | tee /root/data >/cfs/data; sync /cfs/data")
