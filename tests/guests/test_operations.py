@@ -60,9 +60,18 @@ def site(tmp_path_factory):
         yield SimpleNamespace(playbook=playbook, machines=machines, a=a, b=b, c=c)
 
 
+def assert_writing(site):
+    """Fail with the writer's error and the mount's log if the writer has ended."""
+    assert site.a.show("writer", "SubState") == "running", site.a.output(
+        "journalctl --unit=writer; journalctl --unit=cfs-mount --lines=60"
+    )
+
+
 def operate(site, operation, target="", *, succeeds=True):
     variables = json.dumps({"cfs_operation": operation, "cfs_target": target})
-    return site.playbook.run("-e", variables, playbook="operate.yml", succeeds=succeeds)
+    output = site.playbook.run("-e", variables, playbook="operate.yml", succeeds=succeeds)
+    assert_writing(site)
+    return output
 
 
 def members(site):
@@ -106,7 +115,7 @@ def test_a_reinstalled_machine_adopts_its_disk(site):
 
 
 def test_everything_that_was_written_meanwhile_is_intact(site):
-    assert site.a.show("writer", "SubState") == "running"
+    assert_writing(site)
     site.a.run(
         "touch /root/stop; while systemctl show writer | grep -q ^SubState=run; do sleep 1; done"
     )
