@@ -33,7 +33,7 @@ import trio
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import ROOT_INO
-from cfs.core.meta import mirror
+from cfs.core.meta import mirror, read
 from cfs.core.meta.records import INODE
 from cfs.core.root import commands
 from cfs.core.root.sites import SiteRole, read_site
@@ -659,6 +659,8 @@ class SitesRun:
         if first.keys() != other.keys() or len(first) < self.sites[A].shape.shards:
             return "a shard has no leader"
         for shard, state in first.items():
+            if read.totals(state).locks or read.totals(other[shard]).locks:
+                return f"shard {shard} has an unfinished transaction"  # a writer's last rename
             ours, theirs = _shared(state), _shared(other[shard])
             if ours != theirs:
                 keys = [k for k in ours.keys() | theirs.keys() if ours.get(k) != theirs.get(k)]

@@ -59,6 +59,11 @@ def test_fresh_seeds_with_two_sites():
     require_success("--sites", "--seeds", f"{first}..{first + 3}")
 
 
+@pytest.mark.acceptance
+def test_two_sites_are_compared_after_the_last_rename():
+    require_success("--sites", "--seed", "494403")
+
+
 def test_a_seed_passes_and_repeats_its_trace():
     assert "2 runs" in require_success("--seed", "3", "--repeat", "2")
 
