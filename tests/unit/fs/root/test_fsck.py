@@ -8,6 +8,7 @@ import stat
 from collections import Counter
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import msgspec
 import pytest
@@ -19,6 +20,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands, keys, queries
 from cfs.core.meta.records import INODE
+from cfs.core.root.commands import CloseFindings
 from cfs.core.root.records import JobRecord, JobState
 from cfs.fs.meta.transactions import coordinator
 from cfs.fs.root.runtime.jobs.jobs import JobContext
@@ -71,12 +73,11 @@ async def nothing(*_words: Any) -> str:
     return ""
 
 
-async def check(world: World, shards: Shards) -> dict[str, Any]:
+async def check(world: World, shards: Shards, replica: Any = None) -> dict[str, Any]:
     """Run the fsck job and return its result."""
     view: Any = SimpleNamespace(map=world.map)
-    replica: Any = SimpleNamespace(propose=nothing, state=MemoryStore())
     job = FsckJob(
-        replica=replica,
+        replica=replica or SimpleNamespace(propose=nothing, state=MemoryStore()),
         view=view,
         shards=shards,
         paths=Paths(view=view, shards=shards),  # type: ignore[arg-type]
@@ -168,6 +169,17 @@ def test_a_name_that_comes_and_goes_during_both_scans_is_no_fault(*, is_listed: 
         result = await check(world, RacingShards(world, toggle, toggle))
         assert result["findings"] == 0
         assert result["links not counted, too busy: inodes"] == f"{ROOT_INO}, {ino}"
+
+        # An earlier finding stays open until its inode has been counted.
+        earlier = SimpleNamespace(key=f"namespace {ino} links", state="open")
+        replica = SimpleNamespace(propose=AsyncMock(), state=MemoryStore())
+        with patch.object(fsck.findings, "read_findings", return_value=[earlier]):
+            await check(world, RacingShards(world, toggle, toggle), replica)
+            replica.propose.assert_not_called()
+            await check(world, Shards(world), replica)
+            replica.propose.assert_called_once_with(
+                CloseFindings(kinds=("namespace",), before_ms=0)
+            )
 
     run(scenario, seeds=1)
 

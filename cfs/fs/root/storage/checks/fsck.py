@@ -144,9 +144,10 @@ class FsckJob:
         incomplete = await boundaries.of_volumes(self._replica, self._paths)
         confirmed += [Fault(ino, "volume", detail) for ino, detail in incomplete.items()]
         repaired_count = await self._report(confirmed, context, repair=repair)
-        await self._replica.propose(
-            commands.CloseFindings(kinds=("namespace",), before_ms=job.started_ms)
-        )
+        if not self._has_open_finding({*changing, *(-1 - shard for shard in scan.busy)}):
+            await self._replica.propose(
+                commands.CloseFindings(kinds=("namespace",), before_ms=job.started_ms)
+            )
         result = {
             "findings": len(confirmed),
             "mended": repaired_count,
@@ -158,6 +159,14 @@ class FsckJob:
             "links not counted, too busy: inodes": changing,
         }
         return result | {what: ", ".join(map(str, ids)) for what, ids in skipped.items() if ids}
+
+    def _has_open_finding(self, unchecked: set[int]) -> bool:
+        """Return whether closing the earlier findings would close one that was not rechecked."""
+        prefixes = tuple(f"namespace {ino} " for ino in unchecked)
+        return any(
+            finding.state == findings.FindingState.OPEN and finding.key.startswith(prefixes)
+            for finding in findings.read_findings(self._replica.state)
+        )
 
     # --- scanning
 
