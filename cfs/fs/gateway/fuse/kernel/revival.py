@@ -45,6 +45,8 @@ from cfs.net.log import LOG
 
 CHECK_S = 1.0
 """Interval for checking whether the keeper is alive, and whether a checkpoint is due."""
+RETRY_S = 60.0
+"""The pause after a keeper could not be started, for example for lack of memory."""
 _RESENT = 1 << 63
 _ONCE = (
     Opcode.SETATTR,
@@ -80,7 +82,7 @@ class KeeperLink:
         self._link: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._log = self._device = -1
-        self._died_at = 0.0
+        self._died_at = self._retry_at = 0.0
         self._paused = False
         self._number = ""
         """The mount's device number, by which the keeper finds it in the mount table."""
@@ -155,6 +157,8 @@ class KeeperLink:
             except OSError as error:
                 LOG.warning("mount_without_keeper", error=str(error))
                 self._close()
+                has_died = isinstance(error, ConnectionError)
+                self._retry_at = trio.current_time() + (0.0 if has_died else RETRY_S)
 
         self._number = self._number or device_of(self._mountpoint) or ""
         self._hold = hold
@@ -164,7 +168,7 @@ class KeeperLink:
         """Replace a keeper that has died, and keep the recovery log short, until cancelled."""
         while True:
             await trio.sleep(CHECK_S)
-            if self._hold is not None and not self._paused and self._keeper_is_gone():
+            if self._hold is not None and not self._paused and self._needs_keeper():
                 LOG.warning("keeper_replaced")
                 self._close()
                 self._hold()
@@ -217,6 +221,11 @@ class KeeperLink:
         if self._link is not None:
             with contextlib.suppress(OSError):  # the keeper is gone already
                 self._link.send(message, socket.MSG_DONTWAIT)
+
+    def _needs_keeper(self) -> bool:
+        if self._link is None:
+            return trio.current_time() >= self._retry_at
+        return self._keeper_is_gone()
 
     def _keeper_is_gone(self) -> bool:
         try:
