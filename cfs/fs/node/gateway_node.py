@@ -44,6 +44,8 @@ from cfs.net.http.service import Service as HttpService
 from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
 
+START_S = 10.0
+"""How long a starting gateway waits for a cluster that is busy or still starting."""
 STOP_S = 60.0
 """How long in-flight requests may take to finish at shutdown."""
 HEARTBEAT_TIMEOUT_S = 2.5
@@ -95,7 +97,7 @@ async def serve(
             node.process.file_clock = node.process.time.latest
             node.process.metrics = metrics or node.process.metrics
             await node.observe(own, lambda _page: None)
-            files = await node.start(own, serves_programs=False)
+            files = await node.start(own, wait_s=START_S, serves_programs=False)
             volumes = _volumes_of(node.process, files, own)
             services = [await build(node, own, volumes) for build in builders]
             await _run_services(node.process, services, stopped)
