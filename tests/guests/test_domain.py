@@ -122,6 +122,16 @@ def owner(path):
     return path.stat().st_uid, path.stat().st_gid
 
 
+def test_the_first_kerberos_login_gets_the_users_groups(office):
+    """This runs first, because an NTLM login puts the groups into Samba's cache."""
+    folder = office.data / "team"
+    folder.mkdir()
+    shutil.chown(folder, group=office.ids["Team A"])
+    folder.chmod(0o770)
+    assert not office.client("carol", "mkdir team/first", kerberos=True)
+    assert (folder / "first").is_dir()
+
+
 def test_domain_users_and_local_users_sign_in_at_both_gateways(office):
     for address in SERVICE, SECOND:
         for user, kerberos in ("carol", True), ("dave", False):

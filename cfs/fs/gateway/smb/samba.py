@@ -25,6 +25,13 @@ SMBD = "/usr/sbin/smbd"
 START_S = 60.0
 TOOL_S = 20.0
 """The timeout for Samba's control programs."""
+_ASSERTED_IDENTITIES = ("S-1-18-1", "S-1-18-2")
+"""A Kerberos ticket has one of these SIDs, which a controller with Samba 4.17 calls invalid.
+
+winbindd would then map none of the ticket's groups, so the SIDs are cached as having no id.
+"""
+_UNMAPPED = ("-1:N", "+520w")
+"""The value and the lifetime of such an entry in Samba's cache."""
 STOP_S = 10.0
 """How long to wait for killed processes, which may be inside a request to the mount."""
 _PACKAGES = {
@@ -117,6 +124,8 @@ class Samba:
             )
         await self._run("net", "setlocalsid", self._sid)  # users keep their SIDs at a failover
         if secrets:
+            for sid in _ASSERTED_IDENTITIES:
+                await self._run("net", "cache", "add", "--", f"IDMAP/SID2XID/{sid}", *_UNMAPPED)
             await self.winbind.prepare(device)
             await self._enter_domain()
         command = [
