@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import time
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,9 @@ from tests.unit.seeds import rare
 
 OPTIONS = LIGHT
 PAGE = 4096
+LEASES_LAPSE_S = 4
+OUTAGE_S = 65
+"""Longer than the timeout of an operation."""
 OLD, NEW, LATER = b"o", b"n", b"l"
 WRITER = textwrap.dedent("""
     import mmap, os, signal, sys
@@ -65,8 +69,9 @@ def test_synced_mmap_writes_survive_a_crash(cluster, crash):
             for step in case.split():
                 assert writer.stdout.readline().strip() == step, case
         if crash == "servers":
-            for name in cluster.nodes("meta") + cluster.nodes("storage"):
-                cluster.kill(name, signal.SIGKILL)
+            _strand(cluster, writers)
+            time.sleep(OUTAGE_S)
+            cluster.up()
         else:
             _end(cluster, everything=crash == "all")
     finally:
@@ -79,6 +84,33 @@ def test_synced_mmap_writes_survive_a_crash(cluster, crash):
     for case, base in bases.items():
         why = find_violation(case.split(), base, everything=crash == "servers")
         assert why is None, f"{case}, crash of {crash}: {why}"
+
+
+@pytest.mark.acceptance
+def test_a_forced_unmount_ends_a_waiting_write_back_and_reports_it(cluster):
+    (cluster.mount / "file").write_bytes(OLD * 3 * PAGE)
+    cfs("sync", cluster.mount)
+    command = [sys.executable, "-c", WRITER, cluster.mount, "map"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as writer:
+        try:
+            writer.stdout.readline()
+            _strand(cluster, [writer])
+            done = cfs("umount", "--force", cluster.mount, check=False)
+            writer.wait(30)
+        finally:
+            writer.kill()
+            cluster.up()
+    assert done.returncode, done
+    assert "were lost" in done.stderr
+
+
+def _strand(cluster, writers):
+    """Kill the servers and then the writers, whose pages are written back without a lease."""
+    for name in cluster.nodes("meta") + cluster.nodes("storage"):
+        cluster.kill(name, signal.SIGKILL)
+    time.sleep(LEASES_LAPSE_S)
+    for writer in writers:
+        writer.kill()
 
 
 def _end(cluster, *, everything):

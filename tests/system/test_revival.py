@@ -24,6 +24,7 @@ from cfs.fs.node import processes
 from cfs.fs.node.daemons import daemons, keeper_of
 from tests.system.cluster import cfs, full, keeper_pid, run, until
 from tests.system.conftest import running
+from tests.unit.seeds import rare
 
 WITHOUT_RESEND = """
 from cfs.cli.main import main
@@ -33,6 +34,30 @@ main()
 """
 """A daemon that treats the kernel as one before Linux 6.9, and so do its successors."""
 WAITER = "import fcntl, sys; f = open(sys.argv[1]); print(flush=True); fcntl.flock(f, 2)"
+SQLITE_KILLS = """
+import contextlib, os, signal, sqlite3, sys
+path, daemon, mode, reading, unsynced = sys.argv[1:]
+writer, reader = (sqlite3.connect(path, isolation_level=None) for _ in range(2))
+writer.executescript(f"pragma locking_mode={mode}; pragma journal_mode=wal")
+writer.executescript("create table t as select 'old' as x; create table u as select 1 as x")
+writer.executescript("pragma wal_checkpoint; update t set x = 'new'")
+os.fsync(os.open(f"{path}-shm", os.O_CREAT))  # a loss there would end this process with SIGBUS
+reader.executescript(reading)
+writer.executescript(unsynced)
+os.kill(int(daemon), signal.SIGKILL)
+reader.close()
+for _ in range(3):  # automatic checkpoints ignore errors too
+    with contextlib.suppress(sqlite3.Error):
+        writer.execute("pragma wal_checkpoint").fetchall()
+writer.close()
+"""
+UNSYNCED_COMMIT = "pragma synchronous=normal; update u set x = 2"
+SQLITE_LOSSES = {
+    "checkpoint": ("normal", "begin; select * from t", "update u set x = 2; pragma wal_checkpoint"),
+    "commit": ("normal", "", UNSYNCED_COMMIT),
+    "exclusive": ("exclusive", "", UNSYNCED_COMMIT),
+}
+"""The last arguments of `SQLITE_KILLS`. A checkpoint that a reader cuts short is not synced."""
 PTRACE_DETACH, PTRACE_SEIZE, PTRACE_O_TRACEEXIT = 17, 0x4206, 0x40
 
 
@@ -234,6 +259,13 @@ def test_lost_changes_are_reported_once(cluster, mount, opened, stopped, strand)
     status = ("status", "--dir", cluster.state / "admin")
     name = mount.there.name
     until(lambda: name in cfs(*status, check=False).stdout, seconds=30, what="the status tells")
+
+
+@pytest.mark.parametrize("loss", ["checkpoint", "commit", *rare("exclusive")])
+def test_sqlite_does_not_build_on_lost_writes(mount, loss):
+    run(sys.executable, "-c", SQLITE_KILLS, mount.point / "db", mount.daemon, *SQLITE_LOSSES[loss])
+    with contextlib.closing(sqlite3.connect(mount.point / "db")) as database:
+        assert database.execute("select * from t, u").fetchall() in ([("new", 1)], [("new", 2)])
 
 
 @pytest.mark.parametrize("resends", [True, pytest.param(False, marks=pytest.mark.acceptance)])

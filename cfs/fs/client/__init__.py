@@ -37,6 +37,7 @@ handover        passes the session, open files and locks to another process
 recovery_log    what a new process needs if this one is killed, in shared memory
 recovery        continues the session of a killed process
 handles         the table of open files and directories
+databases       recognises the databases that must be reopened after a loss of data
 programs        stops the programs that have lost a lock from changing files
 claim           the shared or exclusive claim on the whole file system
 client          assembles, starts and closes the components

@@ -16,7 +16,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller, Lease
-from cfs.core.errors import FsError
+from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access, protection
 from cfs.core.meta.files import SIZE_MAX
@@ -91,6 +91,7 @@ class Contents:
             if client.unlinked.needs_pin(file):
                 await client.pin(ino, client.deadline())
             _check_open(attr, flags, caller)
+            self.handles.check_open(file)
             if attr.protection is not None and access.wanted(flags) & access.WRITE:
                 protection.check_open(await self._retention.clear_expired(attr), flags)
             if flags & os.O_TRUNC and stat.S_ISREG(attr.mode):
@@ -101,7 +102,7 @@ class Contents:
         return self.handles.open(file, flags)
 
     def try_open(self, ino: int, flags: int, *, caller: Caller | None = None) -> int | None:
-        """Open a file if that needs no waiting. Raises EISDIR, EACCES."""
+        """Open a file if that needs no waiting. Raises EISDIR, EACCES, EIO."""
         client = self.client
         attr = client.cache.attr(ino)
         if attr is None:
@@ -114,6 +115,7 @@ class Contents:
         file = client.ownership.file(ino)
         if client.unlinked.needs_pin(file):
             return None
+        self.handles.check_open(file)
         file.opens += 1
         return self.handles.open(file, flags)
 
@@ -357,7 +359,12 @@ class Contents:
         """Make a file's dirty data durable, but leave the report of a loss to the next fsync."""
         file = self.handles.handle(fh).file
         if file.unclean:
-            await self.client.writeback.sync(file, self.client.deadline())
+            try:
+                await self.client.writeback.sync(file, self.client.deadline())
+            except CfsError:
+                if file.unclean:  # the kernel does not send the pages again after an error
+                    self.client.recovery_log.dirtied(file.ino)
+                raise
 
     async def sync(self) -> None:
         """Make all of this client's changes durable. Raises EIO once after lost changes."""

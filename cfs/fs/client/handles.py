@@ -13,6 +13,9 @@ because its program still believes that it excludes other writers. Only unlockin
 The kernel's caches do not know handles, so while a file has a fenced handle, the kernel may not
 cache its attributes (each read then asks first), the engine does not serve it, and pages of a
 mapping are not written back if the fenced handle could have changed them.
+
+A file of the `databases` that loses data has all its handles fenced, and cannot be opened until
+they are closed.
 """
 
 from __future__ import annotations
@@ -27,7 +30,11 @@ from cfs.core.errors import CfsError, FsError
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.losses import Losses, loss_error
 from cfs.fs.client.programs import Program, Programs
-from cfs.fs.client.recovery_log import Event, RecoveryLog
+from cfs.fs.client.recovery_log import IS_WAL, Event, RecoveryLog
+
+NEW_HANDLES = 1 << 30
+"""In `Handles.barred`, stands for all later handles of the file. No process has this id."""
+RESTART_DATABASE = "the database has lost unsynced data; stop all its programs, then start them"
 
 
 class Handle(msgspec.Struct):
@@ -42,6 +49,8 @@ class Handle(msgspec.Struct):
     """The id of the thread that opened the file, if the gateway knows it."""
     database: int | None = None
     """For a journal, the inode whose POSIX locks protect it; 0 if that may be any."""
+    is_wal: bool = False
+    """Whether the journal is SQLite's write-ahead log."""
     fence: str = ""
     """Why all I/O through this handle fails; empty unless a lock was lost."""
     program: Program = None
@@ -104,7 +113,7 @@ class Handles:
         self._log = log
         self._programs = programs
         self._losses = losses
-        losses.on_loss = self._tell_directories
+        losses.on_loss.append(self._tell_directories)
         self.files: dict[int, Handle] = {}
         self.directories: dict[int, Directory] = {}
         self.next = 1
@@ -148,6 +157,15 @@ class Handles:
             self.due[fh] = self._losses.unreported[file.ino]
         return fh
 
+    def refuses_opens(self, file: File) -> bool:
+        """Return whether a database's file still has a handle from before it lost data."""
+        return any(NEW_HANDLES in self.barred.get(fh, ()) for fh in file.fenced)
+
+    def check_open(self, file: File) -> None:
+        """Raise EIO while a new connection would join those of a database that has lost data."""
+        if file.fenced and self.refuses_opens(file):
+            raise FsError(errno.EIO, f"inode {file.ino}: {RESTART_DATABASE}")
+
     def close(self, fh: int) -> File:
         """Remove a file's handle, and return the file."""
         file = self.files.pop(fh).file
@@ -180,7 +198,7 @@ class Handles:
         file = handle.file
         if not handle.fence:
             handle.fence = (
-                f"inode {file.ino}: its locks were lost; close the file and open it again"
+                f"inode {file.ino}: its data or locks were lost; close the file and open it again"
             )
             handle.next_at_fence = self.next
             file.fenced += (fh,)
@@ -211,12 +229,12 @@ class Handles:
             if handle.program is not None:
                 self._programs.fence(handle.program, handle.fh)
 
-    def tie(self, fh: int, database: int) -> None:
+    def tie(self, fh: int, database: int, *, is_wal: bool = False) -> None:
         """Note that a handle is a database's journal, and so shares the fate of its locks."""
         handle = self.files[fh]
         if handle.writes:
-            handle.database = database
-            self._log.put(Event.TIED, fh, database, handle.opener)
+            handle.database, handle.is_wal = database, is_wal
+            self._log.put(Event.TIED, fh, database, handle.opener | (IS_WAL if is_wal else 0))
             if self.is_barred(handle.opener, database):
                 self.fence(fh)
 
@@ -259,6 +277,10 @@ class Handles:
         if self.directories.pop(fh, None) is not None:
             self._log.put(Event.CLOSED, fh)
             self.due.pop(fh, None)
+
+    def is_wal(self, ino: int) -> bool:
+        """Return whether a file is open as the write-ahead log of an SQLite database."""
+        return any(handle.is_wal and handle.file.ino == ino for handle in self.files.values())
 
     def is_written(self, ino: int) -> bool:
         """Return whether a file is open for writing on this client."""

@@ -49,6 +49,7 @@ class OpenFileState(msgspec.Struct, frozen=True, array_like=True):
     fenced: bool = False
     opener: int = 0
     database: int | None = None
+    is_wal: bool = False
 
 
 class LockState(msgspec.Struct, frozen=True, array_like=True):
@@ -203,6 +204,7 @@ class Handover:
                 log=client.recovery_log,
                 opener=opened.opener,
                 database=opened.database,
+                is_wal=opened.is_wal,
                 may_be_closed=True,
             )
             if opened.fenced:
@@ -261,4 +263,6 @@ def _opened_file(fh: int, handle: Handle) -> OpenFileState:
     if handle.errors_seen != file.error_count:
         error = (file.error.errno if isinstance(file.error, FsError) else None) or errno.EIO
     fenced = bool(handle.fence)
-    return OpenFileState(fh, file.ino, handle.flags, error, fenced, handle.opener, handle.database)
+    return OpenFileState(
+        fh, file.ino, handle.flags, error, fenced, handle.opener, handle.database, handle.is_wal
+    )

@@ -36,7 +36,8 @@ from cfs.core.meta.file_locks import set_range
 from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
-from cfs.fs.client.handles import Handles
+from cfs.fs.client.databases import connected_processes
+from cfs.fs.client.handles import NEW_HANDLES, RESTART_DATABASE, Handles
 from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
 from cfs.fs.client.leases.lock_table import restoring
 from cfs.fs.client.numbers import SNAPSHOT_BIT
@@ -60,6 +61,7 @@ class Locking:
         self._handles = handles
         self._waiters = 0
         client.locks.on_lost = self._fence
+        client.ownership.losses.on_loss.append(lambda ino, _error: self.fence_database(ino))
 
     # --- the operations
 
@@ -339,6 +341,19 @@ class Locking:
         self._handles.fence_owner(ino, record.fhs, pids)
         if any(held.kind == LockKind.WRITE for held in record.ranges):
             self._handles.fence_programs(record.fhs)
+        file = self.client.inodes.file(ino)
+        if file is not None and file.unclean and file.forfeited:
+            self.fence_database(ino)  # the locks on its other files may be in another shard
+
+    def fence_database(self, ino: int) -> None:
+        """If a file that has lost data belongs to one of the `databases`, stop its connections."""
+        file = self.client.inodes.file(ino)
+        if file is None or not file.handle_count or self._handles.refuses_opens(file):
+            return
+        pids = connected_processes(self.client.locks.of(ino).values())
+        if pids or self._handles.is_wal(ino):
+            LOG.error("database_fenced", ino=ino, error=RESTART_DATABASE)
+            self._handles.fence_owner(ino, (), {*pids, NEW_HANDLES})
 
     def _check_fence(self, fh: int | None) -> None:
         if fh is not None and (handle := self._handles.files.get(fh)) is not None:

@@ -33,7 +33,7 @@ from cfs.fs.client.handover import ClientState, LockState, OpenFileState
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.programs import CLAIMS
-from cfs.fs.client.recovery_log import NO_HANDLE, Event, Record
+from cfs.fs.client.recovery_log import IS_WAL, NO_HANDLE, Event, Record
 from cfs.fs.client.shards.dependencies import describe
 from cfs.fs.client.shards.lane import PAUSE_MAX_S, TRANSIENT_CODES, first_versions
 from cfs.fs.client.shards.queue_log import LoggedOp
@@ -102,7 +102,9 @@ class _Replay:
                 self.opened[subject] = value
             case Event.TIED:
                 file = self.files[subject]
-                self.files[subject] = msgspec.structs.replace(file, database=value, opener=flags)
+                self.files[subject] = msgspec.structs.replace(
+                    file, database=value, opener=flags & ~IS_WAL, is_wal=bool(flags & IS_WAL)
+                )
             case Event.LOCKS:
                 lock = msgspec.msgpack.decode(body, type=LockState)
                 self.locks[lock.ino, lock.flock, lock.owner] = lock

@@ -35,6 +35,8 @@ HALF_BYTES = 512 << 20
 """Enough for the checkpoint of twenty million cached inodes."""
 EVENT_BYTES_MIN = 1 << 20
 """A new checkpoint is due when the events outgrow both this size and the last checkpoint."""
+IS_WAL = 1 << 31
+"""Marks a write-ahead log in the thread id of `Event.TIED`. Release 1.0 sees an unknown thread."""
 NO_HANDLE = 0
 SYNCED_THEN_LOST = -1
 """The value of `OwnerLocks.synced` if an earlier process has lost changes since the fsync."""

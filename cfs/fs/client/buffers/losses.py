@@ -50,7 +50,7 @@ class Losses:
         """The errors that the next fsync of each inode reports."""
         self.blocked: dict[int, FsError] = {}
         """The errors for the next change in a directory, or the next rename or link of a file."""
-        self.on_loss: Callable[[int, CfsError], None] = lambda _ino, _error: None
+        self.on_loss: list[Callable[[int, CfsError], None]] = []
         self._since_sync: set[int] = set()
         self._locked_files = 0
         self._recent: deque[int] = deque(maxlen=EXAMPLES)
@@ -69,7 +69,8 @@ class Losses:
         if self.are_final:
             self._log.put(Event.LOST, ino, blocks)
             self._remember(ino, error)
-            self.on_loss(ino, error)
+            for callback in self.on_loss:
+                callback(ino, error)
 
     def inherit(self, unreported: Iterable[int], blocked: Iterable[int], error: FsError) -> None:
         """Take over the losses that an earlier process of this client had yet to report."""

@@ -228,3 +228,18 @@ def test_writers_cannot_read_a_file_that_a_crash_rolled_back_until_they_are_told
         assert await a.read(early, 0, 3) == b"Old"
 
     run(scenario)
+
+
+def test_a_database_that_lost_data_with_its_locks_cannot_be_joined() -> None:
+    async def scenario(world: World) -> None:
+        a, b, ino, fh = await locked(world)
+        await a.setlk(ino, 1, 0x40000002, 0x400001FF, READ, PID, wait=False, fh=fh)
+        await a.write(fh, 0, b"pages")
+        await take_over(world, b, ino, b"from b!")
+        world.cut.clear()
+        await fails(a.fsync(fh))
+        await fails(a.open(ino, os.O_RDWR), "stop all its programs")
+        await a.release(fh)
+        assert await a.read_file("/f") == b"from b!"
+
+    run(scenario)

@@ -79,7 +79,7 @@ async def random_call(rng: random.Random, files: Files, handles: dict[int, int])
         case 4 | 5:
             await files.setlk(handles[fh], fh, start, start + 2, kind, 7, wait=False, fh=fh)
         case 6 if start < 3:
-            files.handles.tie(fh, start)
+            files.handles.tie(fh, start, is_wal=bool(kind))
         case 6:
             await files.unlink(1, name)
         case 7:
@@ -342,6 +342,41 @@ def test_a_process_that_has_lost_a_lock_stays_barred_from_its_journal(memory, la
         a = await mount.replace(*later)
         a.handles.is_elsewhere = operator.ne
         assert [a.handles.is_barred(pid, attr.ino) for pid in (7, 8)] == [True, False]
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("later", LATER)
+@pytest.mark.parametrize(
+    ("lock", "is_fenced"),
+    [
+        pytest.param(None, True, id="SQLite's log"),
+        pytest.param((0x40000002, 0x400001FF, LockKind.READ), True, id="SQLite's database"),
+        pytest.param((127, 128, LockKind.READ), True, id="SQLite's index"),
+        pytest.param((0, 0, LockKind.READ), True, id="LMDB's lock table"),
+        pytest.param((0x40000000, 0x400001FF, LockKind.WRITE), False, id="rollback journal mode"),
+        pytest.param((100, 101, LockKind.READ), False, id="another program"),
+    ],
+)
+def test_a_database_that_lost_data_fails_until_all_have_closed_it(memory, later, lock, is_fenced):
+    async def scenario(world: World) -> None:
+        mount = Mount(world, memory)
+        a = await mount.start()
+        ino = (await a.write_file("/f", b"old", sync=True)).ino
+        writer, idle = await a.open(ino, os.O_RDWR), await a.open(ino, os.O_RDONLY)
+        if lock is None:
+            a.handles.tie(writer, 0, is_wal=True)
+        else:
+            await a.setlk(ino, 1, *lock, 7, wait=False, fh=writer)
+        a = await mount.replace(*later)
+        await a.write(writer, 0, b"new")
+        a = await mount.replace("kill", *later)
+        lasting = errno.EIO if is_fenced else 0
+        assert await errors_of(a.fsync(writer), a.fsync(writer)) == [errno.EIO, lasting]
+        await a.release(writer)
+        assert await errors_of(a.read(idle, 0, 3), a.read_file("/f")) == [lasting] * 2
+        await a.release(idle)
+        assert await a.read_file("/f") == b"old"
 
     run(scenario, seeds=1)
 

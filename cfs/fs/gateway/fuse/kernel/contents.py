@@ -17,13 +17,14 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any
 
 import trio
 
 from cfs.core.api.meta import Caller
-from cfs.core.errors import CfsError, FsError
+from cfs.core.errors import CfsError, FsError, Retryable
 from cfs.fs.client.receive_buffer import SlabSlice
 from cfs.fs.gateway.fuse.callers import Creator
 from cfs.fs.gateway.fuse.invalidate import PAGE
@@ -50,7 +51,9 @@ from cfs.fs.gateway.fuse.kernel.replies import (
 from cfs.fs.gateway.fuse.page_reads import read_pages
 from cfs.fs.gateway.fuse.permissions import Origin
 from cfs.fs.gateway.privileges import may_have_privileges
+from cfs.net.retry import retry
 
+PAGES_RETRY_S = 0.2
 SIZE_S = 5.0
 """How long a failed direct write waits for the file's current size."""
 _KEEP_CACHE = int(Fopen.KEEP_CACHE)
@@ -209,15 +212,24 @@ class Contents(Handlers):
         A mapped file with locks is the shared memory of a database, such as LMDB's lock table, and
         must not return to an earlier state if the daemon is killed. So its pages are stored first.
         """
-        reply = self._try_write(request)
-        is_locked = self.files.holds_locks(request.node)
-        if self.inodes.writes_back or (isinstance(reply, bytes) and not is_locked):
+        try:
+            reply = self._try_write(request)
+        except CfsError as error:
+            reply = _fail(error)
+        if isinstance(reply, bytes) and not self._stores_first(request.node):
             return reply
         return self._store_pages(request.node, request.fields[0], reply)
 
+    def _stores_first(self, ino: int) -> bool:
+        return not self.inodes.writes_back and self.files.holds_locks(ino)
+
     async def _store_pages(self, ino: int, fh: int, writing: bytes | PendingReply) -> bytes:
-        reply = writing if isinstance(writing, bytes) else await writing
-        if reply is not writing and not self.files.holds_locks(ino):
+        try:
+            reply = writing if isinstance(writing, bytes) else await writing
+        except CfsError:
+            self.files.fence_database(ino)  # the kernel discards the pages
+            raise
+        if reply is not writing and not self._stores_first(ino):
             return reply
         self.invalidator.write_begins(ino)
         try:
@@ -249,11 +261,28 @@ class Contents(Handlers):
                     return self._reply_when_visible(ino, fh, reply)
                 return reply
         held = self.receive_buffer.keep(size) or bytes(data)
-        write = self._write(ino, fh, offset, held, placed=placed, ids=ids, origin=request, how=how)
+        write = partial(
+            self._write, ino, fh, offset, held, placed=placed, ids=ids, origin=request, how=how
+        )
+        if placed:
+            return self._write_pages(ino, fh, write)
         if not appends:
-            return write
+            return write()
         earlier, self._appending[ino] = self._appending.get(ino), trio.Event()
-        return self._append_after(earlier, ino, write, self._appending[ino])
+        return self._append_after(earlier, ino, write(), self._appending[ino])
+
+    async def _write_pages(self, ino: int, fh: int, write: Callable[[], PendingReply]) -> bytes:
+        """Wait without a time limit, because the kernel discards the pages after an error."""
+        file = self.files.handle(fh).file
+        self.invalidator.write_begins(ino)
+        try:
+            return await retry(write, pause_s=PAGES_RETRY_S, when=_is_outage)
+        except trio.Cancelled:
+            error = FsError(errno.EIO, f"inode {ino}: the mount ended before its pages were stored")
+            self.files.client.ownership.fail(file, error)
+            raise
+        finally:
+            self.invalidator.write_ends(ino)
 
     async def _append_after(
         self,
@@ -356,6 +385,10 @@ class Contents(Handlers):
         if self.files.try_fsync(fh):
             return DONE
         return done(self.files.fsync(fh, datasync=bool(flags & FSYNC_DATA)))
+
+
+def _is_outage(error: CfsError) -> bool:
+    return error.errno == errno.ETIMEDOUT or isinstance(error, Retryable)
 
 
 async def _fail(error: CfsError) -> bytes:

@@ -16,7 +16,8 @@ from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.files import Files
 
 LMDB_DATA, LMDB_LOCK = b"data.mdb", b"lock.mdb"
-SUFFIXES = (b"-journal", b"-wal", LMDB_DATA)
+WAL = b"-wal"
+SUFFIXES = (b"-journal", WAL, LMDB_DATA)
 NAMES_MAX = 4096
 """How many journals' names are remembered. One is needed only between its lookup and its open."""
 
@@ -26,21 +27,22 @@ class Journals:
 
     def __init__(self, files: Files) -> None:
         self._files = files
-        self._databases: dict[int, int] = {}
-        """By a journal's inode, that of its database; 0 if that was not cached."""
+        self._databases: dict[int, tuple[int, bool]] = {}
+        """By a journal's inode, that of its database (0 if not cached), and whether it is a WAL."""
 
     def named(self, ino: int, parent: int, name: bytes) -> None:
         """Note that the kernel is given a directory entry."""
         if name.endswith(SUFFIXES) and (database := self._database(parent, name)) is not None:
-            known = self._databases.pop(ino, 0)
-            self._databases[ino] = database or known
+            known, _ = self._databases.pop(ino, (0, False))
+            self._databases[ino] = (database or known, name.endswith(WAL))
             if len(self._databases) > NAMES_MAX:
                 del self._databases[next(iter(self._databases))]
 
     def opened(self, fh: int, ino: int) -> None:
         """Tie a new handle of a journal to its database's locks."""
-        if (database := self._databases.get(ino)) is not None:
-            self._files.handles.tie(fh, database)
+        if ino in self._databases:
+            database, is_wal = self._databases[ino]
+            self._files.handles.tie(fh, database, is_wal=is_wal)
 
     def may_remove(self, thread: int, parent: int, name: bytes) -> bool:
         """Return whether an unlink can go ahead at once; if not, call `check_removal`."""

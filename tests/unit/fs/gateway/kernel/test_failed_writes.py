@@ -118,3 +118,53 @@ def test_pages_that_the_kernel_would_send_again_do_not_count_as_lost(is_locked):
         assert dirtied.called == mount.files.handle(mount.fh).file.unclean == (not is_locked)
 
     run(scenario)
+
+
+async def fail_write_back(mount) -> None:
+    """Lock the file as LMDB locks its table, and write back a page, which must fail."""
+    await mount.files.setlk(mount.ino, 1, 0, 0, LockKind.READ, 7, wait=False)
+    body = SPAN.pack(mount.fh, 0, 3, WRITE_CACHE, 0, 0, 0) + b"new"
+    assert (await mount.kernel.answer(mount.kernel.send(Opcode.WRITE, body, node=mount.ino)))[0]
+
+
+def test_a_database_is_fenced_when_a_page_of_its_shared_memory_is_refused():
+    async def scenario(mount):
+        await mount.write(0, b"old", os.O_DSYNC)
+        with patch.object(mount.files, "try_write", side_effect=FsError(errno.ENOSPC)):
+            await fail_write_back(mount)
+        with pytest.raises(FsError, match="stop all its programs"):
+            await mount.files.open(mount.ino, os.O_RDWR)
+
+    run(scenario)
+
+
+def test_a_page_that_could_not_be_stored_in_time_is_at_risk():
+    async def scenario(mount):
+        client = mount.files.client
+        await mount.write(0, b"old", os.O_DSYNC)
+        with (
+            patch.object(client.writeback, "sync", side_effect=DeadlineExceeded("storage")),
+            patch.object(client.recovery_log, "dirtied") as dirtied,
+        ):
+            await fail_write_back(mount)
+        dirtied.assert_called_once_with(mount.ino)
+
+    run(scenario)
+
+
+def test_the_write_back_of_pages_outlasts_timeouts():
+    async def scenario(mount):
+        await mount.other.write(mount.there, 0, b"old")
+        write, errors = mount.files.write, [DeadlineExceeded("shard"), FsError(errno.ETIMEDOUT)]
+
+        async def after_an_outage(*arguments, **options):
+            if errors:
+                raise errors.pop()
+            return await write(*arguments, **options)
+
+        with patch.object(mount.files, "write", after_an_outage):
+            await mount.write(0, b"new", flags=WRITE_CACHE)
+        assert not errors
+        assert await mount.other.read_file("/f") == b"new"
+
+    run(scenario)
