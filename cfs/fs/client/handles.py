@@ -49,8 +49,6 @@ class Handle(msgspec.Struct):
     """The id of the thread that opened the file, if the gateway knows it."""
     database: int | None = None
     """For a journal, the inode whose POSIX locks protect it; 0 if that may be any."""
-    is_wal: bool = False
-    """Whether the journal is SQLite's write-ahead log."""
     fence: str = ""
     """Why all I/O through this handle fails; empty unless a lock was lost."""
     program: Program = None
@@ -116,6 +114,8 @@ class Handles:
         losses.on_loss.append(self._tell_directories)
         self.files: dict[int, Handle] = {}
         self.directories: dict[int, Directory] = {}
+        self.wals: set[int] = set()
+        """The handles of SQLite's write-ahead logs."""
         self.next = 1
         self.is_elsewhere: Callable[[int, int], bool] = lambda _thread, _pid: False
         """Callback that returns whether a thread is known to belong to another process than `pid`.
@@ -170,6 +170,7 @@ class Handles:
         """Remove a file's handle, and return the file."""
         file = self.files.pop(fh).file
         file.handle_count -= 1
+        self.wals.discard(fh)
         self._log.put(Event.CLOSED, fh)
         self.due.pop(fh, None)
         if file.fenced:
@@ -233,7 +234,8 @@ class Handles:
         """Note that a handle is a database's journal, and so shares the fate of its locks."""
         handle = self.files[fh]
         if handle.writes:
-            handle.database, handle.is_wal = database, is_wal
+            handle.database = database
+            (self.wals.add if is_wal else self.wals.discard)(fh)
             self._log.put(Event.TIED, fh, database, handle.opener | (IS_WAL if is_wal else 0))
             if self.is_barred(handle.opener, database):
                 self.fence(fh)
@@ -280,7 +282,7 @@ class Handles:
 
     def is_wal(self, ino: int) -> bool:
         """Return whether a file is open as the write-ahead log of an SQLite database."""
-        return any(handle.is_wal and handle.file.ino == ino for handle in self.files.values())
+        return any(self.files[fh].file.ino == ino for fh in self.wals)
 
     def is_written(self, ino: int) -> bool:
         """Return whether a file is open for writing on this client."""

@@ -145,7 +145,9 @@ class Handover:
         return ClientState(
             session=client.session.id,
             numbering=client.session.numbering(),
-            files=tuple(_opened_file(fh, h) for fh, h in handles.files.items()),
+            files=tuple(
+                _opened_file(fh, h, is_wal=fh in handles.wals) for fh, h in handles.files.items()
+            ),
             directories=tuple((fh, d.ino) for fh, d in handles.directories.items()),
             locks=tuple(
                 LockState(
@@ -204,9 +206,10 @@ class Handover:
                 log=client.recovery_log,
                 opener=opened.opener,
                 database=opened.database,
-                is_wal=opened.is_wal,
                 may_be_closed=True,
             )
+            if opened.is_wal:
+                handles.wals.add(opened.fh)
             if opened.fenced:
                 handles.fence(opened.fh)
         for fh, ino in handed.directories:
@@ -258,11 +261,11 @@ class Handover:
         return file
 
 
-def _opened_file(fh: int, handle: Handle) -> OpenFileState:
+def _opened_file(fh: int, handle: Handle, *, is_wal: bool) -> OpenFileState:
     file, error = handle.file, 0
     if handle.errors_seen != file.error_count:
         error = (file.error.errno if isinstance(file.error, FsError) else None) or errno.EIO
     fenced = bool(handle.fence)
     return OpenFileState(
-        fh, file.ino, handle.flags, error, fenced, handle.opener, handle.database, handle.is_wal
+        fh, file.ino, handle.flags, error, fenced, handle.opener, handle.database, is_wal
     )
