@@ -87,6 +87,8 @@ def test_the_last_admitted_mount_can_write_and_waits_at_the_limit(cluster):
             others.cancel_scope.cancel()
 
     with cluster.mounted(cluster.state.parent / "busy-mount", name="busy") as mount:
+        # The native engine would write through its own connections, which have a separate limit.
+        run("env", "CFS_ENGINE=off", sys.executable, "-m", "cfs.cli.main", "remount", mount)
         run_as(scenario, directory)
     assert len((cluster.mount / "late").read_bytes()) == 1 << 20
 
