@@ -175,3 +175,10 @@ def test_the_largest_acls_fit_and_keep_their_denials():
     tree.set_acl(ino, largest)
     tree.change(ino, default_acl=acl.encode_default(largest))
     assert sum(not entry.allows for entry in entries(tree.read(ino))) == 2 * len(ids)
+
+
+@pytest.mark.parametrize("mode", [stat.S_IFREG | 0o744, stat.S_IFDIR | 0o755])
+def test_only_the_owner_can_open_a_new_inode_for_full_control(mode):
+    tree = Tree()
+    shown = tree.read(tree.create(tree.mkdir(ROOT), mode))
+    assert {one.uid for one in USERS if allows(shown, one, sd.FULL_CONTROL)} == {1}

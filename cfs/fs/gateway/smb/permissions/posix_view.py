@@ -158,11 +158,8 @@ class PosixView:
         deletes = DELETE_CHILD if is_directory and not attr.mode & stat.S_ISVTX else 0
         # Windows does not ask for the right to search a directory, so all others depend on it.
         holders = self._holders(access, self._owner, self._group, deletes, SEARCH * is_directory)
-        rights = (
-            _rights(access.owner, DELETE_CHILD * is_directory)
-            | ADMINISTER
-            | DELETE * self.owner_deletes
-        )
+        # DELETE_CHILD means nothing for a file, but an open for full control asks for it.
+        rights = _rights(access.owner, DELETE_CHILD) | ADMINISTER | DELETE * self.owner_deletes
         holders.users[0] = _Holder(self._owner, rights)
         return holders
 
