@@ -68,5 +68,7 @@ class IdleWrites:
 def _is_busy(inode: Inode) -> bool:
     if inode.pending is not None or inode.changing or inode.barred:
         return True
+    if inode.taking is not None and inode.taking.taken:  # listing a large directory takes seconds
+        return True
     file = inode.file
     return file is not None and (file.unclean or file.flush_lock.taken)

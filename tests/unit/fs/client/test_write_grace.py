@@ -292,3 +292,28 @@ def test_an_outage_loses_nothing_that_others_have_only_read(*, is_applied: bool)
         assert await b.read_file("/work/new") == b"data"
 
     run(scenario, seeds=1)
+
+
+def test_a_large_directory_is_listed_once_despite_a_slow_listing_and_pauses():
+    async def scenario(world):
+        world.map = replace(world.map, level=levels.WRITE_GRACE)
+        creator = await world.client("creator")
+        top = (await creator.mkdir(1, b"top", 0o755)).ino
+        for number in range(30):
+            await creator.mknod(top, b"old%d" % number, 0o600)
+        await creator.close()
+        world.reply_delay = lambda method, _request: 3 * (method == "meta.readdir")
+        files = await world.client("a", delegate_entries=10, entries_unfolded=20)
+        for burst in range(3):
+            for number in range(10):
+                await files.getattr(top)
+                await files.mknod(top, b"new%d-%d" % (burst, number), 0o600)
+            assert files.client.delegations.is_delegated(top)
+            await trio.sleep(3)
+            assert not files.client.delegations.is_delegated(top)
+        assert world.calls("meta.readdir", "a") == 1
+        with pytest.raises(FsError) as raised:
+            await files.mknod(top, b"old7", 0o600)
+        assert raised.value.errno == errno.EEXIST
+
+    run(scenario, seeds=1)
