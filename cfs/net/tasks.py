@@ -90,8 +90,8 @@ def try_start(
 async def open_tasks() -> AsyncIterator[trio.Nursery]:
     """Open a nursery that raises the most significant error instead of a group.
 
-    A final error comes before a `Retryable` one. Anything but a CfsError is a
-    bug and stays a group.
+    A cancellation comes first, and a final error before a `Retryable` one. Anything else is a bug
+    and stays a group.
     """
     failures: list[BaseException] = []
     try:
@@ -105,7 +105,7 @@ async def open_tasks() -> AsyncIterator[trio.Nursery]:
 
 def _most_significant(group: BaseExceptionGroup[BaseException]) -> BaseException:
     leaves = list(_leaves(group))
-    cancelled = group.subgroup(trio.Cancelled)
+    cancelled = next((leaf for leaf in leaves if isinstance(leaf, trio.Cancelled)), None)
     errors = [leaf for leaf in leaves if isinstance(leaf, CfsError)]
     others = [leaf for leaf in leaves if not isinstance(leaf, CfsError | trio.Cancelled)]
     if others:

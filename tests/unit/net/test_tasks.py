@@ -79,3 +79,12 @@ def test_run_all_finishes_every_item_before_raising():
     trio.run(main)
     assert sorted(ended) == list(range(6))
     assert peak == 2
+
+
+def test_a_cancellation_can_be_caught_outside_the_nursery():
+    async def main():
+        with trio.move_on_after(0) as scope, pytest.raises(trio.Cancelled):
+            await run_all(trio.sleep, [10, 10])
+        assert not scope.cancelled_caught
+
+    trio.run(main)
