@@ -36,6 +36,11 @@ def test_aborted_and_repeated_restores_and_a_slow_link():
 
 
 @pytest.mark.acceptance
+def test_a_secondary_reports_a_retired_key_that_a_restore_has_brought_back():
+    assert "differs from this site's" in require_success("--pairs", "--seed=2787490921", "--trace")
+
+
+@pytest.mark.acceptance
 def test_every_schedule_and_retention_turns_over_in_400_days():
     require_success("--days", "400")
 

@@ -90,7 +90,11 @@ async def check_replica(rig: Rig) -> None:
             return
         await trio.sleep(SETTLE_S)
         await rig.check()
-    is_excused = any(damaged.values()) and await secondary.problems()
+    problems = await secondary.problems()
+    if rig.primary.oldest_key() < rig.oldest_shared_key:  # a restore has brought it back
+        is_excused = any("differs from this site's" in problem for problem in problems)
+    else:
+        is_excused = any(damaged.values()) and bool(problems)
     rig.require(is_excused, f"{secondary.name} lacks blocks {sorted(lacking)}")
 
 

@@ -59,6 +59,8 @@ class Rig:
         """How far the true time has jumped ahead of the simulator's clock."""
         self.has_whole_backup = False
         self.had_mishap = False
+        self.oldest_shared_key = 0
+        """The version of the primary's oldest volume key when the secondary was added."""
         self.held_data: set[object] = set()
         """The segments and objects that existed when the metadata was restored."""
         self.is_held = False
@@ -146,6 +148,7 @@ class Rig:
         Path(MASTER_KEY).write_bytes(self.master_key)
 
     async def add_secondary(self) -> None:
+        self.oldest_shared_key = self.primary.oldest_key()
         shape = dataclasses.replace(self.shape, shards=self.primary.cluster.shape.shards)
         self.secondary = self.new_site(B, shape, self.primary)
         SimLinks.sites[B] = self.secondary.cluster

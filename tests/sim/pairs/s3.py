@@ -20,6 +20,10 @@ BUCKET = "vault"
 REGION = "us-east-1"
 
 
+class MissingKey(Exception):
+    """The site has no access key yet, as at a secondary before its next recovery point."""
+
+
 class Reply(NamedTuple):
     status: int
     headers: Any
@@ -84,7 +88,9 @@ class S3:
         return reply
 
     def _signed(self, method: str, path: str, query: str, fields: dict[str, str]) -> dict[str, str]:
-        key = next(key for key in self._access.table.keys if key.uid == 0)
+        key = next((key for key in self._access.table.keys if key.uid == 0), None)
+        if key is None:
+            raise MissingKey
         now = time.gmtime(self._time.now_ms() / 1000)
         stamp, payload = time.strftime("%Y%m%dT%H%M%SZ", now), "UNSIGNED-PAYLOAD"
         fields = {**fields, "host": "s3", "x-amz-date": stamp, "x-amz-content-sha256": payload}

@@ -13,6 +13,8 @@ from cfs.core import levels
 from cfs.core.api.root import GetStatus
 from cfs.core.api.volumes import WHOLE_CLUSTER, Scope
 from cfs.core.errors import CfsError, Refused
+from cfs.core.ids import DEFAULT_VOLUME
+from cfs.core.root.machine import read_volume_keys
 from tests.sim.cluster import Cluster
 from tests.sim.machine import Machine
 from tests.sim.pairs.shell import ADMIN, S3_OPTIONS, Command
@@ -127,6 +129,9 @@ class Site:
 
     async def problems(self) -> tuple[str, ...]:
         return (await self.cluster.operator.call("root.status", GetStatus())).problems
+
+    def oldest_key(self) -> int:
+        return min(read_volume_keys(self.cluster.root().state, DEFAULT_VOLUME))
 
     def fragments(self) -> list[tuple[Machine, bytes, Any]]:
         """Return the node, segment id and index entry of every fragment and stub."""

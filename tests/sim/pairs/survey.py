@@ -19,7 +19,7 @@ from cfs.fs.root.cluster.keys.master import fingerprint
 from tests.sim.buckets import SimBucket
 from tests.sim.engine import CURRENT
 from tests.sim.pairs.ledger import BLOCK, Ledger, Version
-from tests.sim.pairs.s3 import S3
+from tests.sim.pairs.s3 import S3, MissingKey
 from tests.sim.pairs.site import REPOSITORY, Site
 
 READ_S = 5.0
@@ -76,7 +76,7 @@ async def of_site(site: Site, ledger: Ledger) -> tuple[Listing, set[int]]:
         found = _blocks(live)
         if versions := dict.fromkeys((*ledger.promises.versions, *ledger.stranded.versions)):
             s3 = S3(files)
-            with contextlib.suppress(IndexError):  # a secondary may lack the access key so far
+            with contextlib.suppress(MissingKey):
                 found.update([await read_version(s3, ledger, version) for version in versions])
             files.client.reaches_volumes = True  # the gateway has hidden them
         if wanted - found:
