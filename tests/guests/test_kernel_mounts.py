@@ -19,10 +19,11 @@ import pytest
 
 from cfs.fs.gateway.fuse.kernel import keeper
 from cfs.fs.gateway.fuse.kernel.controls import SYNC
+from cfs.fs.gateway.fuse.kernel.session import BACKGROUND
 from tests.guests.emulated import DISK, KERNELS, PYTHON, EmulatedGuest, debian_kernel
 from tests.guests.servers import Servers
 from tests.system import users
-from tests.system.cluster import make_accessible, run, until
+from tests.system.cluster import make_accessible, paused, run, until
 from tests.system.posix import runner
 
 pytestmark = [pytest.mark.acceptance, pytest.mark.usefixtures("can_emulate")]
@@ -32,6 +33,7 @@ STEP = 12
 """One row in so many of the POSIX tables runs."""
 MOUNT, CLIENT = "/run/mnt", f"{DISK}/client"
 CFS = f"{PYTHON} -m cfs.cli.main"
+QUEUED_KIB = "int(Path('/proc/meminfo').read_text().partition('WritebackTmp:')[2].split()[0])"
 INTERPRETER = """
 import fcntl, json, mmap, os, socket, urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -71,6 +73,7 @@ class Rig:
         with (client / "cfs.toml").open("a") as configuration:
             configuration.write('\n[metrics]\nlisten = "127.0.0.1:9100"\n')
         make_accessible(self.mount)
+        self.cluster = servers.cluster
         self.guest = guest = EmulatedGuest(servers.hub, base / "guest", 2, kernel, real_time=True)
         assert guest.prepare().startswith(f"{version}.")
         self.run(f"""
@@ -235,14 +238,37 @@ def test_cfs_sync_waits_for_the_pages_that_the_kernel_has_queued(rig, here):
     (here / "file").write_bytes(b"o" * 8192 * pages)
     there("fd = os.open('file', os.O_RDWR); mapping = mmap.mmap(fd, 0); len(mapping.read())")
     there("import ctypes; top = os.open('.', os.O_RDONLY); syncfs = ctypes.CDLL(None).syncfs; 0")
-    queued = "int(Path('/proc/meminfo').read_text().partition('WritebackTmp:')[2].split()[0])"
     before, after = there(
-        f"mapping[::8192] = b'n' * {pages}; syncfs(top); before = {queued}; "
-        f"fcntl.ioctl(top, {SYNC}); before, {queued}"
+        f"mapping[::8192] = b'n' * {pages}; syncfs(top); before = {QUEUED_KIB}; "
+        f"fcntl.ioctl(top, {SYNC}); before, {QUEUED_KIB}"
     )
     there("mapping.close(); os.close(top); os.close(fd)")
     assert before > after == 0
     assert (here / "file").read_bytes().count(b"n") == pages
+
+
+def test_cfs_sync_waits_for_a_page_that_is_queued_behind_slow_reads(rig, here):
+    there, cluster, size = rig.evaluate, rig.cluster, 8 << 20
+    (here / "cold").write_bytes(os.urandom(size))
+    (here / "file").write_bytes(b"old")
+    cluster.cfs("sync", here)
+    there("fd = os.open('file', os.O_RDWR); mapping = mmap.mmap(fd, 0); len(mapping.read())")
+    there("import ctypes, time; top = os.open('.', os.O_RDONLY); pool = ThreadPoolExecutor(1); 0")
+    offsets = range(size // 2, size, size // 2 // BACKGROUND)
+    with contextlib.ExitStack() as stack:
+        for name in cluster.nodes("storage"):
+            stack.enter_context(paused(cluster.pid(name)))
+        before = there(
+            "cold = os.open('cold', os.O_RDONLY); "
+            f"[os.posix_fadvise(cold, at, 1, os.POSIX_FADV_WILLNEED) for at in {offsets}]; "
+            "mapping[:] = b'new'; ctypes.CDLL(None).syncfs(top); "
+            f"syncing = pool.submit(lambda: fcntl.ioctl(top, {SYNC}) or {QUEUED_KIB}); "
+            f"time.sleep(3); {QUEUED_KIB}"
+        )
+    after = there("syncing.result()")
+    there("mapping.close(); os.close(cold); os.close(top); os.close(fd)")
+    assert before > after == 0
+    assert (here / "file").read_bytes() == b"new"
 
 
 def test_descriptors_and_mappings_outlive_a_killed_daemon(rig, here):

@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from cfs.cli.commands.mount import BINDINGS
+from cfs.fs.gateway.fuse.kernel.mount import SYNCFS_S
 from cfs.fs.node import processes
-from tests.system.cluster import LIGHT, cfs, keeper_pid, until
+from tests.system.cluster import LIGHT, cfs, keeper_pid, run, until
 from tests.unit.seeds import rare
 
 OPTIONS = LIGHT
@@ -119,7 +120,7 @@ def test_a_forced_unmount_ends_a_waiting_write_back_and_reports_it(cluster):
 
 
 @pytest.mark.parametrize("outage_s", [0, pytest.param(OUTAGE_S, marks=pytest.mark.acceptance)])
-def test_sigterm_stores_the_changed_pages(cluster, tmp_path, outage_s):
+def test_sigterm_stores_the_dirty_pages(cluster, tmp_path, outage_s):
     with contextlib.ExitStack() as stack:
         clients = {binding: tmp_path / f"{binding}-{outage_s}" for binding in BINDINGS}
         writers = []
@@ -154,21 +155,63 @@ def test_sigterm_stores_the_changed_pages(cluster, tmp_path, outage_s):
 
 
 @pytest.mark.parametrize("binding", [BINDINGS[0], *rare(*BINDINGS[1:])])
-def test_cfs_sync_makes_all_changed_pages_durable(cluster, tmp_path, binding):
+def test_cfs_sync_makes_all_dirty_pages_durable(cluster, tmp_path, binding):
     client, path = tmp_path / "client", tmp_path / f"synced-{binding}" / f"synced-{binding}"
     size = 4096 * PAGE
     with cluster.mounted(path.parent, "--binding", binding, directory=client):
         path.write_bytes(OLD * size)
         cfs("sync", path)
-        command = [sys.executable, "-c", SCATTERER, path]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer:
-            writer.stdout.readline()
+        with _dirtied(path):
             pids = [keeper_pid(path.parent)] if binding == "kernel" else []
             pids.append(processes.running(client))
             cfs("sync", path.parent)
             for pid in pids:
                 os.kill(pid, signal.SIGKILL)
     assert (cluster.mount / path.name).read_bytes().count(NEW) == size // (2 * PAGE)
+
+
+@contextlib.contextmanager
+def _dirtied(path):
+    """Keep a process that has dirtied every second page of a file."""
+    command = [sys.executable, "-c", SCATTERER, path]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer:
+        assert writer.stdout.readline()
+        yield
+
+
+@pytest.mark.acceptance
+def test_a_clone_has_the_dirty_pages(cluster):
+    path, size = cluster.mount / "original", 4096 * PAGE
+    path.write_bytes(OLD * size)
+    with _dirtied(path):
+        cfs("clone", path, cluster.mount / "clone")
+    assert (cluster.mount / "clone").read_bytes().count(NEW) == size // (2 * PAGE)
+
+
+@pytest.mark.acceptance
+@pytest.mark.parametrize(
+    ("binding", "numbers"),
+    [("kernel", [signal.SIGKILL]), *((binding, [signal.SIGINT] * 2) for binding in BINDINGS)],
+)
+def test_signals_end_the_wait_for_pages_and_leave_a_dead_mount(cluster, tmp_path, binding, numbers):
+    name = f"{binding}-{numbers[0]}"
+    client, path = tmp_path / "client", tmp_path / name / name
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(cluster.mounted(path.parent, "--binding", binding, directory=client))
+        (cluster.mount / path.name).write_bytes(OLD * 2 * PAGE)  # leaves `client` no write lease
+        stack.enter_context(_dirtied(path))
+        stack.callback(cfs, "umount", "--force", path.parent, check=False)
+        stack.callback(cluster.up)
+        pid = processes.running(client)
+        _strand(cluster, [])
+        os.kill(pid, signal.SIGTERM)
+        time.sleep(SYNCFS_S + 3)  # until a thread of the daemon waits for the pages
+        for number in numbers:
+            assert processes.running(client) == pid
+            os.kill(pid, number)
+            time.sleep(1)
+        probe = ("timeout", "-sKILL", 5, "stat", "--file-system", path.parent)
+        until(lambda: "not connected" in run(*probe, check=False).stderr, seconds=20, what="an end")
 
 
 def _strand(cluster, writers):

@@ -12,8 +12,8 @@ mount_table    parses /proc/self/mountinfo and resolves mount point paths
 control_requests  the requests that `cfs` commands send to a mount
 control_service   executes those requests within their caller's view of the mount
 page_reads     reads data for the page cache under a lease
-page_writes    receives the kernel's changed pages, also for a sync
-ending         ends a mount on a signal
+page_writes    receives the kernel's dirty pages, also for a sync
+ending         ends a mount, also on a signal
 permissions    decides which requests are checked again after the kernel's check
 replaced_files  repeats a call whose file was replaced after its lookup
 seal           makes the directory below a mount immutable

@@ -201,6 +201,9 @@ def abort(device: str | None) -> None:
     except FileNotFoundError:  # fusectl is not mounted; a forced unmount also aborts
         for mount in mount_table.mounts():
             if mount.device == device:
-                _libc.umount2(os.fsencode(mount.point), _MNT_FORCE)
+                with contextlib.suppress(OSError):
+                    busy = os.open(mount.point, os.O_PATH)  # keeps the directory below covered
+                    _libc.umount2(os.fsencode(mount.point), _MNT_FORCE)
+                    os.close(busy)
     except OSError as error:
         LOG.warning("mount_not_aborted", device=device, error=str(error))

@@ -1,14 +1,38 @@
-"""Ends a mount on a signal, after the kernel has passed on its changed pages."""
+"""Ends a mount: the kernel passes on its dirty pages, and then the invalidations stop."""
 
 from __future__ import annotations
 
+import contextlib
 import signal
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 
 import trio
 
+from cfs.fs.client.client import NoKernel
+from cfs.fs.client.files import Files
+from cfs.fs.gateway.fuse.attachment import abort
+from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.net.log import LOG
 from cfs.net.tasks import open_tasks
+
+
+@contextlib.asynccontextmanager
+async def invalidating(
+    files: Files, invalidator: Invalidator, device: str | None, nursery: trio.Nursery
+) -> AsyncIterator[None]:
+    """Run invalidations in a mount's nursery, and stop both at the end of the block.
+
+    The nursery cannot exit before that: an invalidation may wait for a request that stays unserved.
+    """
+    invalidator.start(nursery)
+    files.attach(invalidator)
+    try:
+        yield
+    finally:
+        files.attach(NoKernel())
+        with trio.CancelScope(shield=True):
+            await invalidator.stop(lambda: abort(device))
+        nursery.cancel_scope.cancel()
 
 
 async def end_on_signal(

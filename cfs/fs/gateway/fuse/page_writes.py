@@ -1,4 +1,4 @@
-"""Receives the kernel's changed pages, which shared mappings and exclusive mounts have.
+"""Receives the kernel's dirty pages, which shared mappings and exclusive mounts have.
 
 The kernel discards them if their write-back fails or the connection closes. A write-back therefore
 waits for the cluster without a time limit.
@@ -22,6 +22,7 @@ from cfs.core.errors import CfsError, FsError
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.invalidate import PAGE, Invalidator
 from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.net.log import LOG
 from cfs.net.retry import is_transient, retry
 from cfs.net.tasks import open_tasks
 
@@ -32,8 +33,35 @@ DIRTY_BYTES_MAX = os.sysconf("SC_PHYS_PAGES") // 100 * PAGE
 """Linux gives a FUSE mount 1 % of its limit for dirty pages, which is a part of the memory."""
 BACKLOG_MIN = 8
 """With fewer outstanding requests, the kernel holds none back: its default limit is 12."""
+TRANSFERS_MAX = 12 - BACKLOG_MIN
+"""More reads and writes than this may leave too little room for a backlog to show."""
 TURNS = 20
 """Enough turns of the event loop to read `BACKLOG_MIN` requests one by one."""
+
+
+class Requests:
+    """Requests of the kernel that await their answers."""
+
+    def __init__(self) -> None:
+        self._answers: set[trio.Event] = set()
+
+    def __len__(self) -> int:
+        return len(self._answers)
+
+    @contextlib.contextmanager
+    def track(self) -> Iterator[None]:
+        """Enclose the handling of one request."""
+        self._answers.add(answered := trio.Event())
+        try:
+            yield
+        finally:
+            self._answers.remove(answered)
+            answered.set()
+
+    async def wait(self) -> None:
+        """Wait for the present requests, and for no later ones."""
+        for answered in tuple(self._answers):
+            await answered.wait()
 
 
 class PageWrites:
@@ -42,32 +70,32 @@ class PageWrites:
     def __init__(self, files: Files, inodes: Inodes, invalidator: Invalidator) -> None:
         self.catch_up: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         """Callback that waits for the requests which another thread reads from the kernel."""
+        self.finish_native_reads: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        """Callback that waits for the reads which the engine has accepted."""
+        self.write_backs = Requests()
+        self.transfers = Requests()
+        """The reads and the programs' writes, which can fill the kernel's queue too."""
         self._files = files
         self._inodes = inodes
         self._invalidator = invalidator
         self._requests = self._bytes = 0
-        self._unanswered: set[trio.Event] = set()
-        self._failure = ""
-        """Describes the last write-back that has failed since the previous `sync`."""
+        self._possible_loss = ""
 
     def count(self, size: int) -> None:
         """Note the arrival of a write-back."""
         self._requests += 1
         self._bytes += size
 
-    @contextlib.contextmanager
-    def unanswered(self) -> Iterator[None]:
-        """Enclose the handling of a write-back that cannot be answered at once."""
-        self._unanswered.add(answered := trio.Event())
-        try:
-            yield
-        finally:
-            self._unanswered.remove(answered)
-            answered.set()
+    def note_loss(self, ino: int, error: CfsError) -> None:
+        """Record a failed write-back. The kernel reports it on the open descriptors."""
+        losses = self._files.client.ownership.losses
+        if ino not in losses.unreported:
+            LOG.error("data_lost", ino=ino, error=str(error))
+        losses.note(ino, error)
 
-    def note_failure(self, ino: int, error: CfsError) -> None:
-        """Record for the next `sync` that the kernel has discarded pages."""
-        self._failure = f"inode {ino}: changed pages were lost: {error}"
+    def note_possible_loss(self, ino: int, error: CfsError) -> None:
+        """Record, only for the next `sync`, a failed write that may have been a write-back."""
+        self._possible_loss = f"inode {ino}: dirty pages may have been lost: {error}"
 
     async def write(self, fh: int, write: Callable[[], Awaitable[_T]]) -> _T:
         """Repeat a write-back until the cluster answers; record a loss if it is cancelled."""
@@ -82,10 +110,10 @@ class PageWrites:
     async def sync(self) -> None:
         """Make all changes on the mount durable. Raises EIO if any were lost."""
         await self.collect()
-        failure, self._failure = self._failure, ""
         await self._files.sync()
-        if failure:
-            raise FsError(errno.EIO, failure)
+        loss, self._possible_loss = self._possible_loss, ""
+        if loss:
+            raise FsError(errno.EIO, loss)
 
     async def collect(self) -> None:
         """Return when the client has the pages that were changed before this call."""
@@ -103,16 +131,22 @@ class PageWrites:
 
     async def _drain(self) -> None:
         last_byte = self._bytes + DIRTY_BYTES_MAX  # later ones were changed after the call
+        await self._receive()
+        await self.finish_native_reads()
+        if len(self.transfers) > TRANSFERS_MAX:  # later ones queue behind the pages
+            await self.transfers.wait()
         has_backlog = True
         while has_backlog:
             before = self._requests
-            await self.catch_up()
-            for _ in range(TURNS):
-                await trio.sleep(0.001)
-            outstanding = max(self._requests - before, len(self._unanswered))
+            await self._receive()
+            outstanding = max(self._requests - before, len(self.write_backs))
             has_backlog = outstanding >= BACKLOG_MIN and self._bytes < last_byte
-            for answered in tuple(self._unanswered):
-                await answered.wait()
+            await self.write_backs.wait()
+
+    async def _receive(self) -> None:
+        await self.catch_up()
+        for _ in range(TURNS):
+            await trio.sleep(0.001)
 
 
 def _is_outage(error: CfsError) -> bool:

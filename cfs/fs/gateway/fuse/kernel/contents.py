@@ -162,10 +162,11 @@ class Contents(Handlers):
     async def _read(
         self, ino: int, fh: int, offset: int, size: int, reader: int, *, direct: bool
     ) -> bytes:
-        if direct:
-            return await self.files.read_to_end(fh, offset, size)
-        self.prefetcher.fetched(ino, fh, offset, size)
-        data = await read_pages(self.files, self.invalidator, fh, offset, size)
+        with self.replies.page_writes.transfers.track():
+            if direct:
+                return await self.files.read_to_end(fh, offset, size)
+            self.prefetcher.fetched(ino, fh, offset, size)
+            data = await read_pages(self.files, self.invalidator, fh, offset, size)
         if len(data) < size:
             self.inodes.padded(ino, offset + len(data), reader)
         return data
@@ -188,7 +189,8 @@ class Contents(Handlers):
         """
         ino, fh, is_direct = request.node, request.fields[0], request.fields[3] & WRITE_LOCKOWNER
         try:
-            return await writing
+            with self.replies.page_writes.transfers.track():
+                return await writing
         except BaseException as error:
             if not is_direct:
                 self.invalidator.taint(ino)
@@ -224,12 +226,11 @@ class Contents(Handlers):
 
     async def _store_pages(self, ino: int, fh: int, writing: bytes | PendingReply) -> bytes:
         page_writes = self.replies.page_writes
-        with page_writes.unanswered():
+        with page_writes.write_backs.track():
             try:
                 reply = writing if isinstance(writing, bytes) else await writing
             except CfsError as error:
-                page_writes.note_failure(ino, error)
-                self.files.fence_database(ino)
+                page_writes.note_loss(ino, error)
                 raise
             if reply is writing or self._stores_first(ino):
                 self.invalidator.write_begins(ino)

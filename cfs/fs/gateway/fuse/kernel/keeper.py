@@ -10,9 +10,10 @@ CFS, which keeps it at a few MiB. `revival` is the daemon's side, and sends thes
             daemon, separated by NUL; with the daemon's descriptor of /dev/fuse, a clone of that,
             and the recovery log
     pause   let go of the connection, which is being handed over
+    ending  start no further daemon; after a crash, only disconnect the mount
     end     let go of the connection, because the mount ends
 
-A daemon that exits between `hold` and one of the others has crashed. The callers of the requests
+A daemon that exits between `hold` and `pause` or `end` has crashed. The callers of the requests
 that it had read cannot even be killed, so those requests are dealt with first. Linux 6.9 queues
 them again. An older kernel fails them when the descriptor through which they were read is closed,
 which is why each daemon gets a clone of its own.
@@ -41,7 +42,7 @@ import time
 MODULE = "cfs.cli.main"
 VARIABLE = "CFS_KEEPER"
 """Tells a restarted daemon its socket, /dev/fuse, the recovery log and the time of the crash."""
-HOLD, PAUSE, END = b"hold", b"pause", b"end"
+HOLD, PAUSE, ENDING, END = b"hold", b"pause", b"ending", b"end"
 STANDBY_VARIABLE = "CFS_KEEPER_STANDBY"
 STANDBY_SOCKET = "keeper.sock"
 STANDBYS_MAX = 16
@@ -223,7 +224,7 @@ class Keeper:
 
     def _share(self, connection: Connection | None) -> None:
         if self._standbys is not None:
-            self._standbys.share(self._pid, connection)
+            self._standbys.share(self._pid, None if self._last_message == ENDING else connection)
 
     def _terminate(self, _number: int, _frame: object) -> None:
         self._terminated = True
@@ -264,7 +265,7 @@ class Keeper:
         message, descriptors, _, _ = socket.recv_fds(self._link, MESSAGE_BYTES_MAX, 3)
         if not message:
             return False
-        if self._connection is not None:
+        if self._connection is not None and message != ENDING:
             self._connection.close()
             self._connection = None
         self._last_message, *words = message.split(b"\0")
@@ -278,6 +279,8 @@ class Keeper:
 
     def _is_hopeless(self, connection: Connection) -> str:
         """Return why a mount without a daemon is not worth waiting for, or an empty string."""
+        if self._last_message == ENDING:
+            return "its daemon was killed while it stopped"
         if self._terminated:
             return "its keeper was terminated"
         if not connection.is_mounted():
@@ -358,7 +361,7 @@ class Keeper:
             if (code := _reap(self._pid, wait=True)) is None:
                 return 0  # this keeper has replaced the daemon's parent
             code = abs(code)
-        if self._last_message in {HOLD, END}:  # otherwise the main process is, or stays, another
+        if self._last_message in {HOLD, ENDING, END}:  # otherwise another is the main process
             _name_main_process(os.getpid())
             time.sleep(NOTIFY_S)
         return code

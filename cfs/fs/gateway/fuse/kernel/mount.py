@@ -15,13 +15,12 @@ import trio
 
 from cfs.core.errors import Refused
 from cfs.core.ids import ROOT_INO
-from cfs.fs.client.client import NoKernel
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
 from cfs.fs.data.fetcher import Fetcher
-from cfs.fs.gateway.fuse.attachment import MountOptions, abort, device_of, raise_readahead
+from cfs.fs.gateway.fuse.attachment import MountOptions, device_of, raise_readahead
 from cfs.fs.gateway.fuse.callers import ROOT_NODE, Callers, is_elsewhere, with_root_node
-from cfs.fs.gateway.fuse.ending import end_on_signal
+from cfs.fs.gateway.fuse.ending import end_on_signal, invalidating
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import group_writes, restrictions
 from cfs.fs.gateway.fuse.kernel.adapter import Adapter
@@ -94,9 +93,10 @@ async def serve_mount(
         operations.restore(taken.state)
     transfer = MountTransfer(files, operations, session, notifier, keeper)
     try:
-        async with trio.open_nursery() as nursery:
-            invalidator.start(nursery)
-            files.attach(invalidator)
+        async with (
+            trio.open_nursery() as nursery,
+            invalidating(files, invalidator, device, nursery),
+        ):
             nursery.start_soon(operations.run, mountpoint)
             if options.signals:
                 write_back = functools.partial(_write_back, operations, mounted, keeper)
@@ -114,15 +114,10 @@ async def serve_mount(
                     await handover.hand_over(transfer.prepare, *mounted.descriptors())
                     transfer.abort()
                 waiting.cancel_scope.deadline = trio.current_time() + SHUTDOWN_GRACE_S
-            files.attach(NoKernel())
-            await invalidator.stop(functools.partial(abort, device))
-            nursery.cancel_scope.cancel()
     finally:
         with trio.CancelScope(shield=True):
             if keeper is not None:
                 keeper.end()
-            files.attach(NoKernel())
-            await invalidator.stop(functools.partial(abort, device))
             await trio.to_thread.run_sync(mounted.leave if options.signals else mounted.unmount)
             await files.close(patience_s=math.inf)
 
@@ -204,7 +199,7 @@ async def _write_back(
 ) -> None:
     """Take over all that the kernel has cached for a mount that a signal ends."""
     if keeper is not None:
-        keeper.end()  # a SIGKILL that follows is meant to end the mount too
+        keeper.forbid_restart()  # a SIGKILL that follows is meant to end the mount too
     with trio.move_on_after(SYNCFS_S):
         await trio.to_thread.run_sync(mounted.write_back, abandon_on_cancel=True)
     await operations.replies.page_writes.collect()

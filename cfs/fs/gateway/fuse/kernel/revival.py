@@ -191,6 +191,11 @@ class KeeperLink:
             self._paused = False
             self._hold()
 
+    def forbid_restart(self) -> None:
+        """Make the keeper disconnect the mount if this daemon is killed."""
+        self._hold = None
+        self._send(keeper.ENDING)
+
     def end(self) -> None:
         """Dismiss the keeper: the mount ends with this daemon."""
         self._hold = None

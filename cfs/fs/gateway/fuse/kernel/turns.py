@@ -36,6 +36,7 @@ FILE_BYTES_MIN = 1 << 20
 """Smaller files are lent only for one read of all their data; parts would not repay a table."""
 TURN_READS = 4
 """Consecutive native reads after which the engine gets the turn, which costs two wakeups."""
+FINISH_POLL_S = 0.005
 INTERRUPTS_MAX = 256
 """Interrupts remembered for reads that may come back; the engine holds at most this many."""
 
@@ -60,7 +61,10 @@ class SharedSession(Relay):
         self._interrupted: deque[int] = deque(maxlen=INTERRUPTS_MAX)
         self._read_in_python = self._handlers[Opcode.READ]
         self._handlers[Opcode.READ] = self._read
+        self._finishing = 0
+        """The number of calls of `_finish_reads`, during which the engine gets no reads."""
         native.on_report.append(self._count)
+        replies.page_writes.finish_native_reads = self._finish_reads
 
     async def serve(self, nursery: trio.Nursery) -> bool:
         """Serve as `Session.serve` does, then take back every request that the engine holds."""
@@ -83,11 +87,22 @@ class SharedSession(Relay):
             engine.close()
         return paused
 
+    async def _finish_reads(self) -> None:
+        """Wait until the engine has answered or returned the reads that it holds."""
+        self._finishing += 1
+        try:
+            while self._engine is not None and self._engine.in_flight():
+                self._engine.recall()
+                await trio.sleep(FINISH_POLL_S)
+            await trio.sleep(FINISH_POLL_S)  # `_follow` dispatches the returned ones
+        finally:
+            self._finishing -= 1
+
     def _has_unread(self) -> bool:
         return self._turn is not None or super()._has_unread()  # the engine may hold one
 
     def _read(self, request: Request) -> HandlerResult:
-        if not self._offer(request):
+        if self._finishing or not self._offer(request):
             return self._read_in_python(request)
         self._offered = True
         self._after_request = self._pass_turn

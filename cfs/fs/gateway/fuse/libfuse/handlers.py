@@ -121,6 +121,8 @@ class FuseHandlers(pyfuse3.Operations):
         self._caller, self._creator = self.permissions.caller, self.permissions.creator
         self.invalidator = Invalidator(self.inodes, with_root_node(root, self._invalidate))
         self.page_writes = PageWrites(files, self.inodes, self.invalidator)
+        self.is_ending = False
+        """Whether a signal has started the last write-back."""
         self.supports_dot_lookup = root == files.client.root
         self._listings: dict[int, Listing] = {}
         self._failed_writes = FailedWrites(files)
@@ -452,7 +454,8 @@ class FuseHandlers(pyfuse3.Operations):
     @translate_errors
     async def read(self, fh: int, off: int, size: int) -> bytes:
         ino = self.files.handle(fh).file.ino
-        data = await read_pages(self.files, self.invalidator, fh, off, size)
+        with self.page_writes.transfers.track():
+            data = await read_pages(self.files, self.invalidator, fh, off, size)
         if len(data) < size:
             self.inodes.padded(ino, off + len(data))
         return data
@@ -469,7 +472,8 @@ class FuseHandlers(pyfuse3.Operations):
                 self.page_writes.count(len(buf))
                 written = await self._write_pages(ino, fh, write)
             else:
-                written = await write()
+                with self.page_writes.transfers.track():
+                    written = await write()
         except CfsError:
             if handle.flags & os.O_DIRECT:
                 self._failed_writes.note(fh)
@@ -484,12 +488,13 @@ class FuseHandlers(pyfuse3.Operations):
 
     async def _write_pages(self, ino: int, fh: int, write: Callable[[], Awaitable[int]]) -> int:
         try:
-            with self.page_writes.unanswered():
+            with self.page_writes.write_backs.track():
                 return await self.page_writes.write(fh, write)
         except CfsError as error:
-            self.page_writes.note_failure(ino, error)
-            if ino in self._shared_memory:
-                self.files.fence_database(ino)
+            if ino in self._shared_memory or self.is_ending:
+                self.page_writes.note_loss(ino, error)
+            else:
+                self.page_writes.note_possible_loss(ino, error)
             raise
 
     @translate_errors

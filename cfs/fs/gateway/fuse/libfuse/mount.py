@@ -7,23 +7,20 @@ users of the same `Files` make.
 
 from __future__ import annotations
 
-import functools
 import math
 
 import pyfuse3
 import trio
 
-from cfs.fs.client.client import NoKernel
 from cfs.fs.client.files import Files
 from cfs.fs.client.programs import UNIDENTIFIED
 from cfs.fs.gateway.fuse.attachment import (
     MountOptions,
-    abort,
     clear_dead_mount,
     device_of,
     raise_readahead,
 )
-from cfs.fs.gateway.fuse.ending import end_on_signal
+from cfs.fs.gateway.fuse.ending import end_on_signal, invalidating
 from cfs.fs.gateway.fuse.libfuse.control_requests import ControlHandlers
 from cfs.fs.gateway.fuse.libfuse.read_only import ReadOnlyHandlers
 
@@ -60,29 +57,29 @@ async def serve_mount(
     device = device_of(mountpoint)
     if isinstance(operations, ControlHandlers):
         operations.control.enabled, operations.control.device = options.control, device
-    signalled = trio.Event()
 
     async def write_back() -> None:
-        signalled.set()
-        await operations.page_writes.collect()
+        operations.is_ending = True
+        try:
+            await operations.page_writes.collect()
+        except trio.Cancelled:
+            # The wait was given up, and `pyfuse3.terminate` would wait for the same writes.
+            nursery.cancel_scope.cancel()
+            raise
 
     try:
-        async with trio.open_nursery() as nursery:
-            operations.invalidator.start(nursery)
-            files.attach(operations.invalidator)
+        async with (
+            trio.open_nursery() as nursery,
+            invalidating(files, operations.invalidator, device, nursery),
+        ):
             if options.signals:
                 await nursery.start(end_on_signal, write_back, pyfuse3.terminate)
             nursery.start_soon(raise_readahead, mountpoint, device)
             task_status.started()
             await pyfuse3.main(min_tasks=IDLE_TASKS, max_tasks=TASKS_MAX)
-            files.attach(NoKernel())
-            await operations.invalidator.stop(functools.partial(abort, device))
-            nursery.cancel_scope.cancel()
     finally:
         with trio.CancelScope(shield=True):
-            files.attach(NoKernel())
-            await operations.invalidator.stop(functools.partial(abort, device))
             # after a signal the dead mount stays, so that programs cannot write to the directory
             # below
-            pyfuse3.close(unmount=not signalled.is_set())
+            pyfuse3.close(unmount=not operations.is_ending)
             await files.close(patience_s=math.inf)

@@ -149,7 +149,10 @@ def test_the_next_sync_reports_a_refused_page():
         await mount.write(0, b"old", os.O_DSYNC)
         with patch.object(mount.files, "try_write", side_effect=FsError(errno.ENOSPC)):
             await fail_write_back(mount)
+        with patch.object(mount.files, "sync", side_effect=FsError(errno.ETIMEDOUT)):
+            assert await sync() == errno.ETIMEDOUT
         assert [await sync(), await sync()] == [errno.EIO, 0]
+        assert mount.files.state().unreported == (mount.ino,)
 
     run(scenario)
 
