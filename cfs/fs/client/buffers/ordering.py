@@ -31,7 +31,6 @@ from cfs.fs.client.leases.turns import Turns
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import Program
 from cfs.fs.client.recovery_log import Event
-from cfs.net.tasks import run_all
 
 STUCK_S = 10.0
 """How long after its close a file holds up other programs; longer than a leader election."""
@@ -108,18 +107,17 @@ class Ordering:
         """
         self._report_lost(spared)
         files = [f for f in self._closed_files(spared) if not self._try_queue(f, shard)]
-        caller = self._queue.programs.current()
+        caller, began = self._queue.programs.current(), trio.current_time()
 
         async def store(file: File) -> None:
             is_own = caller in file.writers
-            error = await self._store(file, deadline, is_own=is_own, needs_space=False)
+            error = await self._store(file, began, deadline, is_own=is_own, needs_space=False)
             if error is not None and error.errno == errno.ENOSPC:
                 self._closed.pop(file, None)
             elif error is not None and error.errno != errno.ENOENT and is_own:
                 raise error
 
-        if files:
-            await run_all(store, files)
+        await self._writeback.flush_each(store, files)
 
     def _closed_files(self, spared: int) -> list[File]:
         """Return the closed files with dirty data that keep a name."""
@@ -141,16 +139,16 @@ class Ordering:
 
         `for_recall` is as in `Writeback.flush`. Raises DeadlineExceeded.
         """
+        began = trio.current_time()
 
         async def store(file: File) -> None:
             is_own = file.ino == ino or any(writer in holders for writer in file.writers)
-            await self._store(file, deadline, is_own=is_own, for_recall=for_recall)
+            await self._store(file, began, deadline, is_own=is_own, for_recall=for_recall)
 
         files = self._under_lock(ino, holders)
         if self._is_contended(ino):
             files = [file for file in files if file.ino != ino or file.suspect]
-        if files:
-            await run_all(store, files)
+        await self._writeback.flush_each(store, files)
         if self._queue.length:
             await self._queue.drained(deadline)
 
@@ -189,6 +187,7 @@ class Ordering:
     async def _store(
         self,
         file: File,
+        began: float,
         deadline: float,
         *,
         is_own: bool,
@@ -197,11 +196,10 @@ class Ordering:
     ) -> CfsError | None:
         """Flush a file, with retries; return the error that has lost its data, if any.
 
-        Another program's file is given up when it is stuck. Without `needs_space`, ENOSPC is
-        returned too. Raises DeadlineExceeded.
+        Another program's file is given up `STUCK_S` after its close, or else after `began`. Without
+        `needs_space`, ENOSPC is returned too. Raises DeadlineExceeded.
         """
-        now = trio.current_time()
-        stuck_at = math.inf if is_own else self._closed.get(file, now) + STUCK_S
+        stuck_at = math.inf if is_own else self._closed.get(file, began) + STUCK_S
         with trio.move_on_at(min(stuck_at, deadline)):
             while trio.current_time() < stuck_at:
                 inline = file.held <= self._limits.inline_awaited

@@ -17,7 +17,7 @@ from __future__ import annotations
 import errno
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
 
 import trio
@@ -97,6 +97,8 @@ class Writeback:
         self._router = router
         self._kick = trio.Event()
         self._flushing: set[File] = set()
+        self._claimed: set[File] = set()
+        """The files that a call of `flush_each` is flushing."""
         self._due: deque[tuple[File, bool]] = deque()
         """The queue of files that wait for a background flush.
 
@@ -471,7 +473,33 @@ class Writeback:
                 if error.errno != errno.ENOENT or file.handle_count:  # else closed and deleted
                     raise
 
-        await run_all(flush_file, list(self._unclean))
+        await self.flush_each(flush_file, list(self._unclean))
+
+    async def flush_each(self, flush: Callable[[File], Awaitable[None]], files: list[File]) -> None:
+        """Call `flush` on each file that is still dirty; raise the first CfsError at the end.
+
+        Files that another call is flushing come last, when most of them are clean. Otherwise a
+        thousand callers with a thousand dirty files would start a million tasks.
+        """
+
+        async def flush_claimed(file: File) -> None:
+            await flush(file)
+            self._claimed.discard(file)
+
+        failure: CfsError | None = None
+        while files:
+            free = [file for file in files if file not in self._claimed]
+            batch = dict.fromkeys(free or files[-1:])
+            self._claimed.update(free)
+            try:
+                await run_all(flush_claimed, batch)
+            except CfsError as error:
+                failure = failure or error
+            finally:
+                self._claimed.difference_update(free)
+            files = [file for file in files if file in self._unclean and file not in batch]
+        if failure is not None:
+            raise failure
 
     # --- journals
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -12,6 +13,7 @@ from cfs.core.errors import DeadlineExceeded, NoSpace, Unavailable
 from cfs.core.meta import read
 from cfs.fs.client.buffers.ordering import STUCK_S
 from cfs.fs.client.files import Files
+from cfs.net.tasks import run_all
 from tests.unit.fs.client.test_programs import BYSTANDER, JOB, running
 from tests.unit.fs.client.test_stalls import (  # noqa: F401 - a fixture
     NONE,
@@ -174,3 +176,61 @@ def test_a_lock_stays_while_its_changes_cannot_be_stored(*, local: bool) -> None
         assert await is_free(b, ino, flock=True)
 
     run(scenario, seeds=1)
+
+
+BARRIERS = pytest.mark.parametrize("barrier", ["unlock", "removal", "sync"])
+
+
+async def pass_barrier(a: Files, barrier: str) -> None:
+    if barrier == "unlock":
+        await a.client.ordering.before_unlock(0, (JOB,), a.client.deadline())
+    elif barrier == "removal":
+        await a.client.ordering.before_removal(0, a.client.deadline())
+    else:
+        await a.sync()
+
+
+@BARRIERS
+def test_many_waiters_share_the_flushes_of_many_files(barrier: str) -> None:
+    async def scenario(world: World) -> None:
+        a, _, _ = await clients(world, **NO_TIMER)
+        inos = [(await a.write_file(f"/work/{number}", b"data")).ino for number in range(50)]
+        flush = a.client.writeback.flush = AsyncMock(wraps=a.client.writeback.flush)
+
+        async def wait(_: int) -> None:
+            await pass_barrier(a, barrier)
+            assert {stored_size(world, ino) for ino in inos} == {4}
+
+        await run_all(wait, inos)
+        assert len(inos) <= flush.call_count < 5 * len(inos)
+
+    run(scenario)
+
+
+@BARRIERS
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_waiter_stores_the_data_that_an_earlier_waiter_has_missed(
+    barrier: str, *, is_cancelled: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        a, _, _ = await clients(world, **NO_TIMER)
+        inos = [(await a.write_file(f"/work/{number}", b"data")).ino for number in range(3)]
+        first = trio.CancelScope()
+
+        async def wait_first() -> None:
+            with first:
+                await pass_barrier(a, barrier)
+
+        world.nursery.start_soon(wait_first)
+        await trio.testing.wait_all_tasks_blocked()
+        for ino in inos:
+            fh = await a.open(ino, os.O_WRONLY)
+            await a.write(fh, 4, b"more")
+            await a.release(fh)
+        assert {stored_size(world, ino) for ino in inos} == {0}
+        if is_cancelled:
+            first.cancel()
+        await pass_barrier(a, barrier)
+        assert {stored_size(world, ino) for ino in inos} == {8}
+
+    run(scenario)
