@@ -66,6 +66,8 @@ class Ownership:
         self.inodes = inodes
         self.files: OrderedDict[File, None] = OrderedDict()
         """The state objects of all files, ordered by when the files last became idle."""
+        self._maybe_leased: dict[File, None] = {}
+        """A superset of the files with a WRITE lease."""
         self.recovery_log = recovery_log
         self.losses = Losses(recovery_log)
         self.unclean: dict[File, None] = {}
@@ -97,7 +99,13 @@ class Ownership:
             file = inode.file = File(inode)
             self.files[file] = None
             self.begun(file)
+        self._maybe_leased[file] = None  # a create grants the lease without `granted`
         return file
+
+    def write_leased(self) -> list[File]:
+        """Return the files with a WRITE lease, without visiting every open file."""
+        self._maybe_leased = {f: None for f in self._maybe_leased if f.inode.modes & Lease.WRITE}
+        return list(self._maybe_leased)
 
     def fail(self, file: File, error: CfsError) -> None:
         """Report data loss in the log, on each open handle, at the next fsync, and at unmount."""
@@ -136,6 +144,7 @@ class Ownership:
 
     def _forget(self, file: File) -> None:
         del self.files[file]
+        self._maybe_leased.pop(file, None)
         self.mark_clean(file)
         file.inode.file = None
         file.inode.refs -= 1
@@ -260,6 +269,7 @@ class Ownership:
         is_repeated = file.inode.modes & Lease.WRITE  # then the file's state may be newer
         if self._cache.store_attr(attr, Lease.WRITE, token) is None or is_repeated:
             return
+        self._maybe_leased[file] = None
         cause = "its locks were" if file.forfeited else "the WRITE lease was"
         if not file.take_write(attr):
             message = f"inode {file.ino}: dirty data was discarded because {cause} lost"

@@ -47,7 +47,7 @@ class IdleWrites:
         if self._session.level() < levels.WRITE_GRACE:
             return
         ownership, blanketed = self._ownership, self._locks.blanketed()
-        held = [file.inode for file in ownership.files]
+        held = [file.inode for file in ownership.write_leased()]
         held += filter(None, map(ownership.inodes.get, self._delegations.retained))
         before, self._versions = self._versions, {}
         idle: list[Inode] = []

@@ -161,6 +161,20 @@ def test_idle_leases_are_returned_and_their_caches_kept(leaders: tuple[int, ...]
     run(scenario, seeds=1)
 
 
+def test_an_open_file_returns_its_lease_after_every_write() -> None:
+    async def scenario(world: World) -> None:
+        a, _, work = await clients(world)
+        fh, attr = await a.create_file(work, b"log", 0o644, os.O_WRONLY)
+        for _ in range(3):
+            await a.write(fh, 0, b"line")
+            assert attr.ino in {file.ino for file in a.client.ownership.write_leased()}
+            await trio.sleep(3)
+            assert not read.leases_of(world.shared.state, a.client.session.id)
+            assert not a.client.ownership.write_leased()
+
+    run(scenario, seeds=1)
+
+
 def test_a_busy_client_keeps_its_leases() -> None:
     async def scenario(world: World) -> None:
         a, _, work = await clients(world)
