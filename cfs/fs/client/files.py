@@ -774,6 +774,10 @@ class Files:
         """Make a file's dirty data durable, but leave the report of a loss to the next fsync."""
         await self._contents.store_pages(fh)
 
+    def fence_database(self, ino: int) -> None:
+        """If a file that has lost data belongs to a running database, stop its connections."""
+        self._locks.fence_database(ino)
+
     async def sync(self) -> None:
         """Make all of this client's data and metadata changes durable."""
         await self._contents.sync()

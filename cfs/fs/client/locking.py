@@ -61,7 +61,7 @@ class Locking:
         self._handles = handles
         self._waiters = 0
         client.locks.on_lost = self._fence
-        client.ownership.losses.on_loss.append(lambda ino, _error: self._fence_database(ino))
+        client.ownership.losses.on_loss.append(lambda ino, _error: self.fence_database(ino))
 
     # --- the operations
 
@@ -343,9 +343,9 @@ class Locking:
             self._handles.fence_programs(record.fhs)
         file = self.client.inodes.file(ino)
         if file is not None and file.unclean and file.forfeited:
-            self._fence_database(ino)  # the locks on its other files may be in another shard
+            self.fence_database(ino)  # the locks on its other files may be in another shard
 
-    def _fence_database(self, ino: int) -> None:
+    def fence_database(self, ino: int) -> None:
         """If a file that has lost data belongs to one of the `databases`, stop its connections."""
         file = self.client.inodes.file(ino)
         if file is None or not file.handle_count or self._handles.refuses_opens(file):
