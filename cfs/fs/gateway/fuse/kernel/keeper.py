@@ -280,7 +280,7 @@ class Keeper:
     def _is_hopeless(self, connection: Connection) -> str:
         """Return why a mount without a daemon is not worth waiting for, or an empty string."""
         if self._last_message == ENDING:
-            return "its daemon was killed while it stopped"
+            return "its daemon was killed during shutdown"
         if self._terminated:
             return "its keeper was terminated"
         if not connection.is_mounted():
