@@ -252,6 +252,17 @@ def check_commits(kubernetes, name, acknowledged=None):
     return acknowledged
 
 
+def await_checkpoint(kubernetes, name):
+    """Make the database sync its files now, and wait for its recovery if that reports a loss."""
+
+    def succeeds():
+        done = inside(kubernetes, name, "psql -h /shared -qc checkpoint", "client", check=False)
+        print(done.stderr, end="")
+        return not done.returncode
+
+    until(succeeds, seconds=WAIT_S, what=f"{name} completes a checkpoint")
+
+
 def test_postgresql_through_an_upgrade_and_killed_daemons(kubernetes):
     start(kubernetes, claim("database", "1Gi"), workloads.database("postgres", "one"))
     check_commits(kubernetes, "postgres")
@@ -271,6 +282,7 @@ def test_postgresql_through_an_upgrade_and_killed_daemons(kubernetes):
         else:
             kubernetes.nodes["one"].run("sh", "-c", f"kill -9 {pid}")
         await_daemon(kubernetes, "one", other_than=pid)
+        await_checkpoint(kubernetes, "postgres")
         acknowledged = check_commits(kubernetes, "postgres")
     after = restarts(kubernetes, "postgres")
     print(f"{len(acknowledged)} commits, {after[1]} restarts of the container")
