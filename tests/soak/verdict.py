@@ -24,6 +24,11 @@ STEP_MAX = {"memory": 1 << 20, "descriptors": 0, "threads": 0}
 """Usage that rises by more than this in every fifth of a lifetime has not levelled off."""
 FULL_S = 180.0
 """The time after which a process's caches, which the soak test shrinks, are full."""
+STORAGE_LIFE_S_MIN = 3600.0
+"""The shortest life in which a steady rise of a storage node's memory counts as a leak.
+
+That memory rises for the first 10 to 25 minutes. Two storage nodes live for the whole run.
+"""
 RETAINED_S = 1200.0
 """The time after which snapshots, the trash and backups release as much as they gain."""
 ROLES = ("meta", "storage", "mount", "gateway")
@@ -59,6 +64,9 @@ class Growth:
         if limit := LIMITS.get(self.process.partition("/")[2]):
             return self.late > limit
         step = STEP_MAX.get(self.metric, math.inf)
+        is_young = self.process.endswith(" storage") and self.life_s < STORAGE_LIFE_S_MIN
+        if is_young and self.metric == "memory":
+            step = math.inf
         is_rising = all(after - before > step for before, after in pairwise(self.minima))
         return is_rising or self.late - self.early > GROWTH_MAX[self.metric]
 

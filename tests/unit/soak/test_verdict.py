@@ -44,6 +44,21 @@ def test_usage_must_level_off_once_the_caches_are_full(usage, is_leak):
     assert [f.partition(":")[0] for f in failures(soak)] == ["d mount"] * is_leak
 
 
+@pytest.mark.parametrize(
+    ("process", "usage", "is_leak"),
+    [
+        ("b storage", {"seconds": 1200, "memory": lambda at: at / 60}, False),
+        ("b storage", {"seconds": 1200, "memory": lambda at: at / 20}, True),
+        ("b storage", {"seconds": 1200, "descriptors": lambda at: at // 100}, True),
+        ("b storage", {"memory": lambda at: at / 1000}, True),
+        ("b meta", {"seconds": 1200, "memory": lambda at: at / 60}, True),
+    ],
+)
+def test_only_the_memory_of_a_young_storage_node_may_rise_steadily(process, usage, is_leak):
+    soak = Soak(Latencies(10.0), samples=level_processes() | {process: life(**usage)})
+    assert [f.partition(":")[0] for f in failures(soak)] == [process] * is_leak
+
+
 def test_short_lives_are_reported_and_cannot_stand_for_a_role():
     brief = {"b meta": life(seconds=300), "a gateway": life(seconds=300)}
     soak = Soak(Latencies(10.0), samples=level_processes() | brief)
