@@ -178,6 +178,26 @@ def test_the_copy_is_stored_once_gzip_has_removed_the_original(cluster, other, s
 
 
 @pytest.mark.acceptance
+@pytest.mark.parametrize("removal", ["rm original", "mv copy original"])
+def test_a_job_whose_copy_was_lost_keeps_the_original(cluster, other, removal):
+    set_grace(cluster, 0)
+    here, there = cluster.mount / removal, other / removal
+    there.mkdir()
+    for name, data in {"original": DATA[:300_000], "copy": b"", "unrelated": b""}.items():
+        (there / name).write_bytes(data)
+    command = ["sh", "-ec", f"dd if=original of=copy bs=1M conv=notrunc; echo; read go; {removal}"]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=here, start_new_session=True, **pipes) as job:
+        job.stdout.readline()
+        with paused(cluster.pid("client")):
+            assert not (there / "copy").read_bytes(), "the pause came too late"
+            (there / "copy").write_bytes(b"replaced")
+        (here / "unrelated").unlink()  # its flush finds the loss
+        assert b"Input/output error" in job.communicate(b"\n", timeout=120)[1]
+    assert (there / "original").read_bytes() == DATA[:300_000]
+
+
+@pytest.mark.acceptance
 def test_sqlite_cannot_undo_what_the_next_holder_of_its_lock_has_committed(cluster, other):
     set_grace(cluster, 0)
     beginnings = [

@@ -234,7 +234,7 @@ class Handover:
         error = FsError(errno.EIO, LOST_EARLIER)
         losses.inos.update(handed.losses)
         losses.inherit(handed.unreported, handed.blocked, error)
-        self.client.ordering.inherit(handed.closed_dirty)
+        self.client.ordering.add_lost(handed.closed_dirty)
         handles.due.update(dict.fromkeys(handed.due, error))
         handles.barred.update({fh: set(pids) for fh, pids in handed.barred.items()})
         for program, fh in handed.fenced_programs:

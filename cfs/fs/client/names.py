@@ -826,6 +826,7 @@ class Names:
         if is_new:
             await client.ordering.before_removal(moved, client.deadline())
             await client.session.confirm(client.programs.current(), client.deadline())
+            client.ordering.report_lost()  # the moved file itself was spared above
             if await self.publisher.rename(op, moved):
                 return
         await client.commit(moved)

@@ -79,6 +79,7 @@ class File:
         "base_version",
         "changes",
         "charged",
+        "commit_chained",
         "commit_queued",
         "cut_to",
         "dirty",
@@ -116,6 +117,7 @@ class File:
         "unanswered_times",
         "version",
         "volume",
+        "was_closed",
         "window",
         "writers",
         "written_ns",
@@ -129,9 +131,7 @@ class File:
         self.has_first_lease, self.local_locks_epoch = False, -1
         """The lease generation under which locks are granted locally; see `lock_table`."""
         self.pinned = False
-        """Whether the client holds the shard's reference that keeps an unlinked file alive.
-
-        This reference is the OPEN pin.
+        """Whether the client holds the shard's OPEN pin, which keeps an unlinked file alive.
 
         Without the pin, a READ or WRITE lease protects an open file, because an unlink recalls the
         lease.
@@ -160,10 +160,11 @@ class File:
         """Target size of a truncate in progress; committed data beyond it must not be read."""
         self.dirty_since = self.flush_after = self.lend_after = 0.0
         self.flush_lock = FifoLock()
-        self.commit_queued = False
+        self.commit_queued = self.commit_chained = False
         """Whether the metadata commit of the file data being flushed is in the send queue.
 
-        It is then ahead of any new operation.
+        It is then ahead of any new operation. Only if it is also chained does its failure stop the
+        operations that depend on it.
         """
         self.stream: Streaming | None = None
         """The streaming flush in progress, if any."""
@@ -185,8 +186,11 @@ class File:
         self.error_count = 0
         self.fenced: tuple[int, ...] = ()
         """The open handles that have lost a lock; see `handles`."""
-        self.forfeited = self.rolled_back = False
-        """Whether the dirty data was written under a lost lock, and whether a crash lost some."""
+        self.forfeited = self.rolled_back = self.was_closed = False
+        """Whether the dirty data was written under a lost lock, and whether a crash lost some.
+
+        `was_closed` means that a writer has closed the file with that data; see `ordering`.
+        """
         self.tiles: list[Extent] = []
         self.tiles_start, self.tiles_end, self.tiles_epoch = 0, 0, -1
         self.next_offset = self.window = self.ahead_until = 0

@@ -11,7 +11,8 @@ Data that cannot be stored must not stop the whole client. It holds up the progr
 and any other for `STUCK_S`. In a full cluster it holds up no removal or rename, because these free
 the space that it waits for.
 
-If a killed process has lost the data of a closed file, its writer's next removal or rename fails.
+If the data of a closed file is lost, its writer's next removal or rename fails. So do those that
+are queued behind its commit (`dependencies`).
 """
 
 from __future__ import annotations
@@ -52,11 +53,13 @@ class Ordering:
         self._limits = limits
         self._hastened_at = -math.inf
         self._lost: dict[Program, set[int]] = {}
-        """By writer, the closed files whose data an earlier process has lost."""
+        """By writer, the closed files whose data is lost."""
+        ownership.losses.on_loss.append(self._note_loss)
 
     def closed(self, file: File) -> None:
         """Note the close of a descriptor through which a file may have been written."""
         if file.unclean and self._limits.serves_programs:
+            file.was_closed = True
             self._closed.setdefault(file, trio.current_time())
             for program in file.writers if self._queue.programs.are_fenceable else ():
                 if program is not None:
@@ -64,27 +67,37 @@ class Ordering:
 
     def closed_dirty(self) -> tuple[tuple[int, int], ...]:
         """Return the closed files whose data is at risk or lost, as (inode, writer) pairs."""
-        pairs = [(file.ino, program) for file in self._closed for program in file.writers]
+        files = (file for file in self._ownership.unclean if file.was_closed)
+        pairs = [(file.ino, program) for file in files for program in file.writers]
         pairs += [(ino, program) for program, inos in self._lost.items() for ino in inos]
         is_logged = self._queue.programs.are_fenceable
         return tuple((ino, program) for ino, program in pairs if is_logged and program is not None)
 
-    def inherit(self, lost: Iterable[tuple[int, int]]) -> None:
-        """Take over the `closed_dirty` of an earlier process."""
+    def add_lost(self, lost: Iterable[tuple[int, int]]) -> None:
+        """Remember lost files by writer, such as the `closed_dirty` of an earlier process."""
         for ino, program in lost:
             self._lost.setdefault(program, set()).add(ino)
 
     # --- removals and renames
 
-    def _report_lost(self, spared: int) -> None:
+    def _note_loss(self, ino: int, error: CfsError) -> None:
+        file = self._ownership.inodes.file(ino)
+        if file is not None and file.was_closed and _has_name(file) and error.errno != errno.ENOENT:
+            self.add_lost((ino, program) for program in file.writers if program is not None)
+
+    def report_lost(self, spared: int = 0) -> None:
         """Raise EIO once if the caller may be removing the original of a copy that was lost."""
         program = self._queue.programs.current()
-        if program is None or program not in self._lost or spared in self._lost[program]:
+        if program not in self._lost or spared in self._lost[program]:
             return
-        inos = self._lost.pop(program) & self._ownership.losses.unreported.keys()
-        self._queue.recovery_log.put(Event.REMOVAL_REFUSED, program)
-        if inos:
+        if inos := self._take_lost(program) & self._ownership.losses.unreported.keys():
             raise FsError(errno.EIO, f"inode {min(inos)} lost data after its close; write it again")
+
+    def _take_lost(self, program: Program) -> set[int]:
+        """Return the files that a program has lost, and count them as reported to it."""
+        if program is not None and self._queue.programs.are_fenceable:
+            self._queue.recovery_log.put(Event.REMOVAL_REFUSED, program)
+        return self._lost.pop(program, set())
 
     def try_before_removal(self, shard: int, spared: int) -> bool:
         """Queue the closed files' commits in a shard's data lane; False if one needs a flush.
@@ -92,7 +105,7 @@ class Ordering:
         The caller sees to the inode `spared`. After True, it must queue its operation in that lane
         without waiting.
         """
-        self._report_lost(spared)
+        self.report_lost(spared)
         if not self._closed:
             return True
         is_queued = all(self._try_queue(file, shard) for file in self._closed_files(spared))
@@ -105,7 +118,7 @@ class Ordering:
 
         Raises DeadlineExceeded, or the error that loses data of the calling program.
         """
-        self._report_lost(spared)
+        self.report_lost(spared)
         files = [f for f in self._closed_files(spared) if not self._try_queue(f, shard)]
         caller, began = self._queue.programs.current(), trio.current_time()
 
@@ -115,17 +128,15 @@ class Ordering:
             if error is not None and error.errno == errno.ENOSPC:
                 self._closed.pop(file, None)
             elif error is not None and error.errno != errno.ENOENT and is_own:
+                self._take_lost(caller)
                 raise error
 
         await self._writeback.flush_each(store, files)
+        self.report_lost(spared)  # another task's flush may have failed meanwhile
 
     def _closed_files(self, spared: int) -> list[File]:
         """Return the closed files with dirty data that keep a name."""
-        return [
-            file
-            for file in self._closed
-            if file.ino != spared and (file.inode.attr is None or file.inode.attr.nlink)
-        ]
+        return [file for file in self._closed if file.ino != spared and _has_name(file)]
 
     def _try_queue(self, file: File, shard: int | None) -> bool:
         return file.inode.shard == shard and self._writeback.queue_commit(file, awaited=True)
@@ -219,3 +230,7 @@ class Ordering:
                 "check cfs status"
             )
         return None
+
+
+def _has_name(file: File) -> bool:
+    return file.inode.attr is None or file.inode.attr.nlink > 0

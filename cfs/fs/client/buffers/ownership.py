@@ -122,7 +122,7 @@ class Ownership:
         """Record that a file has no uncommitted data."""
         self.unclean.pop(file, None)
         self.closed.pop(file, None)
-        file.writers, file.forfeited = (), False
+        file.writers, file.forfeited, file.was_closed = (), False, False
         self.recovery_log.cleaned(file.ino)
 
     def settle(self, file: File) -> None:

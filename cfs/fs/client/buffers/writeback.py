@@ -270,8 +270,8 @@ class Writeback:
                 lane = await self._session.data_lane(file.inode.shard, deadline)
                 # Chain with the queued operations of a new file, so they share one log entry.
                 inline = all(e.kind is not ExtentKind.CHUNK for e in new)
-                waiting = lane.enqueue(commit, chained=inline and _has_queued_changes(file))
-                file.commit_queued = True
+                chained = inline and _has_queued_changes(file)
+                waiting = self._enqueue(file, lane, commit, chained=chained)
                 if follow is not None and file.size <= self._limits.inline:
                     follow.begin(lane)
                 _, result = await lane.result(waiting, deadline=deadline)
@@ -326,15 +326,16 @@ class Writeback:
     ) -> bool:
         """Queue the commit of a small file's dirty data ahead of a dependent operation.
 
-        `awaited` means that the operation would otherwise wait for a flush, which raises the size
-        limit. Returns False if the caller must flush instead, and True if no unqueued data remains.
+        `awaited` means that the operation must not run without the data, and would otherwise wait
+        for a flush, which raises the size limit. Returns False if the caller must flush instead,
+        and True if no unqueued data remains.
         """
         file.end_intake()
         if file.journal is not None:
             file.journal.close()
             return file.journal.whole and not file.dirty
         if file.flushing is not None:
-            return file.commit_queued and not file.dirty
+            return file.commit_queued and (file.commit_chained or not awaited) and not file.dirty
         if not file.dirty:
             return True
         lane = self._session.trusted_lane(file.inode.shard)
@@ -347,10 +348,34 @@ class Writeback:
             return False
         commit = _commit(file, self._inline(file, self._take(file)), file.size)
         token = self._replies.begin()
-        waiting = lane.enqueue(commit, chained=True, lazy=True, on_reply=on_reply)
-        file.commit_queued = True
+        waiting = self._enqueue(file, lane, commit, chained=True, lazy=True, on_reply=on_reply)
         self._nursery.start_soon(self._finish_queued_commit, file, lane, waiting, token)
         return True
+
+    def _enqueue(
+        self,
+        file: File,
+        lane: Lane,
+        commit: meta.Commit,
+        *,
+        chained: bool,
+        lazy: bool = False,
+        on_reply: Callable[[PendingOp], None] | None = None,
+    ) -> PendingOp:
+        """Put the commit of the data being flushed into its lane."""
+
+        def replied(waiting: PendingOp) -> None:
+            if waiting.failure is not None:  # from now on, removals must wait for the file again
+                file.commit_chained = False
+                if file.was_closed:
+                    self._ownership.closed.setdefault(file, trio.current_time())
+            if on_reply is not None:
+                on_reply(waiting)
+
+        waiting = lane.enqueue(commit, chained=chained, lazy=lazy, on_reply=replied)
+        waiting.writers = file.writers
+        file.commit_queued, file.commit_chained = True, chained
+        return waiting
 
     async def _finish_queued_commit(
         self, file: File, lane: Lane, waiting: PendingOp, token: int
@@ -486,7 +511,7 @@ class Writeback:
             await flush(file)
             self._claimed.discard(file)
 
-        failure: CfsError | None = None
+        failures: list[CfsError] = []  # a variable would form a cycle with the traceback
         while files:
             free = [file for file in files if file not in self._claimed]
             batch = dict.fromkeys(free or files[-1:])
@@ -494,12 +519,12 @@ class Writeback:
             try:
                 await run_all(flush_claimed, batch)
             except CfsError as error:
-                failure = failure or error
+                failures = failures or [error]
             finally:
                 self._claimed.difference_update(free)
             files = [file for file in files if file in self._unclean and file not in batch]
-        if failure is not None:
-            raise failure
+        if failures:
+            raise failures.pop()
 
     # --- journals
 

@@ -7,15 +7,18 @@ This module covers the cases in which the shard would accept an operation and do
 * A file whose data or size was not stored must not get a name, or more data on top. Nor
   may its lease be released.
 * A file whose new name was not stored must not lose the names that it still has.
+* A program whose data was lost must not remove or rename another file, which may be the original.
 
 Operations on an inode that was never created are included, to save them the round trip.
 """
 
 from __future__ import annotations
 
+import errno
 from typing import Any
 
 from cfs.core.api import meta
+from cfs.core.errors import CfsError, Condemned
 from cfs.core.meta.operations import OPERATIONS
 
 
@@ -31,6 +34,16 @@ def depends_on(op: Any, failed: Any) -> bool:
     if isinstance(failed, meta.Link | meta.Rename):
         return failed.ino == _unlinked(op)
     return False
+
+
+def may_remove_original(op: Any, commit: meta.Commit, error: CfsError | None) -> bool:
+    """Return whether a writer's operation could remove the source of a failed commit's data.
+
+    Data that is sent again is not lost, and that of a deleted file is not needed.
+    """
+    if error is None or isinstance(error, Condemned) or error.errno in {errno.ENOSPC, errno.ENOENT}:
+        return False
+    return isinstance(op, meta.Unlink | meta.Rmdir | meta.Rename) and _unlinked(op) != commit.ino
 
 
 def describe(op: Any) -> str:

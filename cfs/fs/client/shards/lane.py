@@ -52,7 +52,7 @@ from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.sessions import SKIPPED
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import CHANGES, Program, Programs
-from cfs.fs.client.shards.dependencies import depends_on, describe
+from cfs.fs.client.shards.dependencies import depends_on, describe, may_remove_original
 from cfs.fs.client.shards.queue_log import LoggedOp, QueueLog
 from cfs.fs.client.shards.shapes import checked
 from cfs.net.tasks import try_start
@@ -119,6 +119,7 @@ class PendingOp:
         "unleased",
         "versions",
         "withdrawn",
+        "writers",
     )
 
     def __init__(
@@ -131,6 +132,8 @@ class PendingOp:
         self.on_reply = on_reply
         self.program: Program = None
         """The program whose change this is; None for commits, leases and locks."""
+        self.writers: tuple[Program, ...] = ()
+        """For a commit, the programs that wrote its data."""
         self.inos: tuple[int, ...] = ()
         """The inodes changed by a metadata operation that was acknowledged before being sent.
 
@@ -172,6 +175,13 @@ class PendingOp:
         if self.error is not None or self.result is None or self.result.error is None:
             return self.error
         return from_wire(self.result.error)
+
+    def needs(self, failed: PendingOp) -> bool:
+        """Return whether this operation must not run after an earlier one that has failed."""
+        is_writer = self.program is not None and self.program in failed.writers
+        return depends_on(self.op, failed.op) or (
+            is_writer and may_remove_original(self.op, failed.op, failed.failure)
+        )
 
 
 class Lane:
@@ -496,7 +506,7 @@ class Lane:
                 continue
             if failed.unleased and waiting.unleased:
                 waiting.error = FsError(errno.EIO, f"its leases were lost, and {cause}")
-            elif any(depends_on(waiting.op, earlier.op) for earlier in reversed(lost)):
+            elif any(waiting.needs(earlier) for earlier in reversed(lost)):
                 waiting.error = FsError(errno.EIO, f"it depends on {cause}")
                 lost.append(waiting)
 

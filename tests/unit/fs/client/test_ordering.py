@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 import trio
 
+from cfs.core.api import meta
 from cfs.core.api.locking import OFFSET_MAX
-from cfs.core.errors import DeadlineExceeded, NoSpace, Unavailable
+from cfs.core.errors import DeadlineExceeded, FsError, NoSpace, Unavailable
 from cfs.core.meta import read
+from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.buffers.ordering import STUCK_S
 from cfs.fs.client.files import Files
 from cfs.net.tasks import run_all
@@ -101,6 +105,84 @@ def test_files_can_be_removed_from_a_full_cluster() -> None:
         await a.write_file("/work/copy", LARGE)
         with trio.fail_after(1):
             await a.unlink(work, b"token")
+
+    run(scenario, seeds=1)
+
+
+def refusing_commits(number: int = errno.EDQUOT):
+    def refuse(*_: object) -> None:
+        raise FsError(number)
+
+    return patch.dict(OPERATIONS, {meta.Commit: OPERATIONS[meta.Commit]._replace(apply=refuse)})
+
+
+@SIZES
+@pytest.mark.parametrize("delegate", [False, True])
+@pytest.mark.parametrize("change", ["unlink", "replace", "publish"])
+@pytest.mark.parametrize("flusher", ["writer", "bystander", "timer", "timer in flight"])
+def test_the_original_stays_if_its_copy_is_refused(
+    data: bytes, change: str, flusher: str, *, delegate: bool
+) -> None:
+    async def remove_token(a: Files, work: int) -> None:
+        with running(BYSTANDER):
+            await a.unlink(work, b"token")
+
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world, delegate=delegate)
+        await a.list_directory("/work")
+        with running(JOB), refusing_commits():
+            file = a.client.ownership.file((await a.write_file("/work/copy", data)).ino)
+            if flusher == "bystander":
+                world.nursery.start_soon(remove_token, a, work)
+                await trio.testing.wait_all_tasks_blocked()
+            elif flusher == "timer":
+                await trio.sleep(5)
+            with trio.fail_after(5):
+                while flusher == "timer in flight" and not file.commit_queued:  # noqa: ASYNC110
+                    await trio.sleep(0.0005)
+            with contextlib.suppress(FsError):  # a queued change fails later
+                if change == "unlink":
+                    await a.unlink(work, b"counter")
+                else:
+                    name = b"counter" if change == "replace" else b"new"
+                    await a.rename(work, b"copy", work, name)
+            await trio.sleep(5)
+        assert await b.read_file("/work/counter") == b"100"
+        names = {entry.name for entry in await b.list_directory("/work")}
+        assert names == {b"copy", b"counter"} | (set() if flusher == "bystander" else {b"token"})
+        with pytest.raises(FsError):
+            await a.sync()
+
+    run(scenario, seeds=2)
+
+
+@pytest.mark.parametrize(("pause_s", "number"), [(0, errno.EDQUOT), (5, errno.EIO)])
+def test_a_lost_copy_fails_one_removal_of_its_writer(pause_s: float, number: int) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        with running(JOB), refusing_commits():
+            await a.write_file("/work/copy", LARGE)
+            await trio.sleep(pause_s)
+            with pytest.raises(FsError) as caught:
+                await a.unlink(work, b"counter")
+            assert caught.value.errno == number
+            await a.unlink(work, b"counter")
+        assert {entry.name for entry in await b.list_directory("/work")} == {b"copy", b"token"}
+
+    run(scenario, seeds=1)
+
+
+def test_a_removal_passes_a_commit_that_waits_for_space() -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        with running(JOB), refusing_commits(errno.ENOSPC):
+            await a.write_file("/work/copy", b"small")
+            for name in b"token", b"counter":
+                await a.unlink(work, name)
+                await trio.sleep(0.2)
+                assert read.lookup(world.shared.state, work, name) is None
+        await a.sync()
+        assert await b.read_file("/work/copy") == b"small"
 
     run(scenario, seeds=1)
 

@@ -110,6 +110,8 @@ def test_a_rename_survives_with_the_commit_ahead_of_it(mounted, size):
         if size > a.client.limits.inline_awaited:
             a.client.writeback.flush_soon([a.client.inodes.file(ino)])
             await trio.sleep(0.1)
+            assert not a.try_rename(top, b"new", top, b"first"), "this commit is not chained"
+            await a.client.commit(ino)
         assert a.try_rename(top, b"new", top, b"first")
         await mount.replace("kill")
         assert await b.read_file("/top/first") == b"x" * size
