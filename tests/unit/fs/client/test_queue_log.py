@@ -119,6 +119,22 @@ def test_a_rename_survives_with_the_commit_ahead_of_it(mounted, size):
     mounted(scenario)
 
 
+def test_a_large_commit_survives_with_the_operation_behind_it(mounted):
+    async def scenario(world, mount, top, b):
+        a, data = mount.files, b"x" * 100_000
+        file = a.client.inodes.file((await a.write_file("/top/new", data)).ino)
+        await a.client.queue.drained()
+        world.call_delay = slow_mutations
+        a.client.writeback.flush_soon([file])
+        await trio.sleep(0.1)
+        await a.write_file("/top/done", b"")
+        assert file.unclean
+        await mount.replace("kill")
+        assert [await b.read_file(f"/top/{name}") for name in ("new", "done")] == [data, b""]
+
+    mounted(scenario)
+
+
 @pytest.mark.parametrize("is_released", [False, True])
 def test_a_program_is_fenced_if_a_rival_has_taken_its_lock_file_meanwhile(mounted, is_released):
     async def scenario(world, mount, top, b):
