@@ -200,6 +200,8 @@ def _fields(value: Any, name: str = "") -> Iterator[str]:
                 yield from _fields(item, f"{name}[]")
         case "progress" if name == "event":
             pass  # a job may finish before the first poll
+        case str() if "too busy" in name:
+            pass  # fsck has these fields only if it has skipped something
         case str() if name == "event":
             yield f"event {value}"
         case bool():
