@@ -43,6 +43,7 @@ TABLE = {
     6: "recovery holds, locks that outlive a stall, and the other features in docs/upgrade.md",
     7: "volumes, storage classes, maintenance, and the other features in docs/upgrade.md",
     8: "the protections against stalls and unnoticed losses that docs/upgrade.md lists",
+    9: "the features of release 1.2 that docs/upgrade.md lists",
 }
 INVENTORIES = 8
 """The feature level for unverified nodes, reports of missing fragments, and accepted losses."""

@@ -19,7 +19,15 @@ from tests.system.warm import Warm
 
 OLDEST = "b74563b"
 """The oldest commit whose clusters every later version must be able to upgrade."""
-PREVIOUS = {2: "db78445", 3: "21860db", 4: "9c31c3a4", 5: "ad30bd1f", 6: "fb1796fc", 7: "0d6da52f"}
+PREVIOUS = {
+    2: "db78445",
+    3: "21860db",
+    4: "9c31c3a4",
+    5: "ad30bd1f",
+    6: "fb1796fc",
+    7: "0d6da52f",
+    8: "7c296790",
+}
 """The last commit at each later feature level, beside whose nodes this version must run."""
 ROOT = Path(__file__).parents[2]
 
