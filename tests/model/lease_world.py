@@ -219,6 +219,8 @@ def _choices(world: World, allowed: frozenset[str]) -> Steps:
         for session, client in enumerate(world.clients):
             if client.is_trusted:
                 yield from (step for step in _requests(spent, session) if step[0][0] in allowed)
+    if "forget" in allowed:
+        yield from _forgetting(world)
     if world.faults_left:
         spent = replace(world, faults_left=world.faults_left - 1)
         if "timeout" in allowed:
@@ -265,6 +267,15 @@ def _requests(world: World, session: int) -> Steps:
     if world.is_numbered and mine.downgrade(client.newest) is Action.SEND:
         request = Message("release", session, number=token, downgrades=True)
         yield ("idle", session), world.client(session, mine).send(request)
+
+
+def _forgetting(world: World) -> Steps:
+    """Yield the worlds in which a client has discarded the machine of an uncached inode."""
+    messages = (*world.network, *(change.request for change in world.changes))
+    for session, client in enumerate(world.clients):
+        tokens = (m.token for m in messages if m.session == session and m.token)
+        if ClientLease(*client.lease).is_obsolete(min(tokens, default=client.newest + 1)):
+            yield ("forget", session), world.client(session, ClientLease())
 
 
 def _client_continues(world: World, session: int) -> Steps:

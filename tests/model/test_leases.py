@@ -48,7 +48,9 @@ ELECTIONS = Bounds((0, 0), 2, 1, "read acquire election")
 IDLE = Bounds((WRITE, 0), 3, 0, "idle acquire")
 IDLE_FAULTS = Bounds((WRITE, 0), 2, 1, "idle change election stall")
 COPIES = Bounds((0,), 2, 3, "read copy election")
+FORGOTTEN = Bounds((0, 0), 2, 0, "read acquire forget")
 SMALL = (
+    FORGOTTEN,
     COPIES,
     IDLE,
     IDLE_FAULTS,
@@ -159,6 +161,12 @@ MISTAKES = {
         LeaderLease,
         "_is_changed_by_another",
         lambda *_: False,
+    ),
+    "a machine is forgotten with its cutoffs": (
+        FORGOTTEN,
+        ClientLease,
+        "is_obsolete",
+        lambda self, _oldest: self.state is State.NONE,
     ),
     "a delayed reassertion counts": (COPIES, leader, "is_fresh", lambda *_: True),
     "a revoked lease is reasserted": (STALLS, LeaderLease, "is_lost", lambda *_: False),
