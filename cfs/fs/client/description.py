@@ -17,6 +17,7 @@ from cfs.core.api.methods import META_LAYOUTS
 from cfs.core.errors import suppress_errno
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.files import Files
+from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.net.tasks import run_all
 
 FILES_MAX = 256
@@ -38,7 +39,7 @@ async def describe(files: Files, inos: Iterable[int], name: bytes) -> dict[int, 
     by_shard: defaultdict[int, list[int]] = defaultdict(list)
     singles: list[int] = []
     for ino in inos:
-        if _is_local(files, ino, name):
+        if ino >= SNAPSHOT_BIT or _is_local(files, ino, name):
             singles.append(ino)
         else:
             by_shard[shard_of(Ino(ino))].append(ino)

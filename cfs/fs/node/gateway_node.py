@@ -114,14 +114,19 @@ def _volumes_of(process: Process, files: Files, nursery: trio.Nursery) -> Served
         )
     if process.member.role != Role.GATEWAY or not files.client.reaches_volumes:
         return ServedVolumes()
+    volumes = all_volumes(process)
+    nursery.start_soon(volumes.follow, lambda: process.view.map.volume_epoch)
+    return volumes
+
+
+def all_volumes(process: Process) -> ServedVolumes:
+    """Return the table of volumes of a gateway or an administrator."""
 
     async def fetch() -> Volumes:
         table: Volumes = await process.leader.call(ROOT_VOLUMES, Empty(), timeout_s=20)
         return table
 
-    volumes = ServedVolumes(fetch)
-    nursery.start_soon(volumes.follow, lambda: process.view.map.volume_epoch)
-    return volumes
+    return ServedVolumes(fetch)
 
 
 async def _run_services(process: Process, services: Sequence[Service], stopped: trio.Event) -> None:
@@ -254,6 +259,24 @@ async def serve_embedded(node: ClientNode, sock: socket.socket, stopped: trio.Ev
         nursery.cancel_scope.cancel()
 
 
+def access_table(process: Process, volumes: ServedVolumes | None) -> AccessTable:
+    """Return a table of the cluster's access keys, which is empty until it is refreshed."""
+
+    async def fetch() -> Access | None:
+        reply = await process.leader.call(
+            ROOT_KEYS, GetVolumeKeys(access=True, keys=False), timeout_s=20
+        )
+        table: Access | None = reply.access
+        if table is None and process.member.role == Role.READER:
+            raise Refused("a reader cannot be a gateway; join with the role gateway")
+        return table
+
+    async def groups(key: Key) -> tuple[int, ...] | None:
+        return await process.threads.run(current_groups, key.user, key.uid)
+
+    return AccessTable(fetch, groups, volumes)
+
+
 async def serve_s3(
     process: Process,
     files: Files,
@@ -269,20 +292,7 @@ async def serve_s3(
     ready: Callable[[HttpService], None] = lambda _service: None,
 ) -> None:
     """Serve S3 until `stopped`, then allow requests `stop_s` to finish."""
-
-    async def fetch() -> Access | None:
-        reply = await process.leader.call(
-            ROOT_KEYS, GetVolumeKeys(access=True, keys=False), timeout_s=20
-        )
-        table: Access | None = reply.access
-        if table is None and process.member.role == Role.READER:
-            raise Refused("a reader cannot be a gateway; join with the role gateway")
-        return table
-
-    async def groups(key: Key) -> tuple[int, ...] | None:
-        return await process.threads.run(current_groups, key.user, key.uid)
-
-    access = AccessTable(fetch, groups, volumes)
+    access = access_table(process, volumes)
     gateway = Gateway(
         files=files,
         access=access,

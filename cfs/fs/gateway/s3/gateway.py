@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+from cfs.core.api.s3 import Key
 from cfs.core.errors import CfsError
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.api.acl_operations import AclOperations
@@ -109,7 +110,7 @@ class Gateway:
         """
         settings = SettingsOperations(buckets, files)
         locks = LockOperations(buckets, objects)
-        self._buckets = buckets
+        self.buckets, self.objects, self.lister = buckets, objects, lister
         self._table = table_of(
             buckets,
             settings,
@@ -139,21 +140,39 @@ class Gateway:
         response.headers = _safe_headers({**response.headers, **more})
         return response
 
+    async def perform(self, request: Request, user: Key) -> Response:
+        """Handle an unsigned request for a user whom this process has authenticated.
+
+        Raises CfsError.
+        """
+        return await self._run(*await self.parse(request, user))
+
     async def _dispatch(self, request: Request) -> Response:
+        if request.method == "OPTIONS":
+            return await self._preflight(request, split_path(self._hosts.path(request))[0])
+        operation, s3_request = await self.parse(request)
+        response = await self._run(operation, s3_request)
+        if s3_request.signed is None and s3_request.access.volume:
+            # counted only now: strangers must not use it up
+            await self._rates.operation(s3_request.access.volume)
+        return response
+
+    async def parse(self, request: Request, user: Key | None = None) -> tuple[Operation, S3Request]:
+        """Route a request, and verify its signature unless `user` is given. Raises CfsError."""
         query = parse_query(request.query)
         path = self._hosts.path(request)
         bucket, key = split_path(path)
-        if request.method == "OPTIONS":
-            return await self._preflight(request, bucket)
         values = dict(query)
         effective = with_query_headers(request, values)
         operation = self._operation(effective, values, bucket, key)
         signed = await self._authenticate(
-            lambda keys, now_s: verify(request, query, keys, now_s, path)
+            lambda keys, now_s: (
+                Signed(key=user) if user else verify(request, query, keys, now_s, path)
+            )
         )
         volume, bucket = split_bucket(bucket)
         namespace = await self._enter(signed, volume, bucket)
-        s3_request = S3Request(
+        return operation, S3Request(
             http=checked(operation.name, effective, values),
             query=values,
             bucket=bucket,
@@ -165,10 +184,6 @@ class Gateway:
             time_ns=self._retention_clock.time_ns(),
             volume=volume,
         )
-        response = await self._run(operation, s3_request)
-        if signed is None and namespace.volume:  # counted only now: strangers must not use it up
-            await self._rates.operation(namespace.volume)
-        return response
 
     async def _enter(self, signed: Signed | None, volume: str, bucket: str) -> Namespace:
         """Return a request's namespace; a signed request waits for its volume's limits."""
@@ -227,7 +242,7 @@ class Gateway:
             return {}
         volume, bucket = split_bucket(bucket)
         key = self._access.key(claimed_key(request.headers, dict(parse_query(request.query))))
-        rules = (await self._buckets.settings(bucket, self._access.namespace(key, volume))).cors
+        rules = (await self.buckets.settings(bucket, self._access.namespace(key, volume))).cors
         return granted(rules, origin, method, headers)
 
     async def _authenticate_form(self, request: S3Request, check: Check) -> S3Request:

@@ -220,7 +220,7 @@ class ObjectOperations:
             )
             after.checksum, after.part_sums, after.composite = {name: value}, {}, False
         destination = await self.destination(request, bucket, after)
-        stored = await self._copy(source.bucket, request, file, after, destination)
+        stored = await self.copy_file(source.bucket, request, file, after, destination)
         response = xml(
             "CopyObjectResult",
             [
@@ -250,7 +250,7 @@ class ObjectOperations:
         check_read(request.headers, metadata.etag, file.attr.mtime_ns, prefix="x-amz-copy-source-")
         return file, metadata, Source(bucket, key, version)
 
-    async def _copy(
+    async def copy_file(
         self,
         bucket: Bucket,
         request: S3Request,
@@ -258,6 +258,7 @@ class ObjectOperations:
         metadata: ObjectMetadata,
         destination: Destination,
     ) -> Stored:
+        """Store a file's contents at a destination, reading them as the user of `bucket`."""
         size = size_of(file.attr)
         if size <= SMALL_BYTES:
             data = await read(self.files, file, bucket.principal, Span(0, size)) if size else b""

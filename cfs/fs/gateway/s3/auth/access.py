@@ -70,8 +70,15 @@ class AccessTable:
         """Return the namespace for a request's access key and the volume that it names, if any."""
         if key is None:
             return self._by_name.get(volume, NOWHERE) if volume else self.table
-        own = self.namespaces.get(key.volume, NOWHERE)
+        own = self.namespaces.get(key.volume) or self._without_keys(key.volume)
         return own if volume in ("", own.name) else NOWHERE
+
+    def _without_keys(self, number: int) -> Namespace:
+        """Return the namespace of a volume that only an administrator can ask for."""
+        if (volume := self.volumes.get(number)) is None:
+            return NOWHERE
+        private = self.table.private
+        return Namespace(private=private, volume=number, name=volume.name, root=volume.root)
 
     def key(self, access: str) -> Key | None:
         """Return the access key with this id, if any."""
