@@ -291,6 +291,10 @@ class MemoryFile:
         self.write_at(start, parts)
         return start
 
+    def append_apart(self, groups: list[list[bytes | memoryview]]) -> int:
+        """Append groups of buffers; return the file offset at which they start."""
+        return self.append([part for group in groups for part in group])
+
     def write_at(self, offset: int, parts: Sequence[bytes | bytearray | memoryview]) -> None:
         """Write buffers at `offset`, beyond which the file must contain only zeroes."""
         self._touch()

@@ -26,6 +26,10 @@ class File(Protocol):
         """
         ...
 
+    def append_apart(self, groups: list[list[bytes | memoryview]]) -> int:
+        """Append like `append`, so that `punch` can later free each group of whole blocks alone."""
+        ...
+
     def write_at(self, offset: int, parts: list[bytes | memoryview]) -> None:
         """Write buffers at `offset`, beyond which the file must contain only zeroes."""
         ...

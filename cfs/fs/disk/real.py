@@ -1,10 +1,9 @@
 """The disk interface implemented with Linux system calls.
 
-Decides how each port call maps to Linux system calls. Invariants: every descriptor is
-close-on-exec; one process at a time owns a directory (flock on the directory itself, released by
-the kernel when the process dies); names that start with `.cfs-tmp-` are unfinished `write_whole`
-files, removed when the directory is opened. What to do about a failing call is left to the caller:
-every OSError passes through.
+Invariants: every descriptor is close-on-exec, and stays open while a call uses it; one process at a
+time owns a directory (flock on the directory itself, released by the kernel when the process dies);
+names that start with `.cfs-tmp-` are unfinished `write_whole` files, removed when the directory is
+opened. What to do about a failing call is left to the caller: every OSError passes through.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ from pathlib import Path
 
 from cfs.core.errors import Refused
 from cfs.fs.disk import media
+from cfs.fs.disk.descriptor import Descriptor
 from cfs.net import pages
 
 IOV_MAX = 1024
@@ -34,6 +34,7 @@ _STAGE_BYTES = 2 << 20
 _stages: list[memoryview] = []
 """Idle aligned buffers for direct appends: at most one per disk, since each has one writer."""
 _TEMPORARY = ".cfs-tmp-"
+_BTRFS_SUPER_MAGIC = 0x9123683E
 _FALLOC_FL_KEEP_SIZE = 1
 _FALLOC_FL_PUNCH_HOLE = 2
 
@@ -53,16 +54,34 @@ class RealFile:
     """An open file on a real file system; implements `port.File`."""
 
     def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
-        self._direct: int | None = None
-        """The O_DIRECT descriptor; None if not yet opened, -1 if unsupported."""
+        self._descriptor = Descriptor(descriptor)
 
     def append(self, parts: Sequence[bytes | bytearray | memoryview]) -> int:
         """Append all the given buffers or raise; return the file offset at which they start."""
+        return self._append(parts, DIRECT_APPEND_BYTES)
+
+    def append_apart(self, groups: list[list[bytes | memoryview]]) -> int:
+        """Append like `append`, so that `punch` can later free each group of whole blocks alone.
+
+        Btrfs frees an extent only as a whole, and joins buffered writes into one. A direct write
+        gets an extent of its own.
+        """
+        if not self._is_on_btrfs:
+            return self.append([part for group in groups for part in group])
+        return min(self._append(group, 0) for group in groups)
+
+    @functools.cached_property
+    def _is_on_btrfs(self) -> bool:
+        buffer = (ctypes.c_ulong * 32)()  # larger than `struct statfs`, which starts with the type
+        with self._descriptor as descriptor:
+            return _libc.fstatfs(descriptor, buffer) == 0 and buffer[0] == _BTRFS_SUPER_MAGIC
+
+    def _append(self, parts: Sequence[bytes | bytearray | memoryview], direct_bytes: int) -> int:
         start, length = self.size(), sum(map(len, parts))
-        direct = length >= DIRECT_APPEND_BYTES and not (start | length) % _DIRECT_BYTES
-        if not direct or not _write_direct(self._descriptor, start, parts):
-            self.write_at(start, parts)
+        direct = length >= direct_bytes and not (start | length) % _DIRECT_BYTES
+        with self._descriptor as descriptor:
+            if not direct or not _write_direct(descriptor, start, parts):
+                self.write_at(start, parts)
         return start
 
     def write_at(self, offset: int, parts: Sequence[bytes | bytearray | memoryview]) -> None:
@@ -74,37 +93,39 @@ class RealFile:
             pending = parts[first : first + IOV_MAX]
             end = offset + sum(map(len, pending))
             while offset < end:
-                written = os.pwritev(self._descriptor, pending, offset)
+                with self._descriptor as descriptor:
+                    written = os.pwritev(descriptor, pending, offset)
                 offset += written
                 if offset < end:
                     pending = _skip([memoryview(part).cast("B") for part in pending], written)
 
     def pread(self, offset: int, length: int) -> bytes:
         """Read a byte range; the result is short only at the end of the file."""
-        data = os.pread(self._descriptor, length, offset)
-        if len(data) == length or not data:
-            return data
-        pieces = [data]
-        filled = len(data)
-        while filled < length and (
-            data := os.pread(self._descriptor, length - filled, offset + filled)
-        ):
-            pieces.append(data)
-            filled += len(data)
+        with self._descriptor as descriptor:
+            data = os.pread(descriptor, length, offset)
+            if len(data) == length or not data:
+                return data
+            pieces = [data]
+            filled = len(data)
+            while filled < length and (
+                data := os.pread(descriptor, length - filled, offset + filled)
+            ):
+                pieces.append(data)
+                filled += len(data)
         return b"".join(pieces)
 
     def read_stored(self, offset: int, length: int) -> bytes:
         """Read with O_DIRECT, which writes back dirty pages and bypasses the cache."""
-        if self._direct is None:
-            self._direct = _open_direct(self._descriptor)
-        if self._direct >= 0:
+        with self._descriptor as descriptor:
+            direct = _open_direct(descriptor)
+        if direct >= 0:
             try:
-                return _read_direct(self._direct, offset, length)
+                return _read_direct(direct, offset, length)
             except OSError as error:
                 if error.errno != errno.EINVAL:
                     raise
-            os.close(self._direct)
-            self._direct = -1
+            finally:
+                os.close(direct)
         self.sync()
         self.forget(offset, length)
         return self.pread(offset, length)
@@ -115,8 +136,9 @@ class RealFile:
             return None
         buffer = bytearray(length)
         try:
-            if os.preadv(self._descriptor, [buffer], offset, _RWF_NOWAIT) == length:
-                return buffer
+            with self._descriptor as descriptor:
+                if os.preadv(descriptor, [buffer], offset, _RWF_NOWAIT) == length:
+                    return buffer
         except OSError as error:
             if error.errno not in _NOT_NOW:
                 raise
@@ -124,11 +146,13 @@ class RealFile:
 
     def forget(self, offset: int, length: int) -> None:
         """Drop a synced range from the page cache, so that later writes reuse its memory."""
-        os.posix_fadvise(self._descriptor, offset, length, os.POSIX_FADV_DONTNEED)
+        with self._descriptor as descriptor:
+            os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_DONTNEED)
 
     def sync(self) -> None:
         """Make the file's data durable with fdatasync; `port` explains what an error means."""
-        os.fdatasync(self._descriptor)
+        with self._descriptor as descriptor:
+            os.fdatasync(descriptor)
 
     def punch(self, offset: int, length: int) -> None:
         """Punch a hole: free the range's full blocks and zero it, keeping the file size.
@@ -145,31 +169,30 @@ class RealFile:
         self._fallocate(_FALLOC_FL_KEEP_SIZE, offset, length)
 
     def _fallocate(self, mode: int, offset: int, length: int) -> None:
-        while _fallocate(self._descriptor, mode, offset, length) != 0:
-            code = ctypes.get_errno()
-            if code != errno.EINTR:
-                raise OSError(code, os.strerror(code))
+        with self._descriptor as descriptor:
+            while _fallocate(descriptor, mode, offset, length) != 0:
+                code = ctypes.get_errno()
+                if code != errno.EINTR:
+                    raise OSError(code, os.strerror(code))
 
     def truncate(self, size: int) -> None:
         """Set the file size."""
-        os.ftruncate(self._descriptor, size)
+        with self._descriptor as descriptor:
+            os.ftruncate(descriptor, size)
 
     def size(self) -> int:
         """Return the file size in bytes."""
-        return os.fstat(self._descriptor).st_size
+        with self._descriptor as descriptor:
+            return os.fstat(descriptor).st_size
 
     def allocated(self) -> int:
         """Return the bytes of disk space that the file occupies."""
-        return os.fstat(self._descriptor).st_blocks * 512
+        with self._descriptor as descriptor:
+            return os.fstat(descriptor).st_blocks * 512
 
     def close(self) -> None:
         """Close the file; idempotent."""
-        if self._direct is not None and self._direct >= 0:
-            os.close(self._direct)
-            self._direct = -1
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
+        self._descriptor.close()
 
 
 class RealDirectory:
@@ -184,11 +207,12 @@ class RealDirectory:
         self.path = Path(path)
         if make:
             _make_directories(self.path)
-        self._descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        self._descriptor = Descriptor(descriptor)
         try:
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            os.close(self._descriptor)
+            self.close()
             raise Refused(
                 f"{self.path} is in use by another process: stop it or choose another directory"
             ) from None
@@ -208,30 +232,30 @@ class RealDirectory:
         flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
         if create:
             flags |= os.O_CREAT
-        return RealFile(os.open(name, flags, 0o600, dir_fd=self._descriptor))
+        with self._descriptor as descriptor:
+            return RealFile(os.open(name, flags, 0o600, dir_fd=descriptor))
 
     def names(self) -> list[str]:
         """List the names of the directory's regular files, sorted."""
-        with os.scandir(self._descriptor) as entries:
+        with self._descriptor as descriptor, os.scandir(descriptor) as entries:
             return sorted(e.name for e in entries if e.is_file(follow_symlinks=False))
 
     def remove(self, name: str) -> None:
         """Remove a file from the directory."""
-        os.unlink(name, dir_fd=self._descriptor)
+        with self._descriptor as descriptor:
+            os.unlink(name, dir_fd=descriptor)
 
     def rename(self, name: str, new_name: str) -> None:
         """Rename a file within the directory, replacing any existing target."""
-        os.rename(name, new_name, src_dir_fd=self._descriptor, dst_dir_fd=self._descriptor)
+        with self._descriptor as descriptor:
+            os.rename(name, new_name, src_dir_fd=descriptor, dst_dir_fd=descriptor)
 
     def write_whole(self, name: str, data: bytes) -> None:
         """Replace a small file, atomically and durably."""
         temporary = _TEMPORARY + name
-        descriptor = os.open(
-            temporary,
-            os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC,
-            0o600,
-            dir_fd=self._descriptor,
-        )
+        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+        with self._descriptor as directory:
+            descriptor = os.open(temporary, flags, 0o600, dir_fd=directory)
         try:
             view = memoryview(data)
             while view:
@@ -244,31 +268,33 @@ class RealDirectory:
 
     def sync(self) -> None:
         """Make the directory's entries durable."""
-        os.fsync(self._descriptor)
+        with self._descriptor as descriptor:
+            os.fsync(descriptor)
 
     def device(self) -> str:
         """Return a unique identifier of the underlying file system."""
-        info = os.fstatvfs(self._descriptor)
-        return f"{_machine()} {os.fstat(self._descriptor).st_dev:x} {info.f_fsid:x}"
+        with self._descriptor as descriptor:
+            device, file_system = os.fstat(descriptor).st_dev, os.fstatvfs(descriptor).f_fsid
+        return f"{_machine()} {device:x} {file_system:x}"
 
     def disk_class(self) -> str:
         """Return the kind of the underlying device: `ssd`, `hdd` or `unknown`."""
-        return media.detect(os.fstat(self._descriptor).st_dev)
+        with self._descriptor as descriptor:
+            return media.detect(os.fstat(descriptor).st_dev)
 
     def usage(self) -> tuple[int, int]:
         """Return the file system's total and available bytes for users other than root.
 
         Blocks that only root may use are neither, as in the percentage that `df` shows.
         """
-        info = os.fstatvfs(self._descriptor)
+        with self._descriptor as descriptor:
+            info = os.fstatvfs(descriptor)
         used = info.f_blocks - info.f_bfree
         return (used + info.f_bavail) * info.f_frsize, info.f_bavail * info.f_frsize
 
     def close(self) -> None:
         """Close and unlock the directory; idempotent."""
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
-            self._descriptor = -1
+        self._descriptor.close()
 
 
 def _open_direct(descriptor: int, access: int = os.O_RDONLY) -> int:

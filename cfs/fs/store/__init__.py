@@ -32,6 +32,7 @@
     entry      the index entry of a fragment
     scan       reads a log record by record, skipping damage and holes
     volume     the append-only log files
+    open_files the cache of their descriptors
     identity   the file that ties a disk to its cluster and node
     history    the recent openings of a disk, which reveal a revert
     layout     the directory layout of a disk, and opening its index

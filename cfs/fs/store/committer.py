@@ -97,6 +97,10 @@ class Committer:
         with self.latency.waiting("read"):
             return await self.threads.run(function, *args)
 
+    async def call(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
+        """Run a longer job on the disk in a thread. Its duration says nothing about the disk."""
+        return await self.threads.run(function, *args)
+
     def client_peak(self) -> int:
         """Return the peak bytes of client writes queued for this disk since the last call."""
         peak, self._client_peak = self._client_peak, self._client_bytes

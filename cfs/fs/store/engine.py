@@ -38,7 +38,7 @@ from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Unavailable
 from cfs.core.levels import Newer
 from cfs.core.segment.record import ALIGNMENT, HEADER_BYTES_MAX, Record, Tombstone, blocks_match
 from cfs.fs.disk.port import Directory
-from cfs.fs.store.entry import FragmentEntry
+from cfs.fs.store.entry import FragmentEntry, Use
 from cfs.fs.store.history import History
 from cfs.fs.store.index import PENDING_MAX, FragmentIndex, IndexDamaged
 from cfs.fs.store.jobs import (
@@ -214,6 +214,11 @@ class Disk:
                     break
         return page
 
+    def walk(self, cursor: bytes, limit: int) -> list[tuple[bytes, bytes, int, FragmentEntry]]:
+        """List live fragments, each after the cursor that continues behind it; `b""` starts."""
+        rows = self.after(cursor[:16], int.from_bytes(cursor[16:], "big"), limit)
+        return [(row[0] + row[1].to_bytes(2, "big"), *row) for row in rows]
+
     @property
     def index(self) -> FragmentIndex:
         """The disk's index, for access to its deduplication entries.
@@ -257,7 +262,8 @@ class Disk:
 
     def allocated(self) -> int:
         """Return the bytes of disk space that the logs occupy."""
-        return self._log.allocated()
+        volumes = self._index.volumes
+        return self._log.allocated(lambda number: volumes.get(number, Use()).stored)
 
     def measure(self) -> None:
         """Refresh `measured` and `space`, which the event loop reads without touching the disk."""

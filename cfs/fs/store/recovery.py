@@ -78,7 +78,7 @@ def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool =
     if damage or (rebuild and torn):  # without the old index, a torn tail may have been synced
         index.note_loss(now_ms)
     log.sync()  # replay may have indexed records that are only in the page cache
-    for number in [n for n in index.volumes if n not in log.numbers()]:
+    for number in [n for n in index.volumes if n not in log]:
         index.drop_volume(number)
     _commit(index, log.active, log.end)
 
@@ -90,14 +90,13 @@ def _commit(index: FragmentIndex, volume: int, end: int) -> None:
 
 
 def _start(log: VolumeLog, index: FragmentIndex) -> tuple[int, int]:
-    numbers = log.numbers()
-    missing = [n for n, use in index.volumes.items() if use.fragments and n not in numbers]
+    missing = [n for n, use in index.volumes.items() if use.fragments and n not in log]
     if missing:
         raise PositionLost(f"volumes {missing} with live fragments are gone")
     if index.position is None:
         return 0, 0
     volume, offset = index.position
-    if volume not in numbers or log.size(volume) < offset:
+    if volume not in log or log.size(volume) < offset:
         raise PositionLost(f"volume {volume} is shorter than the index expects ({offset} bytes)")
     return volume, offset
 

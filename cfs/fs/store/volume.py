@@ -15,8 +15,7 @@ Invariants:
 * Only the highest volume can hold bytes that were not synced: a volume is synced before the next
   one is made.
 
-Appends come from one thread at a time; reads from any. At most `OPEN_FILES_MAX` files are open: a
-read that meets a closing file opens it again.
+Appends come from one thread at a time; everything else from any.
 """
 
 from __future__ import annotations
@@ -24,7 +23,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import re
-import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 
@@ -36,11 +34,12 @@ from cfs.core.segment.record import (
     place_of,
 )
 from cfs.fs.disk.port import Directory, File
+from cfs.fs.store.open_files import OpenFiles
 from cfs.fs.store.record_image import RecordImage
 
 VOLUME_BYTES_MAX = 1 << 30
-OPEN_FILES_MAX = 256
-"""The most open fragment log files per disk; three disks stay below the usual 1,024 descriptors."""
+MEASURED_FILES_MAX = 32
+"""The files whose disk space one call of `allocated` reads. Each may cost a seek."""
 
 CACHE_BYTES = 128 << 20
 """How many recently written bytes per disk stay in the page cache.
@@ -57,7 +56,6 @@ _ReadNow = Callable[[int, int], bytes | bytearray | None]
 
 _NAME = re.compile(r"(\d{8})\.volume")
 _ZEROES = bytes(4096)
-_READ_ATTEMPTS = 4
 
 
 class _Run:
@@ -81,14 +79,14 @@ class VolumeLog:
         self.broken = False
         self._directory = directory
         self._volume_bytes_max = volume_bytes_max
-        self._files: dict[int, File] = {}
-        self._lock = threading.Lock()
+        self._files = OpenFiles(self._open)
         self._allocated: dict[int, int] = {}
-        self._changes = 0
+        """The disk space of each file when it was last measured."""
         self._cached: deque[_Run] = deque()
         self._cached_bytes = 0
         matches = (_NAME.fullmatch(name) for name in directory.names())
         self._numbers = {int(match[1]) for match in matches if match}
+        self._unmeasured = set(self._numbers)
         if not self._numbers:
             self._create(1)
         self.active = max(self._numbers)
@@ -107,6 +105,9 @@ class VolumeLog:
         """List the numbers of the disk's fragment log files."""
         return sorted(self._numbers)
 
+    def __contains__(self, volume: int) -> bool:
+        return volume in self._numbers
+
     def path(self, volume: int) -> str | None:
         """Return the path of a fragment log file, or None on a simulated disk."""
         directory = getattr(self._directory, "path", None)
@@ -123,21 +124,23 @@ class VolumeLog:
             self._roll()
         offset = self.end
         locations = []
-        parts: list[bytes | memoryview] = []
+        groups: list[list[bytes | memoryview]] = []
         for record, payload in records:
             locations.append((self.active, offset))
             header = encode_header(record, place_of(self.disk_id, self.active, offset))
             offset += record.span
             if isinstance(payload, RecordImage):
-                parts.append(payload.with_header(header))
+                groups.append([payload.with_header(header)])
                 continue
-            parts.append(header)
+            parts: list[bytes | memoryview] = [header]
+            groups.append(parts)
             if record.payload_length:
                 parts.append(payload)
             if padding := record.span - record.length:
                 parts.append(_ZEROES[:padding])
         try:
-            began = self._file(self.active).append(parts)
+            with self._files.using(self.active) as file:
+                began = file.append_apart(groups)
         except OSError:
             self.cut()
             raise
@@ -152,7 +155,8 @@ class VolumeLog:
         """Truncate the active fragment log file at `end`; by default, undo a failed append."""
         end = self.end if end is None else end
         try:
-            self._file(self.active).truncate(end)
+            with self._files.using(self.active) as file:
+                file.truncate(end)
         except OSError:
             self.broken = True
         else:
@@ -160,15 +164,16 @@ class VolumeLog:
 
     def repair_end(self, end: int) -> None:
         """Make the active fragment log file end at `end`, durably. Raises OSError."""
-        file = self._file(self.active)
-        if file.size() != end:
-            file.truncate(end)
-            file.sync()
+        with self._files.using(self.active) as file:
+            if file.size() != end:
+                file.truncate(end)
+                file.sync()
         self.end = end
 
     def sync(self, volume: int | None = None) -> None:
         """Sync the appends and punched holes of a fragment log file, by default the active one."""
-        self._file(self.active if volume is None else volume).sync()
+        with self._files.using(self.active if volume is None else volume) as file:
+            file.sync()
 
     def release(self) -> None:
         """Drop all but the most recently written synced fragments from the page cache.
@@ -178,50 +183,41 @@ class VolumeLog:
         while self._cached_bytes > CACHE_BYTES:
             run = self._cached.popleft()
             self._cached_bytes -= run.length
-            file = self._files.get(run.volume)
-            forget: _Forget | None = getattr(file, "forget", None)
-            if forget is not None:
-                with contextlib.suppress(OSError):  # only advisory
-                    forget(run.offset, run.length)
+            with self._files.if_open(run.volume) as file:
+                _forget(file, run.offset, run.length)
 
     def read_stored(self, volume: int, offset: int, length: int) -> bytes:
         """Read a byte range of a fragment log file from the disk itself, bypassing the page cache.
 
         It otherwise behaves like `read`.
         """
-        return self._file(volume).read_stored(offset, length)
+        with self._files.using(volume) as file:
+            return file.read_stored(offset, length)
 
     def read(self, volume: int, offset: int, length: int) -> bytes:
         """Read a range of a fragment log file; short at its end. Raises NotFound or OSError."""
-        for _ in range(_READ_ATTEMPTS):
-            try:
-                return self._file(volume).pread(offset, length)
-            except OSError as error:
-                if error.errno != errno.EBADF:
-                    raise
-        raise OSError(errno.EBADF, f"volume {volume} was closed {_READ_ATTEMPTS} times in a read")
+        with self._files.using(volume) as file:
+            return file.pread(offset, length)
 
     def forget(self, volume: int, offset: int, length: int) -> None:
         """Drop a range from the page cache, so that the next read comes from disk."""
-        forget: _Forget | None = getattr(self._file(volume), "forget", None)
-        if forget is not None:
-            with contextlib.suppress(OSError):
-                forget(offset, length)
+        with self._files.using(volume) as file:
+            _forget(file, offset, length)
 
     def read_now(self, volume: int, offset: int, length: int) -> bytes | bytearray | None:
         """Read a range from the page cache without blocking; None if it is not cached."""
-        file = self._files.get(volume)
-        pread_now: _ReadNow | None = getattr(file, "pread_now", None)
-        return None if pread_now is None else pread_now(offset, length)
+        with self._files.if_open(volume) as file:
+            pread_now: _ReadNow | None = getattr(file, "pread_now", None)
+            return None if pread_now is None else pread_now(offset, length)
 
     def punch(self, volume: int, offset: int, length: int) -> None:
         """Free a deleted fragment log record's disk blocks by punching a hole.
 
         This is durable after a sync of the volume. Raises OSError.
         """
-        self._file(volume).punch(offset, aligned(length))
-        self._changes += 1
-        self._allocated.pop(volume, None)
+        with self._files.using(volume) as file:
+            file.punch(offset, aligned(length))
+        self._unmeasured.add(volume)
 
     def remove(self, volume: int) -> None:
         """Remove a fragment log file without live records; durable after `sync_names`."""
@@ -229,10 +225,7 @@ class VolumeLog:
         self._directory.remove(_name(volume))
         self._numbers.discard(volume)
         self._allocated.pop(volume, None)
-        with self._lock:
-            file = self._files.pop(volume, None)
-        if file is not None:
-            file.close()
+        self._files.retire(volume)
 
     def sync_names(self) -> None:
         """Sync the directory, so that the removal of fragment log files is durable."""
@@ -240,31 +233,35 @@ class VolumeLog:
 
     def size(self, volume: int) -> int:
         """Return a fragment log file's size in bytes, including holes."""
-        return self._file(volume).size()
+        with self._files.using(volume) as file:
+            return file.size()
 
-    def allocated(self) -> int:
-        """Return the bytes of disk space that all fragment log files occupy."""
-        total = 0
-        for number in self.numbers():
-            try:
-                size = self._allocated.get(number)
-                if size is None or number == self.active:
-                    changes = self._changes
-                    size = self._file(number).allocated()
-                    if changes == self._changes:  # else a concurrent punch made it stale
-                        self._allocated[number] = size
-            except (OSError, NotFound):
-                continue
-            total += size
-        return total
+    def allocated_to(self, volume: int) -> int:
+        """Return the bytes of disk space that one file occupies. Raises NotFound, OSError."""
+        with self._files.using(volume) as file:
+            return file.allocated()
+
+    def allocated(self, estimate: Callable[[int], int]) -> int:
+        """Return the bytes of disk space that all fragment log files occupy.
+
+        A call measures only a few of the files that are new or have changed. The others count with
+        their previous size, or else with `estimate`. Call it from one thread at a time.
+        """
+        due = list(self._unmeasured)
+        for number in {self.active, *due[:MEASURED_FILES_MAX]}:
+            self._unmeasured.discard(number)  # first, so that a concurrent punch adds it again
+            with contextlib.suppress(OSError, NotFound):
+                self._allocated[number] = self.allocated_to(number)
+            if number not in self._numbers:
+                self._allocated.pop(number, None)
+        for number in due[MEASURED_FILES_MAX:]:
+            if number not in self._allocated:
+                self._allocated[number] = estimate(number)
+        return sum(list(self._allocated.values()))
 
     def close(self) -> None:
         """Close all open fragment log files."""
-        with self._lock:
-            files = list(self._files.values())
-            self._files.clear()
-        for file in files:
-            file.close()
+        self._files.close()
 
     def _track_cached(self, offset: int, length: int) -> None:
         self._cached_bytes += length
@@ -276,39 +273,28 @@ class VolumeLog:
 
     def _roll(self) -> None:
         self.sync()
-        self._allocated.pop(self.active, None)
         self._create(self.active + 1)
         self.active += 1
         self.end = 0
+        self._unmeasured.add(self.active - 1)
 
     def _create(self, number: int) -> None:
-        file = self._directory.open(_name(number), create=True)
+        self._directory.open(_name(number), create=True).close()
         self._directory.sync()
         self._numbers.add(number)
-        self._cache_file(number, file)
 
-    def _file(self, volume: int) -> File:
-        file = self._files.get(volume)
-        if file is not None:
-            return file
-        if volume not in self._numbers:
-            raise NotFound(f"volume {volume} is not on this disk")
-        try:
-            file = self._directory.open(_name(volume))
-        except FileNotFoundError:
-            raise NotFound(f"volume {volume} is not on this disk") from None
-        return self._cache_file(volume, file)
+    def _open(self, volume: int) -> File:
+        if volume in self._numbers:
+            with contextlib.suppress(FileNotFoundError):
+                return self._directory.open(_name(volume))
+        raise NotFound(f"volume {volume} is not on this disk")
 
-    def _cache_file(self, volume: int, file: File) -> File:
-        with self._lock:
-            cached = self._files.setdefault(volume, file)
-            closing = [file] if cached is not file else []
-            while len(self._files) > OPEN_FILES_MAX:
-                oldest = next(n for n in self._files if n not in (volume, max(self._numbers)))
-                closing.append(self._files.pop(oldest))
-        for other in closing:
-            other.close()
-        return cached
+
+def _forget(file: File | None, offset: int, length: int) -> None:
+    forget: _Forget | None = getattr(file, "forget", None)
+    if forget is not None:
+        with contextlib.suppress(OSError):  # only advisory
+            forget(offset, length)
 
 
 def _name(number: int) -> str:

@@ -133,7 +133,7 @@ def test_empty_volumes_are_removed_but_never_the_highest():
 
 
 def test_more_volumes_than_open_files(monkeypatch):
-    monkeypatch.setattr("cfs.fs.store.volume.OPEN_FILES_MAX", 3)
+    monkeypatch.setattr("cfs.fs.store.open_files.OPEN_FILES_MAX", 3)
     rig = Rig(volume=120_000)
     disk = rig.open()
     for number in range(1, 13):
