@@ -152,6 +152,17 @@ class Device:
     def close(self) -> None: ...
 
 @final
+class Lookup:
+    """A connection's question for the position of a fragment; an `index` of -1 means any."""
+
+    @property
+    def segment(self) -> bytes: ...
+    @property
+    def index(self) -> int: ...
+    def absent(self) -> None:
+        """Answer that the node cannot serve the fragment."""
+
+@final
 class Server:
     """The fragment server; implements `engine_events.EventSource`.
 
@@ -171,6 +182,10 @@ class Server:
         """Serve a duplicate of an accepted socket. Raises OSError above the limits."""
     def answer_lookups(self, locate: Callable[[bytes, int], tuple[str, int, int] | None]) -> None:
         """Resolve each awaited (segment, index) to (path, offset, length)."""
+    def lookups(self) -> list[Lookup]:
+        """Take the connections' questions for the position of a fragment."""
+    def found(self, lookup: Lookup, volume: str, at: int, length: int) -> None:
+        """Answer with the file, offset and length of the fragment's payload."""
     def puts_fileno(self) -> int:
         """Return a descriptor that is readable while there are `puts`."""
     def puts(self) -> list[ReceivedPut]: ...

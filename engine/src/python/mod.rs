@@ -35,6 +35,7 @@ pub fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<put::ReceivedPut>()?;
     module.add_class::<writer::Intake>()?;
     module.add_class::<writer::Writer>()?;
+    module.add_class::<server::Lookup>()?;
     module.add_class::<server::Server>()
 }
 

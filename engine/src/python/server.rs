@@ -15,6 +15,26 @@ use crate::net::protocol::{ANY, SegmentId};
 use crate::serve::{self, Settings};
 
 #[pyclass(frozen, module = "cfs_engine")]
+pub struct Lookup(serve::locations::Lookup);
+
+#[pymethods]
+impl Lookup {
+    #[getter]
+    fn segment(&self) -> SegmentId {
+        self.0.segment
+    }
+
+    #[getter]
+    fn index(&self) -> i32 {
+        if self.0.index == ANY { -1 } else { i32::from(self.0.index) }
+    }
+
+    fn absent(&self) {
+        self.0.absent();
+    }
+}
+
+#[pyclass(frozen, module = "cfs_engine")]
 pub struct Server(Arc<serve::Server>);
 
 #[pymethods]
@@ -49,6 +69,14 @@ impl Server {
             }
         }
         Ok(())
+    }
+
+    fn lookups(&self) -> Vec<Lookup> {
+        self.0.locations.lookups.take().into_iter().map(Lookup).collect()
+    }
+
+    fn found(&self, lookup: &Lookup, volume: PathBuf, at: u64, length: u32) {
+        self.0.locations.found(&lookup.0, &volume, at, length);
     }
 
     fn puts_fileno(&self) -> RawFd {

@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, mpsc};
+use std::thread;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -35,7 +36,13 @@ struct Location {
 pub struct Lookup {
     pub segment: SegmentId,
     pub index: u16,
-    reply: mpsc::Sender<Location>,
+    reply: mpsc::Sender<Option<Location>>,
+}
+
+impl Lookup {
+    pub fn absent(&self) {
+        let _ = self.reply.send(None);
+    }
 }
 
 #[derive(Default)]
@@ -65,7 +72,7 @@ impl Locations {
         cache.volumes.insert(volume.clone());
         let location = Location { index: lookup.index, volume, at, length };
         cache.by_segment.insert(lookup.segment, location.clone());
-        let _ = lookup.reply.send(location); // the connection may have stopped waiting
+        let _ = lookup.reply.send(Some(location)); // the connection may have stopped waiting
     }
 
     pub fn invalidate(&self, segment: &SegmentId) {
@@ -73,8 +80,13 @@ impl Locations {
     }
 
     /// Close the volume files, so that removed ones are freed. Reads reopen them.
+    ///
+    /// Freeing a file waits for its disk, so neither the caller nor the lock may wait for it.
     pub fn close_files(&self) {
-        self.files.lock().clear();
+        let files = std::mem::take(&mut *self.files.lock());
+        if !files.is_empty() {
+            let _ = thread::Builder::new().name("cfs-close".into()).spawn(move || drop(files));
+        }
     }
 
     pub fn read(&self, request: &Request, out: &mut [u8]) -> io::Result<()> {
@@ -92,7 +104,7 @@ impl Locations {
         cached.filter(|location| location.index == index).or_else(|| {
             let (reply, answer) = mpsc::channel();
             self.lookups.post(Lookup { segment, index, reply });
-            answer.recv_timeout(LOOKUP_TIMEOUT).ok()
+            answer.recv_timeout(LOOKUP_TIMEOUT).ok()?
         })
     }
 
@@ -101,11 +113,10 @@ impl Locations {
             return Ok(file.clone());
         }
         let file = Arc::new(File::open(volume)?);
-        let mut files = self.files.lock();
-        if files.len() >= OPEN_FILES_MAX {
-            files.clear();
+        if self.files.lock().len() >= OPEN_FILES_MAX {
+            self.close_files();
         }
-        files.insert(volume.clone(), file.clone());
+        self.files.lock().insert(volume.clone(), file.clone());
         Ok(file)
     }
 }
