@@ -1,15 +1,20 @@
 """Descriptors, mappings and locks behave as on ext4: on one mount, on two, and in an overlay."""
 
 import fcntl
+import hashlib
 import mmap
 import multiprocessing
 import os
+import random
+import sqlite3
 import struct
+import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 
+import lmdb
 import pytest
 
 from tests.system import kernel_io
@@ -101,6 +106,109 @@ def counting():
     while time.monotonic() < deadline:
         count += 1
         yield count
+
+
+def onlooker(directory):
+    """Return a function that lists a directory, and looks at and into its files."""
+
+    def look():
+        for path in directory.iterdir():
+            with suppress(FileNotFoundError):
+                path.stat()
+                with path.open("rb", buffering=0) as file:
+                    file.read(1 << 16)
+        time.sleep(0.02)
+
+    return look
+
+
+def check_sharers(here, there, local, seed):
+    def digest(directory):
+        program = (sys.executable, "-m", "tests.system.sharers", directory)
+        return run(*program, "--seed", seed, "--steps", full(1000, 40), timeout=3600).stdout.strip()
+
+    with repeating(onlooker(there)):
+        assert digest(here) == (expected := digest(local))
+    assert hashlib.sha256((there / "shared").read_bytes()).hexdigest() == expected
+
+
+@pytest.mark.parametrize("seed", SEEDS[:3])
+def test_processes_share_pages_beside_an_onlooker(views, tmp_path, seed):
+    check_sharers(*views, tmp_path, seed)
+
+
+@pytest.mark.acceptance
+def test_processes_share_pages_through_pyfuse3(cluster, views, tmp_path):
+    with cluster.mounted(cluster.mount.with_name("data3"), "--binding", "pyfuse3") as mount:
+        check_sharers(mount / views[0].name, views[1], tmp_path, 0)
+
+
+def transactions():
+    """Yield the changes of one transaction after another, with all that is then committed."""
+    model, choices = {}, random.Random(0)
+    for count in counting():
+        changes = {b"%04d" % choices.randrange(1000): b"%08d" % count * 60 for _ in range(20)}
+        model |= changes
+        yield changes, model
+
+
+def test_lmdb_beside_an_onlooker(views):
+    def read():
+        with lmdb.open(str(views[0]), readonly=True) as opened:
+            for _ in range(100):
+                with opened.begin() as transaction:
+                    assert all(len(value) == 480 for _, value in transaction.cursor())
+
+    lmdb.open(str(views[0]), map_size=1 << 28).close()
+    with repeating(read, onlooker(views[1])), lmdb.open(str(views[0]), 1 << 28) as database:
+        for changes, model in transactions():
+            with database.begin(write=True) as transaction:
+                transaction.cursor().putmulti(changes.items())
+            with database.begin() as transaction:
+                assert dict(transaction.cursor()) == model
+    with lmdb.open(str(views[1]), readonly=True, lock=False) as copy, copy.begin() as transaction:
+        assert dict(transaction.cursor()) == model
+
+
+@pytest.mark.parametrize("journal", ["wal", *rare("delete")])
+def test_sqlite_with_a_mapping_beside_an_onlooker(views, journal):
+    def connect(directory):
+        database = sqlite3.connect(directory / "db", timeout=600)
+        database.executescript("pragma mmap_size=100000000; pragma wal_autocheckpoint=50")
+        return closing(database)
+
+    def read():
+        with connect(views[0]) as database:
+            for _ in range(100):
+                assert database.execute("pragma quick_check").fetchall() == [("ok",)]
+                time.sleep(0.005)
+
+    with connect(views[0]) as database:
+        database.executescript(f"pragma journal_mode={journal}; create table t (k primary key, v)")
+    with repeating(read, onlooker(views[1])), connect(views[0]) as database:
+        for changes, model in transactions():
+            with database:
+                database.executemany("replace into t values (?, ?)", changes.items())
+            assert dict(database.execute("select * from t")) == model
+    with connect(views[1]) as database:
+        assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
+        assert dict(database.execute("select * from t")) == model
+
+
+@pytest.mark.parametrize("copy", ['cp "$0" "$1"', 'tar -SPc "$0" | tar -SPxO >"$1"'])
+def test_a_copy_has_the_dirty_pages_of_a_sparse_file(views, tmp_path, copy):
+    path, data = views[0] / "array", os.urandom(1 << 20)
+    # Started first, because a fork and an exec would write the pages back.
+    command = ("sh", "-c", f"read go; {copy}", path, tmp_path / "copy")
+    with subprocess.Popen(command, stdin=subprocess.PIPE) as copier, path.open("w+b") as file:
+        file.truncate(3 * len(data))
+        with mmap.mmap(file.fileno(), 0) as view:
+            view[len(data) : 2 * len(data)] = data
+            assert os.fstat(file.fileno()).st_blocks * 512 >= len(data)
+            copier.communicate(b"\n", timeout=120)
+            assert (tmp_path / "copy").read_bytes() == view[:]
+            assert os.lseek(file.fileno(), 0, os.SEEK_DATA) == len(data)
+    until(lambda: path.stat().st_blocks * 512 == len(data), seconds=10, what="exact blocks")
 
 
 def test_a_store_through_a_mapping_survives_readers_on_both_mounts(views):

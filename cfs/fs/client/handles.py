@@ -118,6 +118,8 @@ class Handles:
         self._losses = losses
         losses.on_loss.append(self._tell_directories)
         self.files: dict[int, Handle] = {}
+        self._writing: dict[int, dict[int, Handle]] = {}
+        """By inode, those of them that are open for writing."""
         self.directories: dict[int, Directory] = {}
         self.wals: set[int] = set()
         """The handles of SQLite's write-ahead logs."""
@@ -151,18 +153,19 @@ class Handles:
         fh = self.next
         self.next = fh + 1
         file.handle_count += 1
-        self.files[fh] = Handle(
-            file=file,
-            flags=flags,
-            errors_seen=file.error_count,
-            fh=fh,
-            log=self._log,
-            program=self._programs.current(),
+        self.add(
+            Handle(file, flags, file.error_count, fh, self._log, program=self._programs.current())
         )
         self._log.put(Event.OPENED, fh, file.ino, flags)
         if file.ino in self._losses.unreported:
             self.due[fh] = self._losses.unreported[file.ino]
         return fh
+
+    def add(self, handle: Handle) -> None:
+        """Enter a new or inherited handle into the table."""
+        self.files[handle.fh] = handle
+        if handle.writes:
+            self._writing.setdefault(handle.file.ino, {})[handle.fh] = handle
 
     def refuses_opens(self, file: File) -> bool:
         """Return whether a database's file still has a handle from before it lost data."""
@@ -177,6 +180,9 @@ class Handles:
         """Remove a file's handle, and return the file."""
         file = self.files.pop(fh).file
         file.handle_count -= 1
+        writing = self._writing.get(file.ino)
+        if writing is not None and writing.pop(fh, None) is not None and not writing:
+            del self._writing[file.ino]
         self.wals.discard(fh)
         self._log.put(Event.CLOSED, fh)
         self.due.pop(fh, None)
@@ -302,11 +308,15 @@ class Handles:
         """Return whether an open file without known locks may belong to one of the `databases`."""
         if self.sees_locks:
             return any(self.files[fh].file.ino == ino for fh in self.wals)
-        return any(h.may_be_mapped and h.file.ino == ino for h in self.files.values())
+        return self.may_be_mapped(ino)
+
+    def may_be_mapped(self, ino: int) -> bool:
+        """Return whether a file has a handle that suits a shared, writable mapping."""
+        return ino in self._writing and any(h.may_be_mapped for h in self._writing[ino].values())
 
     def is_written(self, ino: int) -> bool:
         """Return whether a file is open for writing on this client."""
-        return any(handle.writes and handle.file.ino == ino for handle in self.files.values())
+        return ino in self._writing
 
 
 async def _closed_at_once(_ino: int) -> None:

@@ -198,7 +198,7 @@ class Handover:
         handles.next = handed.next_handle
         self._locks.tickets = itertools.count(handed.next_ticket)
         for opened in handed.files:
-            handles.files[opened.fh] = Handle(
+            handle = Handle(
                 file=self._file_of(opened),
                 flags=opened.flags,
                 errors_seen=0,
@@ -208,6 +208,7 @@ class Handover:
                 database=opened.database,
                 may_be_closed=True,
             )
+            handles.add(handle)
             if opened.is_wal:
                 handles.wals.add(opened.fh)
             if opened.fenced:

@@ -13,6 +13,8 @@ control_requests  the requests that `cfs` commands send to a mount
 control_service   executes those requests within their caller's view of the mount
 page_reads     reads data for the page cache under a lease
 page_writes    receives the kernel's dirty pages, also for a sync
+read_log       remembers what was read into the page cache
+write_races    keeps a page that was read during a write from hiding it
 ending         ends a mount, also on a signal
 permissions    decides which requests are checked again after the kernel's check
 replaced_files  repeats a call whose file was replaced after its lookup

@@ -19,10 +19,12 @@ stored only into files that are not open for writing (`kernel.prefetch`).
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 import mmap
 from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
 
 import trio
 
@@ -48,6 +50,9 @@ Store = Callable[[int, int, bytes], None]
 
 Extend = Callable[[int, int], None]
 """Callback that raises the kernel's size of a file and changes no page: inode, size."""
+
+NotifyRange = Callable[[int, int, int], None]
+"""Callback that invalidates some pages of a file: inode, offset, length."""
 
 ExpireEntries = Callable[[int], Awaitable[None]]
 """Callback that expires the kernel's cached entries of a directory."""
@@ -79,6 +84,29 @@ class _Drop:
         self.done = trio.Event()
 
 
+class RangeDrop:
+    """An in-flight invalidation of some pages of a file."""
+
+    def __init__(self) -> None:
+        self.done = trio.Event()
+        self._has_begun = False
+        self._thread: Path | None = None
+
+    def run(self, notify: Callable[[], None]) -> None:
+        """Notify the kernel; call in a thread."""
+        with contextlib.suppress(OSError):
+            self._thread = Path("/proc/thread-self").resolve(strict=True)
+        self._has_begun = True
+        notify()
+
+    def is_sleeping(self) -> bool:
+        """Return whether the thread waits for a page, or may do so if /proc cannot tell."""
+        with contextlib.suppress(OSError):
+            if self._thread is not None:
+                return (self._thread / "stat").read_bytes().rpartition(b") ")[2].startswith(b"D")
+        return self._has_begun
+
+
 class Invalidator:
     """Invalidates a mount's kernel caches; implements the client's `Kernel` protocol."""
 
@@ -90,7 +118,11 @@ class Invalidator:
         store: Store | None = None,
         extend: Extend | None = None,
         has_names: Callable[[int], bool] = lambda _: True,
+        notify_range: NotifyRange | None = None,
     ) -> None:
+        self.drops_ranges = notify_range is not None
+        """If False, `drop_range` invalidates the whole file."""
+        self._notify_range = notify_range or (lambda ino, _offset, _length: notify(ino, False))
         self._inodes = inodes
         self._notify = notify
         self._end_names = end_names
@@ -106,10 +138,11 @@ class Invalidator:
         self._limiter = trio.CapacityLimiter(THREADS)
         self._attributes_limiter = trio.CapacityLimiter(2)  # never queued behind a wait for a page
         self._ends_limiter = trio.CapacityLimiter(THREADS)  # an append waits for these
+        self._ranges_limiter = trio.CapacityLimiter(math.inf)  # one for each request that waits
         self._stopped = False
         self._pending: dict[int, _Pending] = {}
         self._drops: set[trio.Event] = set()
-        """Completion events of in-flight invalidations of the kernel's attribute cache."""
+        """Completion events of in-flight invalidations of attributes, and of ranges."""
         self._writes: dict[int, int] = {}
         self._nursery: trio.Nursery | None = None
 
@@ -207,6 +240,27 @@ class Invalidator:
                 LOG.warning("invalidate_failed", inos=len(inos), error=str(error))
                 break
         return missing
+
+    def drop_range(self, ino: int, offset: int, length: int) -> RangeDrop:
+        """Start to invalidate some pages of a file. The kernel writes back the dirty ones first."""
+        drop = RangeDrop()
+        notify = functools.partial(self._notify_range, ino, offset, length)
+
+        async def run() -> None:
+            with trio.CancelScope(shield=True):
+                try:
+                    await self._in_thread(ino, lambda: drop.run(notify), self._ranges_limiter)
+                finally:
+                    self._drops.remove(drop.done)
+                    drop.done.set()
+
+        if self._stopped:
+            drop.done.set()
+        else:
+            assert self._nursery is not None, "start the invalidator first"
+            self._drops.add(drop.done)
+            self._nursery.start_soon(run)
+        return drop
 
     async def store(self, ino: int, offset: int, data: bytes) -> None:
         """Insert file data into the kernel's page cache.

@@ -73,12 +73,13 @@ class Inodes:
         """The write-back cache is enabled, so the kernel ignores sizes from the daemon."""
         self.on_cache: Callable[[int], None] = lambda _ino: None
         """Called with each inode that the kernel is about to refer to."""
-        self.on_forget: Callable[[int], None] = lambda _ino: None
+        self.on_forget: list[Callable[[int], None]] = []
         """Called with each inode that the kernel no longer refers to."""
 
     def report_to(self, unlinked: Unlinked) -> None:
         """Let a client know which of its unlinked files the kernel still refers to."""
-        unlinked.referenced, self.on_forget = self.is_cached, unlinked.forgotten
+        unlinked.referenced = self.is_cached
+        self.on_forget.append(unlinked.forgotten)
 
     def __len__(self) -> int:
         return len(self._counts)
@@ -103,7 +104,8 @@ class Inodes:
                 self._readers.pop(ino, None)
                 self.sized.pop(ino, None)
                 self.set_here.discard(ino)
-                self.on_forget(ino)
+                for callback in self.on_forget:
+                    callback(ino)
                 self._owners.pop(ino, None)
                 self.reowned.discard(ino)
                 self.sticky.discard(ino)

@@ -6,6 +6,10 @@ waits for the cluster without a time limit.
 On FUSE, syncfs(2) only starts the write-back. An invalidation waits for it, so `collect` uses that,
 at the price of the files' cached pages. Before Linux 6.16, a page counts as clean once a copy of it
 is in the kernel's queue of background requests, so `collect` also drains that queue.
+
+The kernel does not announce that a page has become dirty, and writes none back before it asks for
+holes or attributes. So `seek` collects the pages of a hole before it reports one, and `shown`
+counts every hole that a mapping may have filled as allocated.
 """
 
 from __future__ import annotations
@@ -16,15 +20,20 @@ import os
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeVar
 
+import msgspec
 import trio
 
-from cfs.core.errors import CfsError, FsError
+from cfs.core.api.meta import Attr
+from cfs.core.errors import CfsError, FsError, suppress_errno
+from cfs.core.meta.files import SIZE_MAX
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.invalidate import PAGE, Invalidator
 from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.fs.gateway.fuse.read_log import ReadLog
+from cfs.fs.gateway.fuse.write_races import WriteRaces
 from cfs.net.log import LOG
 from cfs.net.retry import is_transient, retry
-from cfs.net.tasks import open_tasks
+from cfs.net.tasks import open_tasks, try_start
 
 _T = TypeVar("_T")
 
@@ -75,6 +84,9 @@ class PageWrites:
         self.write_backs = Requests()
         self.transfers = Requests()
         """The reads and the programs' writes, which can fill the kernel's queue too."""
+        self.reads = ReadLog(files)
+        inodes.on_forget.append(self.reads.forget)
+        self.races = WriteRaces(self.reads, invalidator, self._see_requests)
         self._files = files
         self._inodes = inodes
         self._invalidator = invalidator
@@ -117,17 +129,66 @@ class PageWrites:
 
     async def collect(self) -> None:
         """Return when the client has the pages that were changed before this call."""
-        inos = {
-            handle.file.ino
-            for handle in self._files.handles.files.values()
-            if (handle.writes if self._inodes.writes_back else handle.may_be_mapped)
-        }
+        opened = {handle.file.ino for handle in self._files.handles.files.values()}
+        inos = list(filter(self.may_have_dirty_pages, opened))
         async with open_tasks() as nursery:
             for ino in inos:
                 self._inodes.tainted.add(ino)
                 nursery.start_soon(self._invalidator.settled, ino)
         if inos:
             await self._drain()
+
+    def may_have_dirty_pages(self, ino: int) -> bool:
+        """Return whether the kernel may have changes of a file that the client lacks."""
+        handles = self._files.handles
+        return handles.is_written(ino) if self._inodes.writes_back else handles.may_be_mapped(ino)
+
+    def shown(self, attr: Attr) -> Attr:
+        """Return a file's attributes, with the holes that dirty pages may fill as allocated."""
+        if attr.allocated >= attr.size > 0 or not self.may_have_dirty_pages(attr.ino):
+            return attr
+        if self._inodes.writes_back:  # whole pages need no READ, and the kernel has its own size
+            return msgspec.structs.replace(attr, allocated=max(attr.size, 1))
+        filled = min(self.reads.read_bytes(attr.ino), DIRTY_BYTES_MAX)
+        return msgspec.structs.replace(attr, allocated=min(attr.size, attr.allocated + filled))
+
+    def writers_changed(self, ino: int) -> None:
+        """Drop a file's cached attributes if a writer's open or close changes what is `shown`."""
+        if self._inodes.writes_back or self.reads.read_bytes(ino):
+            attr = self._files.try_getattr(ino)
+            if attr is not None and attr.allocated < max(attr.size, self._inodes.writes_back):
+                try_start(self._files.client.nursery, self._invalidator.drop_attributes, [ino])
+
+    async def seek(self, fh: int, offset: int, whence: int) -> int:
+        """Serve SEEK_DATA or SEEK_HOLE, taking no dirty page for a hole. Raises ENXIO."""
+
+        async def find(start: int, kind: int, default: int) -> int:
+            with suppress_errno(errno.ENXIO):
+                return await self._files.lseek(fh, start, kind)
+            return default
+
+        ino, start, checked = self._files.handle(fh).file.ino, offset, -1
+        while 0 <= start < SIZE_MAX and self.may_have_dirty_pages(ino):
+            start = await find(start, os.SEEK_HOLE, start)
+            if start == checked or (whence == os.SEEK_DATA and start > offset):
+                break
+            checked, stop = start, await find(start, os.SEEK_DATA, SIZE_MAX)
+            if start < stop:
+                await self._collect_range(ino, start, stop)
+            if stop == SIZE_MAX:
+                break
+        return await self._files.lseek(fh, offset, whence)
+
+    async def _collect_range(self, ino: int, start: int, stop: int) -> None:
+        before = self._requests
+        await self._invalidator.drop_range(ino, start, stop - start).done.wait()
+        await self.catch_up()
+        if self.write_backs or self._requests - before >= BACKLOG_MIN:
+            await self._drain()
+
+    async def _see_requests(self) -> None:
+        await self.catch_up()
+        await self.finish_native_reads()
 
     async def _drain(self) -> None:
         last_byte = self._bytes + DIRTY_BYTES_MAX  # later ones were changed after the call

@@ -70,20 +70,25 @@ class Contents(Handlers):
     def __init__(self, replies: Replies, attributes: Attributes) -> None:
         super().__init__(replies)
         self.strip = attributes.strip
+        self._reads, self._races = replies.page_writes.reads, replies.page_writes.races
         self.receive_buffer = self.files.client.receive_buffer
         self.releasing: dict[int, list[trio.Event]] = {}
         self._appending: dict[int, trio.Event] = {}
         """The end of each inode's latest append that has to wait."""
 
-    def _opened(self, fh: int, ino: int, flags: int, thread: int) -> bytes:
+    def _opened(self, fh: int, ino: int, flags: int, thread: int, *, is_new: bool = False) -> bytes:
         self.files.handle(fh).opener = thread
         self.replies.journals.opened(fh, ino)
         self.replaced.opened(thread)
         reply_flags = 0
         flags &= self.open_flags
         self.files.handle(fh).flags &= self.open_flags
-        if flags & os.O_APPEND and flags & os.O_ACCMODE != os.O_RDONLY:
-            reply_flags = _DIRECT
+        if flags & os.O_ACCMODE != os.O_RDONLY:
+            self._reads.note_loan(ino)
+            if flags & os.O_APPEND:
+                reply_flags = _DIRECT
+            if not is_new:
+                self.replies.page_writes.writers_changed(ino)
         if self.inodes.may_keep(ino, self.files.lease_epoch(ino)):
             reply_flags |= _KEEP_CACHE
         return message.OPEN_OUT.pack(fh, reply_flags, 0)
@@ -124,7 +129,7 @@ class Contents(Handlers):
         if created is not None:
             fh, attr = created
             entry = self.entry(attr, request.node, request.names[0])
-            return entry + self._opened(fh, attr.ino, flags, request.pid)
+            return entry + self._opened(fh, attr.ino, flags, request.pid, is_new=True)
         return self._create(request, mode, flags, umask)
 
     def tmpfile(self, request: Request) -> HandlerResult:
@@ -137,7 +142,7 @@ class Contents(Handlers):
         self, parent: int, mode: int, flags: int, umask: int, creator: Creator
     ) -> bytes:
         fh, attr = await self.files.create_unnamed(parent, mode, flags, umask=umask, **creator)
-        opened = self._opened(fh, attr.ino, flags, 0)
+        opened = self._opened(fh, attr.ino, flags, 0, is_new=True)
         return self.entry(attr, parent, b"") + opened
 
     async def _create(self, request: Request, mode: int, flags: int, umask: int) -> bytes:
@@ -151,9 +156,11 @@ class Contents(Handlers):
     def read(self, request: Request) -> HandlerResult:
         """Handle the FUSE READ request."""
         fh, offset, size, flags, *_ = request.fields
+        direct = bool(flags & READ_LOCKOWNER)
+        if not direct:
+            self._reads.note(request.node, offset, size, request.pid)
         data = self.files.try_read(fh, offset, size)
         if data is None:
-            direct = bool(flags & READ_LOCKOWNER)
             return self._read(request.node, fh, offset, size, request.pid, direct=direct)
         if len(data) < size:
             self.inodes.padded(request.node, offset + len(data), request.pid)
@@ -166,7 +173,8 @@ class Contents(Handlers):
             if direct:
                 return await self.files.read_to_end(fh, offset, size)
             self.prefetcher.fetched(ino, fh, offset, size)
-            data = await read_pages(self.files, self.invalidator, fh, offset, size)
+            with self._races.reading(ino, offset, size):
+                data = await read_pages(self.files, self.invalidator, fh, offset, size)
         if len(data) < size:
             self.inodes.padded(ino, offset + len(data), reader)
         return data
@@ -250,13 +258,20 @@ class Contents(Handlers):
         appends = how & os.O_APPEND and not placed
         how &= self.open_flags
         ids = self.permissions.drops_set_ids(request, ino, flagged=flags & WRITE_KILL_SUIDGID != 0)
-        is_behind = appends and ino in self._appending
-        if not is_behind and not may_have_privileges(self.files, ino, ids=ids):
+        is_cached = not placed and self._is_cached(fh, how)
+        must_wait = (
+            (appends and ino in self._appending)
+            or (placed and self._races.is_writing(ino))
+            or (is_cached and not self._races.is_quiet(ino, offset, size, request.pid))
+        )
+        if not must_wait and not may_have_privileges(self.files, ino, ids=ids):
             written = self.files.try_write(
                 fh, offset, data, self.receive_buffer, placed=placed, flags=how
             )
             if written is not None:
                 reply = message.WRITE_OUT.pack(written, 0)
+                if is_cached:
+                    self._races.wrote(ino)
                 if self._wrote(ino, fh, offset + written, how, placed=placed) and not (
                     self.drops_first and self.inodes.dropped_by(ino, request.pid)
                 ):
@@ -264,19 +279,34 @@ class Contents(Handlers):
                 return reply
         held = self.receive_buffer.keep(size) or bytes(data)
         write = partial(
-            self._write, ino, fh, offset, held, placed=placed, ids=ids, origin=request, how=how
+            self._write, ino, fh, offset, placed=placed, ids=ids, origin=request, how=how
         )
         if placed:
-            return self._write_pages(ino, fh, write)
+            return self._write_pages(ino, fh, offset, held, write)
         if not appends:
-            return write()
+            return write(held)
         earlier, self._appending[ino] = self._appending.get(ino), trio.Event()
-        return self._append_after(earlier, ino, write(), self._appending[ino])
+        return self._append_after(earlier, ino, write(held), self._appending[ino])
 
-    async def _write_pages(self, ino: int, fh: int, write: Callable[[], PendingReply]) -> bytes:
+    def _is_cached(self, fh: int, how: int) -> bool:
+        """Return whether the daemon must keep the page cache right for a program's write.
+
+        Linux does that for O_DIRECT, and a direct append can only be hidden by zero padding.
+        """
+        return not (how & os.O_DIRECT or how & self.files.handle(fh).flags & os.O_APPEND)
+
+    async def _write_pages(
+        self,
+        ino: int,
+        fh: int,
+        offset: int,
+        data: bytes | SlabSlice,
+        write: Callable[[bytes | SlabSlice], PendingReply],
+    ) -> bytes:
         self.invalidator.write_begins(ino)
         try:
-            return await self.replies.page_writes.write(fh, write)
+            with self._races.write_back(ino, offset, data) as pages:
+                return await self.replies.page_writes.write(fh, partial(write, pages))
         finally:
             self.invalidator.write_ends(ino)
 
@@ -333,11 +363,20 @@ class Contents(Handlers):
         origin: Origin,
         how: int,
     ) -> bytes:
-        self.invalidator.write_begins(ino)
-        try:
+        async def apply() -> int:
             if may_have_privileges(self.files, ino, ids=ids):
                 await self.strip(ino, origin if ids else None)
-            written = await self.files.write(fh, offset, data, placed=placed, flags=how)
+            return await self.files.write(fh, offset, data, placed=placed, flags=how)
+
+        self.invalidator.write_begins(ino)
+        try:
+            if placed or not self._is_cached(fh, how):
+                written = await apply()
+            else:
+                appends = bool(how & os.O_APPEND)
+                written = await self._races.write(
+                    ino, offset, data, origin.pid, apply, appends=appends
+                )
         finally:
             self.invalidator.write_ends(ino)
         reply = message.WRITE_OUT.pack(written, 0)
@@ -355,6 +394,8 @@ class Contents(Handlers):
     def release(self, request: Request) -> HandlerResult:
         """Handle FUSE RELEASE, sent asynchronously after the last descriptor is closed."""
         fh, ino = request.fields[0], request.node
+        if self.files.handle(fh).may_be_mapped and not self.inodes.writes_back:
+            self.replies.page_writes.writers_changed(ino)
         if self.files.try_release(fh):
             return DONE
         self.releasing.setdefault(ino, []).append(trio.Event())

@@ -148,6 +148,7 @@ def build(
         notifier.store,
         notifier.extend,
         entries.has_any,
+        notifier.drop_range,
     )
     operations = Operations(files, inodes, invalidator, entries)
     operations.replies.aliases.invalidate = with_root_node(options.root, notifier.drop_entry)

@@ -29,9 +29,6 @@ from cfs.fs.gateway.fuse.kernel.spans import Spans
 from cfs.fs.gateway.fuse.known_inodes import Inodes
 from cfs.net.tasks import open_tasks, try_start
 
-_KEEPS_SIZES = Init.HAS_RESEND | Init.WRITEBACK_CACHE
-"""With either flag, the death of a daemon alone makes the kernel truncate nothing wrongly."""
-
 AFTER_LOOKUP = (
     Opcode.GETATTR,
     Opcode.STATX,
@@ -75,9 +72,12 @@ class Operations:
         self.replies.moves.inherited = True
         for handle, ino in state.files.directories:
             self._directories.restore_handle(handle, ino)
-        if state.files.unstored is not None and not state.agreed & _KEEPS_SIZES:
-            for file in state.files.files:  # the kernel has failed the dead daemon's writes
-                if file.flags & os.O_DIRECT:
+        if state.files.unstored is not None and not state.agreed & Init.WRITEBACK_CACHE:
+            # Even a kernel that resends fails the one write that the dead daemon was reading.
+            lost = set(state.files.unstored)
+            for file in state.files.files:
+                may_have_failed = file.ino in lost or not state.agreed & Init.HAS_RESEND
+                if file.fh == state.interrupted or (may_have_failed and file.flags & os.O_DIRECT):
                     self.replies.failed_writes.note(file.fh)
 
     def agreed(self, flags: int) -> None:

@@ -76,6 +76,7 @@ class Replies:
 
     def visible(self, attr: Attr, parent: int = 0) -> Attr:
         """Return the attributes to send to the kernel, with an entry of `parent` if that is set."""
+        attr = self.page_writes.shown(attr)
         return attr if self.overlay is None else self.overlay.shown(attr, parent)
 
     def knows_size(self, ino: int) -> bool:

@@ -33,11 +33,11 @@ from cfs.fs.gateway.fuse.attachment import device_of
 from cfs.fs.gateway.fuse.callers import with_root_node
 from cfs.fs.gateway.fuse.kernel import keeper
 from cfs.fs.gateway.fuse.kernel.entries import ENTRY_S, MARGIN_S
-from cfs.fs.gateway.fuse.kernel.flags import WRITE_CACHE, Init
+from cfs.fs.gateway.fuse.kernel.flags import WRITE_CACHE, WRITE_LOCKOWNER, Init
 from cfs.fs.gateway.fuse.kernel.handover import InheritedMount, State
-from cfs.fs.gateway.fuse.kernel.message import HEAD_BYTES, HEADER, WORD_OUT, Request
+from cfs.fs.gateway.fuse.kernel.message import HEAD_BYTES, HEADER, Request
 from cfs.fs.gateway.fuse.kernel.notify import Notifier
-from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from cfs.fs.gateway.fuse.kernel.opcodes import SPAN, Opcode
 from cfs.fs.gateway.fuse.kernel.operations import Operations
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, done
 from cfs.fs.gateway.fuse.known_inodes import UNKNOWN_COUNT
@@ -253,9 +253,10 @@ def replay(records: Sequence[Record], last_request: bytes) -> State:
     """Return the state of a mount after the events of its recovery log."""
     state = msgspec.msgpack.decode(records[0].body, type=State)
     events = list(records[1:])
-    if HEADER.unpack_from(last_request)[1] in {Opcode.RELEASE, Opcode.RELEASEDIR}:
+    opcode = HEADER.unpack_from(last_request)[1]
+    handle, _, _, flags, *_ = SPAN.unpack_from(last_request, HEADER.size)
+    if opcode in {Opcode.RELEASE, Opcode.RELEASEDIR}:
         # no program would notice if this request failed, and the handle's locks would stay
-        (handle,) = WORD_OUT.unpack_from(last_request, HEADER.size)
         events.append(Record(Event.CLOSED, handle, 0, 0, b""))
     files = recovery.replay(state.files, events)
     cached = (record.subject for record in events if record.event is Event.CACHED)
@@ -266,6 +267,7 @@ def replay(records: Sequence[Record], last_request: bytes) -> State:
         counts=state.counts | dict.fromkeys(cached, UNKNOWN_COUNT),
         tainted=tuple(in_use),  # the pages of other files are dropped when they are opened
         unanswered=(),
+        interrupted=handle if opcode == Opcode.WRITE and flags & WRITE_LOCKOWNER else 0,
     )
 
 

@@ -1,7 +1,7 @@
 """FUSE handlers for locks, fallocate, lseek and copy_file_range.
 
 An operation that `Files` lacks fails with ENOSYS. The kernel then stops sending it and falls back:
-locks become local, `fallocate` is refused, seeks see no holes, and copies use reads and writes.
+locks become local, `fallocate` is refused, and copies use reads and writes.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class Spans(Handlers):
     def lseek(self, request: Request) -> HandlerResult:
         """Handle the FUSE LSEEK request: SEEK_DATA and SEEK_HOLE."""
         fh, offset, whence, _ = request.fields
-        return self._number(self._optional_method("lseek")(fh, offset, whence))
+        return self._number(self.replies.page_writes.seek(fh, offset, whence))
 
     @staticmethod
     async def _number(query: Awaitable[int]) -> bytes:

@@ -98,6 +98,7 @@ class StreamingSession(SyncingSession):
             and not handle.flags & os.O_APPEND
             and not may_have_privileges(self._files, ino, ids=True)
             and not (self._is_direct and self._invalidator.padding_hides(ino, SIZE_MAX))
+            and (self._is_direct or not self._reads.was_read(ino))
         )
 
     def _take_writes(self, handle: Handle, grant: Grant) -> trio.Event:

@@ -80,6 +80,7 @@ class SyncingSession(SharedSession):
             and len(request.data) <= self._files.client.limits.inline_awaited
             and not may_have_privileges(self._files, request.node, ids=True)
             and not self._invalidator.padding_hides(request.node, SIZE_MAX)
+            and not self._reads.was_read(request.node, writer=request.pid)
         )
 
     def _take_back(self, outcome: cfs_engine.BurstOutcome) -> None:

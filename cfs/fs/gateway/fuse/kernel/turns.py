@@ -48,6 +48,7 @@ class SharedSession(Relay):
         """Route READ requests to the engine, and its statistics to the prefetcher and meter."""
         self._files = replies.files
         self._inodes = replies.inodes
+        self._reads = replies.page_writes.reads
         self._native = native
         self._prefetcher = replies.prefetcher
         self._meter = meter
@@ -58,6 +59,7 @@ class SharedSession(Relay):
         self._offered = False
         self._turn: trio.Event | None = None
         """An event that exists while the engine reads the device."""
+        self._has_read_turn = False
         self._interrupted: deque[int] = deque(maxlen=INTERRUPTS_MAX)
         self._read_in_python = self._handlers[Opcode.READ]
         self._handlers[Opcode.READ] = self._read
@@ -102,8 +104,13 @@ class SharedSession(Relay):
         return self._turn is not None or super()._has_unread()  # the engine may hold one
 
     def _read(self, request: Request) -> HandlerResult:
-        if self._finishing or not self._offer(request):
+        is_taken = not self._finishing and self._offer(request)
+        self._reads.note_loan(request.node)
+        if not is_taken:
             return self._read_in_python(request)
+        _, offset, size, flags, *_ = request.fields
+        if not flags & READ_LOCKOWNER:
+            self._reads.note(request.node, offset, size, request.pid)
         self._offered = True
         self._after_request = self._pass_turn
         return None
@@ -160,6 +167,8 @@ class SharedSession(Relay):
         elif self._run_length >= TURN_READS and self._engine is not None:
             self._run_length = 0
             self._turn = trio.Event()
+            self._reads.turns += 1
+            self._has_read_turn = True
             self._engine.take_turn()
             await self._turn.wait()
 
@@ -169,6 +178,7 @@ class SharedSession(Relay):
             self._dispatch(engine.events())
 
     def _dispatch(self, events: cfs_engine.DeviceEvents) -> None:
+        self._reads.turns += self._has_read_turn  # before a write that has ended the turn
         for ino in events.failed:
             self._loans.failed(ino)
         for message in events.requests:
@@ -180,7 +190,7 @@ class SharedSession(Relay):
             self._loans.extend(ino, offset)
         if events.turn_ended and self._turn is not None:
             self._turn.set()
-            self._turn = None
+            self._turn, self._has_read_turn = None, False
 
     def _interrupt(self, request: Request) -> HandlerResult:
         if request.fields[0] not in self._waiting:

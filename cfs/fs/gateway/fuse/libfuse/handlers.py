@@ -163,7 +163,7 @@ class FuseHandlers(pyfuse3.Operations):
         entry.st_rdev = attr.rdev
         entry.st_size = len(attr.target) if stat.S_ISLNK(attr.mode) else attr.size
         entry.st_blksize = REQUEST_BYTES
-        entry.st_blocks = (attr.allocated + 511) // 512
+        entry.st_blocks = (self.page_writes.shown(attr).allocated + 511) // 512
         entry.st_atime_ns = attr.atime_ns
         entry.st_mtime_ns = attr.mtime_ns
         entry.st_ctime_ns = attr.ctime_ns
@@ -425,6 +425,8 @@ class FuseHandlers(pyfuse3.Operations):
 
     def _info(self, fh: int, ino: int, flags: int) -> pyfuse3.FileInfo:
         writes = flags & os.O_ACCMODE != os.O_RDONLY
+        if writes:
+            self.page_writes.writers_changed(ino)
         return pyfuse3.FileInfo(
             fh=fh,
             direct_io=bool(writes and flags & os.O_APPEND),
@@ -454,7 +456,8 @@ class FuseHandlers(pyfuse3.Operations):
     @translate_errors
     async def read(self, fh: int, off: int, size: int) -> bytes:
         ino = self.files.handle(fh).file.ino
-        with self.page_writes.transfers.track():
+        self.page_writes.reads.note(ino, off, size)
+        with self.page_writes.transfers.track(), self.page_writes.races.reading(ino, off, size):
             data = await read_pages(self.files, self.invalidator, fh, off, size)
         if len(data) < size:
             self.inodes.padded(ino, off + len(data))
@@ -465,15 +468,23 @@ class FuseHandlers(pyfuse3.Operations):
         handle = self.files.handle(fh)
         ino = handle.file.ino
         flags = handle.flags | (os.O_DSYNC if handle.flags & os.O_DIRECT else 0)
-        write = functools.partial(self.files.write, fh, off, buf, flags=flags)
-        self.invalidator.write_begins(ino)
-        try:
+        write = functools.partial(self.files.write, fh, off, flags=flags)
+        races = self.page_writes.races
+
+        async def apply() -> int:
             if handle.may_be_mapped and not flags & os.O_APPEND and not off % PAGE:
                 self.page_writes.count(len(buf))
-                written = await self._write_pages(ino, fh, write)
+                with races.write_back(ino, off, buf) as pages:
+                    return await self._write_pages(ino, fh, functools.partial(write, pages))
+            with self.page_writes.transfers.track():
+                return await write(buf)
+
+        self.invalidator.write_begins(ino)
+        try:
+            if flags & (os.O_APPEND | os.O_DIRECT):
+                written = await apply()
             else:
-                with self.page_writes.transfers.track():
-                    written = await write()
+                written = await races.write(ino, off, buf, 0, apply)
         except CfsError:
             if handle.flags & os.O_DIRECT:
                 self._failed_writes.note(fh)
@@ -507,6 +518,9 @@ class FuseHandlers(pyfuse3.Operations):
 
     @translate_errors
     async def release(self, fh: int) -> None:
+        handle = self.files.handle(fh)
+        if handle.may_be_mapped:
+            self.page_writes.writers_changed(handle.file.ino)
         await self.files.release(fh)
 
     # --- statfs and extended attributes

@@ -14,6 +14,7 @@ import pytest
 from cfs.core.api.locking import LockKind
 from cfs.core.errors import DeadlineExceeded, FsError
 from cfs.fs.client import recovery
+from cfs.fs.client.recovery_log import Event, Record
 from cfs.fs.gateway.fuse.kernel import revival
 from cfs.fs.gateway.fuse.kernel.controls import SYNC
 from cfs.fs.gateway.fuse.kernel.flags import WRITE_CACHE, WRITE_LOCKOWNER, Fattr, Init
@@ -64,7 +65,38 @@ async def aborted_by_an_old_kernel(mount) -> None:
     mount.operations.restore(State(files, int(Init.ASYNC_DIO), {mount.ino: 1}, ()))
 
 
-@pytest.mark.parametrize("fail", [refused, refused_while_cut_off, resent, aborted_by_an_old_kernel])
+async def failed_while_the_daemon_read_it(mount) -> None:
+    state = State(mount.files.state(), int(Init.HAS_RESEND), {mount.ino: 1}, ())
+    checkpoint = Record(Event.CHECKPOINT, 0, 0, 0, msgspec.msgpack.encode(state))
+    head = HEADER.pack(0, Opcode.WRITE, 2, mount.ino, 0, 0, 9, 0, 0) + direct_write(mount)
+    mount.operations.restore(revival.replay([checkpoint], head))
+
+
+async def killed_with_dirty_data(mount) -> None:
+    files = msgspec.structs.replace(mount.files.state(), unstored=(mount.ino,))
+    mount.operations.restore(State(files, int(Init.HAS_RESEND), {mount.ino: 1}, ()))
+
+
+FAILURES = (
+    refused,
+    refused_while_cut_off,
+    resent,
+    aborted_by_an_old_kernel,
+    failed_while_the_daemon_read_it,
+    killed_with_dirty_data,
+)
+
+
+def test_a_kill_between_writes_leaves_the_next_truncation_alone():
+    async def scenario(mount):
+        files = msgspec.structs.replace(mount.files.state(), unstored=())
+        mount.operations.restore(State(files, int(Init.HAS_RESEND), {mount.ino: 1}, ()))
+        assert not await truncate(mount, 10)
+
+    run(scenario, DIRECT)
+
+
+@pytest.mark.parametrize("fail", FAILURES)
 def test_the_clean_up_leaves_the_data_of_another_client(fail):
     async def scenario(mount):
         await fail(mount)

@@ -110,7 +110,7 @@ def test_buffered_writes_need_no_invalidation() -> None:
     async def main() -> None:
         pages = Pages()
         async with open_world() as world, serving(world, pages.notify) as (kernel, _):
-            ino, writer, _ = await begin(kernel, pages, os.O_WRONLY)
+            ino, writer, _ = await begin(kernel, pages, os.O_WRONLY, reads=9)
             for number in range(1, 5):
                 await kernel.call(Opcode.WRITE, write(writer, 100 * number, 1), node=ino)
                 reply = await kernel.call(Opcode.GETATTR, Struct("=IIQ").pack(0, 0, 0), node=ino)

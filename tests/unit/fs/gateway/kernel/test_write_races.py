@@ -1,0 +1,216 @@
+"""Tests that neither a racing READ nor a dirty page makes the page cache contradict the file."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import threading
+from struct import Struct
+from unittest.mock import patch
+
+import pytest
+import trio
+import trio.testing
+
+from cfs.core.errors import FsError
+from cfs.fs.gateway.fuse import read_log
+from cfs.fs.gateway.fuse.invalidate import PAGE, RangeDrop
+from cfs.fs.gateway.fuse.kernel.flags import READ_LOCKOWNER, WRITE_CACHE
+from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from tests.unit.fs.gateway.kernel.test_pages import SPAN, run
+
+WRITER, READER = 9, 8
+
+
+def send_read(mount, page=0, pid=READER, flags=0):
+    head = SPAN.pack(mount.fh, page * PAGE, PAGE, flags, 0, 0, 0)
+    return mount.kernel.send(Opcode.READ, head, node=mount.ino, pid=pid)
+
+
+def send_write(mount, offset, data, flags=0):
+    head = SPAN.pack(mount.fh, offset, len(data), flags, 0, 0, 0)
+    return mount.kernel.send(Opcode.WRITE, head + data, node=mount.ino, pid=WRITER)
+
+
+async def is_answered(mount, unique):
+    """Return whether a request is answered within many polls of an invalidation."""
+    await trio.sleep(0.03)
+    await mount.kernel.call(Opcode.STATFS)
+    return unique in mount.kernel.answers
+
+
+@contextlib.contextmanager
+def held(mount, name):
+    """Make the first call of a method of the client wait; yield the event that ends that."""
+    method, go, calls = getattr(mount.files, name), trio.Event(), []
+
+    async def later(*arguments, **options):
+        calls.append(arguments)
+        if len(calls) == 1:
+            await go.wait()
+        return await method(*arguments, **options)
+
+    quick = {"write": "try_write", "read_to_end": "try_read"}[name]
+    with (
+        patch.object(mount.files, name, later),
+        patch.object(mount.files, quick, return_value=None),
+    ):
+        yield go
+
+
+@contextlib.contextmanager
+def locked_page(mount, *, is_sleeping):
+    """Make invalidations wait; yield the event that ends that."""
+    unlocked, invalidator = threading.Event(), mount.operations.replies.invalidator
+    with (
+        patch.object(invalidator, "_notify_range", lambda *_: unlocked.wait(20)),
+        patch.object(RangeDrop, "is_sleeping", return_value=is_sleeping),
+    ):
+        try:
+            yield unlocked
+        finally:
+            unlocked.set()
+
+
+@pytest.mark.parametrize(
+    ("read", "drops"),
+    [
+        ({}, 1),
+        ({"pid": 0}, 1),
+        ({"pid": WRITER}, 0),
+        ({"page": 1}, 0),
+        ({"flags": READ_LOCKOWNER}, 0),
+    ],
+)
+def test_only_a_write_that_a_read_may_have_missed_drops_its_pages(read, drops):
+    async def scenario(mount):
+        await mount.write(0, b"o" * 2 * PAGE)
+        await mount.kernel.answer(send_read(mount, **read))
+        for _ in range(2):
+            await mount.write(10, b"new")
+            assert mount.drops == drops
+
+    run(scenario)
+
+
+def test_a_write_that_waited_is_answered_after_the_old_page_is_gone():
+    async def scenario(mount):
+        await mount.write(0, b"old")
+        with held(mount, "write") as go, locked_page(mount, is_sleeping=False) as unlocked:
+            writing = send_write(mount, 0, b"new")
+            assert await mount.kernel.answer(send_read(mount)) == (0, b"old")
+            go.set()
+            assert not await is_answered(mount, writing)
+            unlocked.set()
+            assert not (await mount.kernel.answer(writing))[0]
+
+    run(scenario)
+
+
+def test_a_write_waits_for_a_page_that_a_read_locks_but_not_for_its_own():
+    async def scenario(mount):
+        await mount.write(0, b"old")
+        with held(mount, "read_to_end") as go, locked_page(mount, is_sleeping=True):
+            send_read(mount)
+            await trio.testing.wait_all_tasks_blocked(0.01)
+            writing = send_write(mount, 0, b"new")
+            assert not await is_answered(mount, writing)
+            go.set()
+            assert not (await mount.kernel.answer(writing))[0]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("page_is_first", [False, True])
+def test_a_store_into_an_old_page_does_not_undo_a_write(page_is_first):
+    async def scenario(mount):
+        await mount.write(0, b"old, old")
+        await mount.kernel.answer(send_read(mount))
+        page = (mount, 0, b"old, map", WRITE_CACHE)
+        if page_is_first:
+            with held(mount, "write") as go:
+                sent = [send_write(*page)]
+                await trio.testing.wait_all_tasks_blocked(0.01)
+                sent.append(send_write(mount, 0, b"new"))
+                assert not await is_answered(mount, sent[1])
+                go.set()
+        else:
+            with locked_page(mount, is_sleeping=False):
+                sent = [send_write(mount, 0, b"new")]
+                assert not await is_answered(mount, sent[0])
+                await mount.kernel.answer(send_write(*page))
+        for unique in sent:
+            await mount.kernel.answer(unique)
+        assert await mount.other.read_file("/f") == b"new, map"
+
+    run(scenario)
+
+
+def test_many_reads_and_the_turns_of_the_engine_stay_in_the_log():
+    async def scenario(mount):
+        reads, ino = mount.operations.replies.page_writes.reads, mount.ino
+        for page in range(0, 6 * read_log.RANGES_MAX, 2):
+            reads.note(ino, page * PAGE, PAGE, WRITER if page else READER)
+        assert len(reads._records[ino].reads) <= read_log.RANGES_MAX
+        assert reads.was_read(ino, 0, 1, WRITER)
+        reads.clear(ino)
+        reads.turns += 1
+        assert not reads.was_read(ino)
+        with patch.object(mount.files.handle(mount.fh).file, "loan", object()):
+            reads.note_loan(ino)
+        reads.turns += 1
+        assert reads.was_read(ino, 1 << 40, 1 << 41, WRITER)
+        mount.operations.replies.inodes.forget([(ino, 1)])
+        assert not len(reads)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("offset", "whence", "found"),
+    [
+        (0, os.SEEK_HOLE, 4 * PAGE),
+        (4 * PAGE, os.SEEK_DATA, 6 * PAGE),
+        (6 * PAGE, os.SEEK_HOLE, 7 * PAGE),
+        (7 * PAGE, os.SEEK_DATA, None),
+    ],
+)
+def test_a_seek_takes_no_dirty_page_for_a_hole(offset, whence, found):
+    async def scenario(mount):
+        await mount.files.setattr(mount.ino, size=8 * PAGE)
+        for page in (0, 2):
+            await mount.write(page * PAGE, b"w" * PAGE)
+
+        def write_back(_ino, start, length):
+            for page in (1, 3, 6):
+                if start <= page * PAGE < start + length:
+                    trio.from_thread.run(mount.write, page * PAGE, b"m" * PAGE, 0, WRITE_CACHE)
+
+        page_writes = mount.operations.replies.page_writes
+        with patch.object(mount.operations.replies.invalidator, "_notify_range", write_back):
+            if found is None:
+                with pytest.raises(FsError) as raised:
+                    await page_writes.seek(mount.fh, offset, whence)
+                assert raised.value.errno == errno.ENXIO
+            else:
+                assert await page_writes.seek(mount.fh, offset, whence) == found
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("opened", "blocks"), [(os.O_RDWR, PAGE // 512), (os.O_WRONLY, 0)])
+def test_a_hole_counts_as_allocated_only_if_a_mapping_may_have_filled_it(opened, blocks):
+    async def scenario(mount):
+        async def st_blocks():
+            reply = await mount.kernel.call(Opcode.GETATTR, bytes(16), node=mount.ino)
+            return Struct("=32xQ").unpack_from(reply)[0]
+
+        await mount.files.setattr(mount.ino, size=8 * PAGE)
+        assert await st_blocks() == 0
+        await mount.kernel.answer(send_read(mount))
+        assert await st_blocks() == blocks
+        await mount.files.release(mount.fh)
+        assert await st_blocks() == 0
+
+    run(scenario, opened)
