@@ -62,7 +62,7 @@ class Connection:
         self.closing = False
         """Whether to close the HTTP connection after the current response."""
         self._scope = trio.CancelScope()
-        self._stream = stream
+        self.stream = stream
         self._peer = peer
         self._number = number
         self._count = 0
@@ -88,7 +88,6 @@ class Connection:
         """Serve one HTTP request; return whether the connection can be reused."""
         self._count += 1
         request_id = f"{self._number}{self._count:04X}"
-        self._stream.begin(IDLE_S)
         try:
             request_head = await self._head()
         except BadRequest as error:
@@ -100,10 +99,10 @@ class Connection:
             return False
         if request_head is None:
             return False
-        body = StreamBody(request_head, self._stream, self._buffered)
+        body = StreamBody(request_head, self.stream, self._buffered)
         if request_head.expects and body.done:
             # Without it `aws s3` misreads the next answer on this connection, and waits a minute.
-            await self._stream.send(head.CONTINUE)
+            await self.stream.send(head.CONTINUE)
         request = Request(
             id=request_id,
             method=request_head.method,
@@ -112,7 +111,7 @@ class Connection:
             headers=request_head.headers,
             body=body,
             peer=self._peer,
-            secure=self._stream.secure,
+            secure=self.stream.secure,
         )
         return await self._exchange(request, body, request_head)
 
@@ -124,13 +123,13 @@ class Connection:
             if self._buffered:
                 if self.idle_since is not None:
                     self.idle_since = None
-                    self._stream.begin()
+                    self.stream.begin()
                     deadline = trio.current_time() + HEAD_S
                 request_head = head.parse(self._buffered)
                 if request_head is not None:
                     return request_head
             try:
-                count = await self._stream.receive_into(buffer, deadline - trio.current_time())
+                count = await self.stream.receive_into(buffer, deadline - trio.current_time())
             except Gone as error:
                 if error.slow and self._buffered:
                     raise BadRequest(408, "the request headers did not arrive in time") from None
@@ -140,7 +139,7 @@ class Connection:
             self._buffered += buffer[:count]
 
     async def _exchange(self, request: Request, body: StreamBody, request_head: head.Head) -> bool:
-        started, sent_before = time.perf_counter(), self._stream.sent
+        started, sent_before = time.perf_counter(), self.stream.sent
         response = await self._answer(request)
         unread = not body.done
         skips = unread and not body.expected and (body.length or 0) <= UNREAD_BYTES_MAX
@@ -164,7 +163,7 @@ class Connection:
                 request.path,
                 response.status,
                 time.perf_counter() - started,
-                sent=self._stream.sent - sent_before,
+                sent=self.stream.sent - sent_before,
                 **({"cut": cut} if cut else {}),
             )
         if unread and not close:
@@ -202,16 +201,16 @@ class Connection:
             headers["connection"] = "close"
         first = head.compose(status, headers)
         if not bare and not isinstance(body, AsyncGenerator) and len(body) <= READ_BYTES:
-            await self._stream.send(first + body)
+            await self.stream.send(first + body)
             return
-        await self._stream.send(first)
+        await self.stream.send(first)
         if isinstance(body, AsyncGenerator):
             if bare:
                 await body.aclose()
             else:
                 await self._send_pieces(body, length, chunked=chunked)
         elif not bare:
-            await self._stream.send(body)
+            await self.stream.send(body)
 
     async def _send_pieces(self, pieces: Pieces, length: int | None, *, chunked: bool) -> None:
         left = length
@@ -221,12 +220,12 @@ class Connection:
                     left -= len(piece)
                     assert left >= 0, "the response is longer than its declared length"
                 if chunked and len(piece):
-                    await self._stream.send(b"%x\r\n" % len(piece))
-                await self._stream.send(piece)
+                    await self.stream.send(b"%x\r\n" % len(piece))
+                await self.stream.send(piece)
                 if chunked and len(piece):
-                    await self._stream.send(b"\r\n")
+                    await self.stream.send(b"\r\n")
         if chunked:
-            await self._stream.send(b"0\r\n\r\n")
+            await self.stream.send(b"0\r\n\r\n")
         assert not left, "the response is shorter than its declared length"
 
     async def _skip(self, body: StreamBody) -> bool:
@@ -245,10 +244,10 @@ class Connection:
 
     async def _linger(self) -> None:
         """Discard input briefly before closing, so that the HTTP client can read the response."""
-        self._stream.finish()
+        self.stream.finish()
         buffer = memoryview(bytearray(READ_BYTES))
         with trio.move_on_after(LINGER_S):
-            while await self._stream.receive_into(buffer, LINGER_S):
+            while await self.stream.receive_into(buffer, LINGER_S):
                 pass
 
     def _log(

@@ -1,7 +1,7 @@
 """An HTTP server with a connection limit and graceful shutdown.
 
-At `CONNECTIONS_MAX`, the connection that has been idle longest is closed. If none is idle, new
-connections wait in the kernel's backlog.
+At `CONNECTIONS_MAX`, a new connection displaces the one that has been idle longest, or else the one
+whose client has been slow longest. If there is neither, it waits in the kernel's backlog.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ HANDSHAKE_S = 10.0
 STOP_S = 10.0
 ACCEPT_RETRY_S = 0.1
 EVICT_POLL_S = 1.0
-"""How often to check for an idle connection to close while at the HTTP connection limit."""
+"""How often to check for a connection to close while at the HTTP connection limit."""
+_KEEPALIVE = {socket.TCP_KEEPIDLE: 60, socket.TCP_KEEPINTVL: 15, socket.TCP_KEEPCNT: 20}
+"""Tells a client that pauses from one whose machine has been gone for six minutes."""
 _HELLO = b"\x16"
 """The first byte of a TLS handshake."""
 
@@ -116,7 +118,10 @@ class Service:
     async def _accept(self, sock: socket.socket, nursery: trio.Nursery) -> None:
         while True:
             while self._count >= self._connections_max:
-                self._evict_idle()
+                await trio.lowlevel.wait_readable(sock)
+                if self._count < self._connections_max:
+                    break
+                self._evict()
                 with trio.move_on_after(EVICT_POLL_S):  # others may be idle by then
                     await self._connection_closed.wait()
             try:
@@ -131,16 +136,23 @@ class Service:
                 nursery.start_soon(self._serve, accepted, str(address[0]))
                 await trio.lowlevel.checkpoint()
 
-    def _evict_idle(self) -> None:
+    def _evict(self) -> None:
         idle = [connection for connection in self._open if connection.idle_since is not None]
         if idle:
             min(idle, key=lambda connection: connection.idle_since or 0.0).end()
+        elif self._open:
+            slowest = min((one.stream for one in self._open), key=lambda stream: stream.slow_from)
+            if slowest.slow_from <= trio.current_time():
+                slowest.give_up()
 
     async def _serve(self, sock: socket.socket, peer: str) -> None:
         stream = None
         try:
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in _KEEPALIVE.items():
+                sock.setsockopt(socket.IPPROTO_TCP, option, value)
             secure = sock if self._tls is None else await self._handshake(sock, self._tls(), peer)
             if secure is None:
                 return

@@ -1,13 +1,17 @@
 """Socket I/O for HTTP, with or without TLS, and timeouts for slow peers.
 
 As in `cfs.net.tls`, sockets are driven directly, so bytes move between the kernel and the caller's
-buffer without a copy. Only time spent waiting for the peer counts towards its timeouts, never this
-process's own work.
+buffer without a copy.
+
+A slow peer is served: a program may stop reading a download for as long as it works on what it has.
+Such a peer only loses its connection if the service needs it for another (`slow_from`). Only time
+spent waiting for the peer counts against it, never this process's own work.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import socket
 import ssl
 from collections.abc import Callable
@@ -20,10 +24,12 @@ from cfs.core.errors import CfsError
 from cfs.net.http.message import Buffer
 from cfs.net.tls import RECORD_BYTES, handshake
 
-STALL_S = 30.0
-"""A peer that neither sends nor receives for this long is disconnected."""
+STALL_S = 86_400.0
+"""A peer that neither sends nor receives a body for this long is disconnected."""
+SLOW_S = 30.0
+"""The pause after which a peer counts as slow."""
 RATE_MIN = 1024
-"""Minimum average transfer rate in bytes per second, measured while waiting for the peer."""
+"""The average rate in bytes per second below which a peer counts as slow."""
 PIECE_BYTES = 256 << 10
 """Maximum bytes per OpenSSL or system call, which limits the delay for other tasks."""
 CALLS_PER_TURN = 16
@@ -50,28 +56,26 @@ class Stream:
         self.secure = isinstance(sock, ssl.SSLSocket)
         self.received = 0
         self.sent = 0
-        self.waited_s = 0.0
-        """The time spent waiting for the HTTP client, for enforcing a minimum transfer rate.
-
-        It counts from the start of the current measurement.
-        """
+        self.slow_from = math.inf
+        """When the peer counts as slow if the current wait for it lasts; infinite without one."""
+        self._waited_s = 0.0
         self._moved_before = 0
-        self._grace_s = STALL_S
+        self._waiting = trio.CancelScope()
         self._calls = 0
         self._read: Callable[[memoryview], int] = sock.recv_into
         if isinstance(sock, ssl.SSLSocket):
             self._read = partial(_read_records, cast("_ReadRecord", sock.read))
 
-    def begin(self, grace_s: float | None = None) -> None:
-        """Restart the measurement that enforces an HTTP client's minimum transfer rate.
-
-        `grace_s` may pass without any progress.
-        """
-        self.waited_s = 0.0
-        self._grace_s = STALL_S if grace_s is None else grace_s
+    def begin(self) -> None:
+        """Restart the measurement of the peer's transfer rate."""
+        self._waited_s = 0.0
         self._moved_before = self.received + self.sent
 
-    async def receive_into(self, buffer: memoryview, timeout_s: float = STALL_S) -> int:
+    def give_up(self) -> None:
+        """End the current wait for the peer as if it had timed out."""
+        self._waiting.cancel()
+
+    async def receive_into(self, buffer: memoryview, timeout_s: float = math.inf) -> int:
         """Read at least one byte from the socket; return 0 at the end of the stream.
 
         Raises Gone.
@@ -84,7 +88,7 @@ class Stream:
         """Send all the given bytes to the HTTP client. Raises Gone."""
         view, at = memoryview(data), 0
         while at < len(view):
-            count = await self._transfer(self._sock.send, view[at : at + PIECE_BYTES], STALL_S)
+            count = await self._transfer(self._sock.send, view[at : at + PIECE_BYTES], math.inf)
             at += count
             self.sent += count
 
@@ -108,14 +112,18 @@ class Stream:
     async def _wait(self, timeout_s: float, *, reads: bool) -> None:
         started = trio.current_time()
         moved = self.received + self.sent - self._moved_before
-        left_s = min(timeout_s, self._grace_s + moved / RATE_MIN - self.waited_s)
-        with trio.move_on_after(max(0, left_s)) as scope:
-            if reads:
-                await trio.lowlevel.wait_readable(self._sock)
-            else:
-                await trio.lowlevel.wait_writable(self._sock)
-        self.waited_s += trio.current_time() - started
-        if scope.cancelled_caught:
+        self.slow_from = started + min(SLOW_S, SLOW_S + moved / RATE_MIN - self._waited_s)
+        self._waiting = trio.CancelScope(deadline=started + min(timeout_s, STALL_S))
+        try:
+            with self._waiting:
+                if reads:
+                    await trio.lowlevel.wait_readable(self._sock)
+                else:
+                    await trio.lowlevel.wait_writable(self._sock)
+        finally:
+            self.slow_from = math.inf
+        self._waited_s += trio.current_time() - started
+        if self._waiting.cancelled_caught:
             raise Gone("the connection is too slow", slow=True)
 
     def finish(self) -> None:

@@ -1,5 +1,6 @@
 """Tests the HTTP server on loopback: keep-alive, bodies, limits and shutdown."""
 
+import contextlib
 import http.client
 import socket
 import ssl
@@ -33,6 +34,8 @@ async def echo(request):
     if request.path in {"/pieces", "/known", "/broken"}:
         length = {"/pieces": None, "/known": 6, "/broken": 9}[request.path]
         return Response(body=pieces(request.path), length=length)
+    if request.path == "/large":
+        return Response(body=bytes(LARGE))
     if request.path == "/slow":
         SLOW_STARTED.set()
         await trio.sleep(0.05)
@@ -237,6 +240,53 @@ def test_slow_peers_time_out(monkeypatch):
         check_status(exchange(port, late, finish=False), 408)
 
     serve(threaded(story))
+
+
+LARGE = 32 << 20
+"""More than the kernel buffers for a connection."""
+
+
+def begin_transfer(port, method):
+    """Start a download or an upload and leave it waiting; return a function that finishes it."""
+    client = http.client.HTTPConnection(HOST, port, timeout=10)
+    if method == "GET":
+        client.request("GET", "/large")
+        response = client.getresponse()
+        return lambda: len(response.read()) == LARGE
+    client.request("PUT", "/", body=b"abc", headers={"content-length": "6"})
+    return lambda: client.send(b"def") or client.getresponse().read() == b"abcdef"
+
+
+@pytest.mark.parametrize("method", ["GET", "PUT"])
+def test_a_slow_peer_is_served_while_no_other_needs_its_connection(monkeypatch, method):
+    monkeypatch.setattr(stream, "SLOW_S", 0.0)
+    monkeypatch.setattr("cfs.net.http.service.EVICT_POLL_S", 0.01)
+
+    async def story(service, port):
+        finish = await trio.to_thread.run_sync(begin_transfer, port, method)
+        for _ in range(500):
+            await trio.sleep(0.02)
+            if any(one.stream.slow_from < trio.current_time() - 0.1 for one in service._open):
+                break
+        else:
+            pytest.fail("the peer never counted as slow")
+        assert await trio.to_thread.run_sync(finish)
+
+    serve(story, connections_max=1)
+
+
+@pytest.mark.parametrize("method", ["GET", "PUT"])
+def test_a_slow_peer_yields_its_connection_at_the_limit(monkeypatch, method):
+    monkeypatch.setattr(stream, "SLOW_S", 0.05)
+    monkeypatch.setattr("cfs.net.http.service.EVICT_POLL_S", 0.01)
+
+    def story(port):
+        finish = begin_transfer(port, method)
+        check_status(exchange(port, b"GET /unread HTTP/1.1\r\nhost: x\r\n\r\n"), 200)
+        with contextlib.suppress(OSError, http.client.IncompleteRead):
+            assert not finish()
+
+    serve(threaded(story), connections_max=1)
 
 
 def test_idle_connections_are_evicted_at_the_limit():
