@@ -59,6 +59,10 @@ class FaultyBucket(Service):
         """The bytes per second of each request's body; 0 is unlimited."""
         self.locked = False
         """Whether uploads need a checksum, and objects can be neither replaced nor deleted."""
+        self.host_refusal = ""
+        """If not empty, the error code for a request that has the bucket's name in its path."""
+        self.domain = "store.example"
+        """The domain whose subdomains are buckets."""
         self.healed = threading.Event()
         self.lock = threading.Lock()
         self._faults: list[_Fault] = []
@@ -116,7 +120,8 @@ class _Handler(BaseHTTPRequestHandler):
     def serve(self) -> None:
         bucket = self.server.bucket
         url = urlsplit(self.path)
-        name, _, key = unquote(url.path)[1:].partition("/")
+        hosted, dot, _ = self.headers["Host"].partition(f".{bucket.domain}")
+        name, _, key = ((hosted + "/" if dot else "") + unquote(url.path)[1:]).partition("/")
         query = dict(parse_qsl(url.query))
         length = int(self.headers.get("Content-Length", 0))
         body = b"".join(self.rfile.read(end - at) for at, end in self._paced(length))
@@ -131,6 +136,8 @@ class _Handler(BaseHTTPRequestHandler):
         with bucket.lock:
             if fault in ERRORS:
                 reply = _error(*ERRORS[fault])
+            elif bucket.host_refusal and not dot:
+                reply = _error(403, bucket.host_refusal)
             elif name != bucket.bucket:
                 reply = _error(404, "NoSuchBucket")
             elif not key:

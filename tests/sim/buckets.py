@@ -48,6 +48,7 @@ class SimBucket:
     def __init__(self, service: SimS3, prefix: str, life: Any) -> None:
         self.location = f"s3://{prefix[:-1]}"
         self.proxy = ""
+        self.is_virtual_hosted = False
         self._service = service
         self._prefix = prefix
         self._life = life

@@ -8,6 +8,10 @@ different endpoint, another user's token, or unsigned requests. They are therefo
 Without a key it would ask the instance metadata service, so an account must have a key or name that
 service itself. Proxy variables describe the machine's network, so they do apply.
 
+Requests name the bucket in the path, and uploads have no checksum header unless the caller asks for
+one, because that works with most services. A service that demands otherwise gets what it demands
+from then on. So no setting is needed, and every stored destination means what it always meant.
+
 A request times out when the service sends nothing for `Retries.request_s`, however long a download
 takes. The library does not report the progress of an upload, so a large one may also take as long
 as it would at `UPLOAD_RATE_MIN`, unless the last one showed that the link is fast.
@@ -16,6 +20,7 @@ as it would at `UPLOAD_RATE_MIN`, unless the last one showed that the link is fa
 from __future__ import annotations
 
 import functools
+import ipaddress
 import os
 import random
 import re
@@ -25,7 +30,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass
 
@@ -34,7 +39,7 @@ from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
 from cfs.core.errors import CfsError, Corrupt, NotFound, Refused, Unavailable
-from cfs.fs.bucket.failures import translate
+from cfs.fs.bucket.failures import CHECKSUM, VIRTUAL_HOST, translate
 from cfs.fs.bucket.port import PAGE_MAX, Account, Listed, Verify
 
 OBJECT_BYTES_MAX = 1 << 30
@@ -65,11 +70,20 @@ class Retries:
     backoff_max_s: float = 5.0
 
 
+class _Style(NamedTuple):
+    """The form of a client's requests."""
+
+    upload_bytes: int
+    """The size of the largest upload that it waits for."""
+    is_virtual_hosted: bool
+    checksums: bool
+
+
 class S3Bucket:
     """Implements `port.Bucket`. The constructor sends no request, and raises Refused.
 
     `renew` returns the current account; it is called when the service rejects the credentials.
-    `checksums` adds the checksum header to uploads, which a bucket under Object Lock requires.
+    `checksums` adds the checksum header to uploads even if the bucket does not require it.
     """
 
     def __init__(
@@ -87,9 +101,14 @@ class S3Bucket:
         self._retries = retries or Retries()
         self._renew = renew
         self._checksums = checksums
-        self._session = account, {0: self._connect(account, 0)}
-        """The account, and its clients by the size of the largest upload that they wait for."""
+        self.is_virtual_hosted = False
+        """Whether requests name the bucket in the host, as far as the service has shown."""
+        self._is_ambiguous = _host_of(account.endpoint).startswith(f"{bucket.lower()}.")
+        """Whether the endpoint may be the bucket's own, or that of a service with a like name."""
+        self._session: tuple[Account, dict[_Style, S3Store]] = account, {}
+        """The account, and its clients."""
         self._is_fast = False
+        self._store(self._session, self._style(0))
         self.proxy = _proxy_of(account.endpoint)
         """The HTTP proxy that the environment selects, or ""."""
 
@@ -218,16 +237,14 @@ class S3Bucket:
         attempts = corrupt_reads = 0
         failure: CfsError
         while True:
-            account, stores = self._session
-            size = (
-                0
-                if self._is_fast or upload_bytes <= SMALL_BYTES
-                else 1 << (upload_bytes - 1).bit_length()
-            )
-            if size not in stores:
-                stores[size] = self._connect(account, size)
+            session, style = self._session, self._style(upload_bytes)
+            store = self._store(session, style)
             try:
-                return request(stores[size])
+                if self._is_ambiguous:
+                    self._resolve_ambiguity(store)
+                if style.is_virtual_hosted != self.is_virtual_hosted:
+                    continue
+                return request(store)
             except Corrupt as error:
                 failure = error
                 corrupt_reads += 1
@@ -237,12 +254,14 @@ class S3Bucket:
                 if type(error).__name__ != "PanicException":  # the class cannot be imported
                     raise
                 failure = Refused(f"{self.location}: the S3 library failed; check the endpoint")
+            if self._adapted(failure, style):
+                continue
             pause_s = min(retries.backoff_max_s, retries.backoff_s * 2**attempts)
             attempts += 1
             retryable = (
                 isinstance(failure, Unavailable)
                 or (isinstance(failure, Corrupt) and 0 < corrupt_reads < CORRUPT_READS_MAX)
-                or (failure.detail.get("credentials") and self._renewed(account))
+                or (failure.detail.get("credentials") and self._renewed(session[0]))
             )
             if not retryable or attempts >= retries.attempts or time.monotonic() > deadline:
                 try:
@@ -251,13 +270,47 @@ class S3Bucket:
                     del failure  # or a cycle through this frame would keep the callers' data
             time.sleep(random.uniform(pause_s / 2, pause_s))  # noqa: S311 - only jitter
 
+    def _style(self, upload_bytes: int) -> _Style:
+        is_quick = self._is_fast or upload_bytes <= SMALL_BYTES
+        size = 0 if is_quick else 1 << (upload_bytes - 1).bit_length()
+        return _Style(size, self.is_virtual_hosted, self._checksums)
+
+    def _store(self, session: tuple[Account, dict[_Style, S3Store]], style: _Style) -> S3Store:
+        account, stores = session
+        if style not in stores:
+            stores[style] = self._connect(account, style)
+        return stores[style]
+
+    def _resolve_ambiguity(self, store: S3Store) -> None:
+        """List in path style, which the bucket's own endpoint takes for a request for an object."""
+        try:
+            next(iter(obstore.list(store, chunk_size=1)), None)
+        except (BaseError, OSError, ValueError) as error:
+            failure = translate(error, self.location, "")
+            if isinstance(failure, Unavailable) or failure.detail.get("credentials"):
+                raise
+            if isinstance(failure, NotFound) or failure.detail.get("status") == 501:
+                self.is_virtual_hosted = True
+        self._is_ambiguous = False
+
+    def _adapted(self, failure: CfsError, refused: _Style) -> bool:
+        """Adopt the form that the service demands; return whether the request lacked it."""
+        demand = failure.detail.get("demand")
+        if demand == VIRTUAL_HOST and not refused.is_virtual_hosted:
+            self.is_virtual_hosted = True
+        elif demand == CHECKSUM and not refused.checksums:
+            self._checksums = True
+        else:
+            return False
+        return True
+
     def _renewed(self, rejected: Account) -> bool:
         """Switch to the current credentials; return whether they differ from the rejected ones."""
         if self._renew is not None and (account := self._renew()) != self._session[0]:
-            self._session = account, {0: self._connect(account, 0)}
+            self._session = account, {}
         return self._session[0] != rejected
 
-    def _connect(self, account: Account, upload_bytes: int) -> S3Store:
+    def _connect(self, account: Account, style: _Style) -> S3Store:
         config: dict[str, Any] = {"region": account.region, "disable_bulk_delete": True}
         if account.key_id and account.secret:
             config |= {"access_key_id": account.key_id, "secret_access_key": account.secret}
@@ -269,9 +322,12 @@ class S3Bucket:
             )
         self._check_syntax(account)
         optional = {
-            "endpoint": account.endpoint,
+            "endpoint": self._own_endpoint(account)
+            if style.is_virtual_hosted
+            else account.endpoint,
+            "virtual_hosted_style_request": style.is_virtual_hosted,
             "session_token": account.token,
-            "checksum_algorithm": "SHA256" if self._checksums else "",
+            "checksum_algorithm": "SHA256" if style.checksums else "",
         }
         config |= {name: value for name, value in optional.items() if value}
         options: Any = {
@@ -279,7 +335,7 @@ class S3Bucket:
             "timeout": timedelta(seconds=REQUEST_S_MAX),
             # This also runs while the request is being sent.
             "read_timeout": timedelta(
-                seconds=self._retries.request_s + upload_bytes / UPLOAD_RATE_MIN
+                seconds=self._retries.request_s + style.upload_bytes / UPLOAD_RATE_MIN
             ),
         }
         if account.ca_certificate:
@@ -297,6 +353,19 @@ class S3Bucket:
             reason = str(error).partition("\n")[0]
             raise Refused(f"{self.location} cannot be opened: {reason}") from None
 
+    def _own_endpoint(self, account: Account) -> str:
+        """Return the endpoint with the bucket's name in its host. Raises Refused."""
+        host = _host_of(account.endpoint)
+        if not host or host.startswith(f"{self._bucket.lower()}."):
+            return account.endpoint.rstrip("/")
+        with suppress(ValueError):
+            ipaddress.ip_address(host)
+            raise Refused(
+                f"{self.location}: the service requires virtual-hosted addresses (BUCKET.HOST); "
+                f"give --s3-endpoint a host name instead of {host}"
+            )
+        return account.endpoint.replace("://", f"://{self._bucket}.", 1).rstrip("/")
+
     def _check_syntax(self, account: Account) -> None:
         """Refuse values that cannot be part of a request, on which the library would panic."""
         for url in filter(None, (account.endpoint, account.metadata_endpoint)):
@@ -307,6 +376,11 @@ class S3Bucket:
             raise Refused(f"{account.region!r} is not a region; write one such as us-east-1")
         if not _HEADER_VALUE.fullmatch(account.key_id + account.token):
             raise Refused(f"{self.location}: the credentials contain invalid characters")
+
+
+def _host_of(endpoint: str) -> str:
+    match = _URL.fullmatch(endpoint)
+    return "" if match is None else match[1].strip("[]").lower()
 
 
 def _proxy_of(endpoint: str) -> str:

@@ -50,6 +50,8 @@ class Bucket(Protocol):
 
     location: str
     """The URL of the prefix, for use in messages."""
+    is_virtual_hosted: bool
+    """Whether earlier requests have shown that the service needs the bucket's name in the host."""
 
     def put(self, name: str, data: bytes) -> None:
         """Write an object, atomically and durably."""

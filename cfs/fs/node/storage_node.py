@@ -200,7 +200,7 @@ class StorageNode:
         tier = TierService(
             storage=self.service,
             peers=peers,
-            link=Link(process.leader, process.ports.buckets()),
+            link=Link(process.leader, process.ports.buckets(), lambda: process.view.map.level),
             cluster_id=process.member.cluster_id,
             threads=process.threads,
             clock=process.time,

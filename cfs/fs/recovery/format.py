@@ -127,7 +127,10 @@ def root_state(objects: Objects, manifest: dict[str, Any]) -> MemoryStore:
 
 def save_master_key(objects: Objects, key: bytes) -> None:
     """Store the master key with the backups, keeping the previous key for older backups."""
-    if objects.has(MASTER_KEY) and (older := objects.get(MASTER_KEY)) != key:
+    older = objects.get(MASTER_KEY) if objects.has(MASTER_KEY) else None
+    if older == key:  # in a locked bucket, each copy would be one more version that must stay
+        return
+    if older is not None:
         objects.put(f"{_OLDER_KEYS}/{fingerprint(older)}", older)
     objects.put(MASTER_KEY, key)
 

@@ -40,7 +40,9 @@ class Buckets(Threads, Protocol):
 class Link:
     """Runs requests on the tier's bucket, and remembers what went wrong for the status."""
 
-    def __init__(self, leader: Leader, buckets: Buckets) -> None:
+    def __init__(self, leader: Leader, buckets: Buckets, level: Callable[[], int]) -> None:
+        self.level = level
+        """Returns the cluster's feature level."""
         self.config = TierConfig()
         self.failures = 0
         self._leader = leader

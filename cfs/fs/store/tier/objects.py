@@ -131,6 +131,9 @@ class Objects:
 
         def claim(bucket: Bucket) -> bytes:
             tier_id = self._tier_in(bucket, request.tier_id)
+            if bucket.is_virtual_hosted:  # after a rollback, no node could read the tier
+                feature = "a tier in a service that requires virtual-hosted addresses"
+                levels.require(levels.VIRTUAL_HOSTED_TIER, self._link.level(), feature)
             name = f"{_folder(tier_id)}/test"
             _put_verified(bucket, name, tier_id)
             bucket.page(_folder(tier_id), limit=1)

@@ -6,13 +6,19 @@ from contextlib import suppress
 from dataclasses import replace
 
 import pytest
+import trio
 
+from cfs.cli.commands.up import free_port
+from cfs.core.api.tier import Claim, Target
 from cfs.core.errors import Corrupt, NotFound, Refused, Unavailable
 from cfs.fs.bucket import client
 from cfs.fs.bucket.client import Retries, S3Bucket
 from cfs.fs.bucket.failures import translate
 from cfs.fs.bucket.port import parse_url
+from cfs.fs.recovery.format import MASTER_KEY, save_master_key
 from cfs.fs.store.tier.downloads import Downloads
+from cfs.fs.store.tier.link import Link
+from cfs.fs.store.tier.objects import Objects
 from tests.buckets.faulty import faulty_bucket
 from tests.buckets.independent import minio, seaweedfs
 
@@ -144,6 +150,82 @@ def test_expired_credentials_are_renewed_or_named(server):
     with pytest.raises(Refused, match="expired") as refused:
         fixed.get("a")
     assert "private" not in str(refused.value)
+
+
+@pytest.fixture
+def named(server, monkeypatch):
+    """Return a function that opens the bucket at a host name; the server is also the proxy."""
+    for name in ("no_proxy", "NO_PROXY", "HTTP_PROXY", "ALL_PROXY", "all_proxy"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("http_proxy", server.endpoint)
+    return lambda host: S3Bucket(
+        "bucket", "prefix", replace(server.account, endpoint=f"http://{host}"), retries=QUICK
+    )
+
+
+@pytest.mark.parametrize(
+    ("host", "refusal", "is_virtual_hosted"),
+    [
+        ("store.example", "SecondLevelDomainForbidden", True),
+        ("store.example/", "PathStyleDomainForbidden", True),
+        ("bucket.store.example", "AnyOtherCode", True),
+        ("bucket.store.example", "", True),
+        ("store.example", "", False),
+        ("bucket.example", "", False),
+    ],
+)
+def test_the_bucket_is_addressed_as_the_service_needs(
+    server, named, host, refusal, is_virtual_hosted
+):
+    server.host_refusal = refusal
+    assert named(host).size("none") is None  # the refusal of a HEAD request has no code
+    bucket = named(host)
+    check_contract(bucket)
+    assert bucket.is_virtual_hosted == is_virtual_hosted
+    assert server.objects["prefix/owner"] == b"first"
+
+
+def test_a_refused_address_is_not_blamed_on_the_credentials(server, named):
+    server.host_refusal = "AnyOtherCode"
+    with pytest.raises(Refused, match=r"forbids .*AnyOtherCode.*BUCKET\.HOST"):
+        named("store.example").get("a")
+    server.host_refusal = "VirtualHostDomainRequired"
+    with pytest.raises(Refused, match=r"a host name instead of 127\.0\.0\.1"):
+        server.client().get("a")
+    server.fail("denied")
+    with pytest.raises(Refused, match="rejects these credentials"):
+        named("bucket.store.example").get("a")
+
+
+def test_a_closed_port_is_named(server):
+    account = replace(server.account, endpoint=f"http://127.0.0.1:{free_port()}")
+    with pytest.raises(Unavailable, match=r"127\.0\.0\.1:\d+ refuses connections"):
+        S3Bucket("bucket", "", account, retries=QUICK).get("a")
+
+
+def test_a_locked_bucket_gets_checksums_and_the_master_key_once(server):
+    server.locked, bucket = True, server.client(retries=Retries(attempts=1))
+    for _ in range(2):
+        save_master_key(bucket, b"key")
+    bucket.put("piece", DATA)
+    assert (server.objects[MASTER_KEY], server.objects["piece"]) == (b"key", DATA)
+    assert [key for method, key in server.requests if method == "PUT"].count("piece") == 1
+
+
+def test_a_virtual_hosted_tier_waits_for_its_feature_level(server, named):
+    class Inline:
+        open = staticmethod(lambda *_: named("bucket.store.example"))
+
+        async def run(self, function, *arguments):
+            return function(*arguments)
+
+    def claim(level):
+        objects = Objects(Link(None, Inline(), lambda: level), bytes(16))
+        return trio.run(objects.claim, Claim(target=Target(url="s3://bucket"), tier_id=b"t" * 8))
+
+    with pytest.raises(Refused, match="virtual-hosted addresses requires feature level 9"):
+        claim(8)
+    assert claim(9) == b"t" * 8
 
 
 def test_a_missing_bucket_is_not_a_missing_object(server):
