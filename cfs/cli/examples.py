@@ -431,6 +431,8 @@ cfs s3 key create --user backup --write archive
 cfs s3 key create --volume physics --user 1001
 # Keep the key that an application used with MinIO
 cfs s3 key import photo-app --user ann --secret-file secret.txt
+# Let a web application upload from the browser, to any bucket
+cfs s3 origins https://app.example.com
 # List the keys and their users
 cfs s3 key list
 # Revoke a leaked key

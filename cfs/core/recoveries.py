@@ -150,7 +150,7 @@ STATES = (
         secrets=("nfs", "smb"),
         grants_access=True,
     ),
-    State("S3 defaults", "kkk kkk k rr", secrets=("s3-private",), grants_access=True),
+    State("S3 defaults", "kkk kkk k rr", secrets=("s3-private", "s3-origins"), grants_access=True),
     State(
         "API tokens, gateways and provisioners",
         "kkk kkk k kk",

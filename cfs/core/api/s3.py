@@ -9,7 +9,7 @@ from typing import Annotated
 
 import msgspec
 
-from cfs.core.levels import VOLUMES, Since
+from cfs.core.levels import S3_ORIGINS, VOLUMES, Since
 
 READ, WRITE = "read", "write"
 """The permissions that an S3 access key can have on a bucket; write includes read."""
@@ -58,3 +58,5 @@ class Access(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     Older releases skip this field.
     """
+    origins: Annotated[tuple[str, ...], Since(S3_ORIGINS)] = ()
+    """The patterns of the origins from which browsers may use all buckets."""

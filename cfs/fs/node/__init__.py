@@ -18,6 +18,7 @@ Assembly
     cache_settings the directory and size of a client's disk cache
     volume_keys    fetches a client's encryption keys
     time_note      stores the last known time of a metadata node
+    s3_health      answers MinIO's health checks for an S3 gateway
     s3_identity    looks up local users and groups for S3
     audited_methods  audits operators' RPCs other than `root.admin`
     metrics        serves /metrics and /health

@@ -16,8 +16,8 @@ import trio
 from cfs.core.api.cluster import Role
 from cfs.core.api.gateways import GATEWAYS_LEVEL, GatewayHeartbeat, GatewayOrders, ServiceReport
 from cfs.core.api.meta import Empty
-from cfs.core.api.methods import ROOT_GATEWAY, ROOT_KEYS, ROOT_VOLUMES, ROOT_WEB
-from cfs.core.api.root import GetVolumeKeys, MakeWebCertificate, WebCertificate
+from cfs.core.api.methods import ROOT_GATEWAY, ROOT_KEYS, ROOT_STATUS, ROOT_VOLUMES, ROOT_WEB
+from cfs.core.api.root import GetStatus, GetVolumeKeys, MakeWebCertificate, WebCertificate
 from cfs.core.api.s3 import Access, Key
 from cfs.core.api.volumes import Volumes
 from cfs.core.api.workers import for_heartbeat
@@ -33,9 +33,11 @@ from cfs.fs.gateway.s3.protocol.hosts import Hosts
 from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.fs.gateway.service import Service, listen_address
 from cfs.fs.metrics import s3 as s3_metrics
+from cfs.fs.metrics.clients import health_error
 from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.client_node import ClientNode
 from cfs.fs.node.process import Process
+from cfs.fs.node.s3_health import Health
 from cfs.fs.node.s3_identity import current_groups
 from cfs.fs.node.version import VERSION
 from cfs.net.certificates import is_web_name
@@ -293,6 +295,7 @@ async def serve_s3(
 ) -> None:
     """Serve S3 until `stopped`, then allow requests `stop_s` to finish."""
     access = access_table(process, volumes)
+    status = partial(process.leader.call, ROOT_STATUS, GetStatus(), timeout_s=20)
     gateway = Gateway(
         files=files,
         access=access,
@@ -303,6 +306,7 @@ async def serve_s3(
         entropy=process.entropy,
         hosts=Hosts(domains),
         proxies=TrustedProxies(proxies),
+        diagnose=Health(process.member.name, partial(health_error, files), status).diagnose,
     )
     service = HttpService(
         (meter or Meter()).wrap(gateway.answer),

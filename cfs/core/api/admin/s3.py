@@ -6,7 +6,7 @@ import msgspec
 
 from cfs.core.api.admin.request import Done, Request, Rules
 from cfs.core.api.volumes import DEFAULT_NAME
-from cfs.core.levels import S3_KEY_IMPORT
+from cfs.core.levels import S3_KEY_IMPORT, S3_ORIGINS
 
 
 class S3Secret(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,6 +127,26 @@ class S3BucketList(Request[S3Buckets], frozen=True, kw_only=True):
     """List the S3 buckets that have settings."""
 
     RULES = Rules("s3_bucket_list", role="operator", audited=False)
+
+
+class S3Origins(msgspec.Struct, frozen=True, kw_only=True):
+    """The origins from which browsers may use all buckets."""
+
+    origins: tuple[str, ...]
+
+
+class S3OriginsShow(Request[S3Origins], frozen=True, kw_only=True):
+    """Show the origins from which browsers may use all buckets."""
+
+    RULES = Rules("s3_origins_show", audited=False)
+
+
+class S3OriginsSet(Request[S3Origins], frozen=True, kw_only=True):
+    """Replace the origins from which browsers may use all buckets. Raises Malformed."""
+
+    RULES = Rules("s3_origins_set", level=S3_ORIGINS, feature="cfs s3 origins", primary_only=True)
+
+    origins: tuple[str, ...]
 
 
 class S3Defaults(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,11 +13,12 @@ from cfs.core.errors import CfsError
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.api.acl_operations import AclOperations
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
-from cfs.fs.gateway.s3.api.cors import granted
+from cfs.fs.gateway.s3.api.cors import cluster_rule, granted
 from cfs.fs.gateway.s3.api.fixed import FixedResponses
 from cfs.fs.gateway.s3.api.form_operations import Check, FormOperations
 from cfs.fs.gateway.s3.api.lock_operations import LockOperations
 from cfs.fs.gateway.s3.api.members import AES256, ENCRYPTION, REPORT_ENCRYPTION, checked
+from cfs.fs.gateway.s3.api.minio_paths import Diagnose, answer_minio_path
 from cfs.fs.gateway.s3.api.object_operations import ObjectOperations
 from cfs.fs.gateway.s3.api.operations import (
     COPIES,
@@ -75,12 +76,14 @@ class Gateway:
         retention_clock: WallClock | None = None,
         hosts: Hosts | None = None,
         proxies: TrustedProxies | None = None,
+        diagnose: Diagnose | None = None,
     ) -> None:
         access.volumes.adopt(files)
         self._rates = files.client.volume_rates
         self._access = access
         self._hosts = hosts or Hosts()
         self._proxies = proxies or TrustedProxies()
+        self._diagnose = diagnose
         self._clock = clock
         self._retention_clock = retention_clock or clock
         self._queue = files.client.queue
@@ -136,7 +139,7 @@ class Gateway:
             with suppress(CfsError):
                 bucket, _ = split_path(self._hosts.path(request))
                 method = request.headers.get(_REQUEST_METHOD, request.method)
-                more |= await self._cors_headers(request, bucket, method)
+                more |= await self._cors_headers(request, bucket, method, exposed=response.headers)
         response.headers = _safe_headers({**response.headers, **more})
         return response
 
@@ -150,6 +153,10 @@ class Gateway:
     async def _dispatch(self, request: Request) -> Response:
         if request.method == "OPTIONS":
             return await self._preflight(request, split_path(self._hosts.path(request))[0])
+        if request.path.startswith("/minio/") and self._hosts.path(request) == request.path:
+            response = await answer_minio_path(request, self._diagnose)
+            if response is not None:
+                return response
         operation, s3_request = await self.parse(request)
         response = await self._run(operation, s3_request)
         if s3_request.signed is None and s3_request.access.volume:
@@ -183,6 +190,7 @@ class Gateway:
             access=namespace,
             time_ns=self._retention_clock.time_ns(),
             volume=volume,
+            is_virtual_hosted=path != request.path,
         )
 
     async def _enter(self, signed: Signed | None, volume: str, bucket: str) -> Namespace:
@@ -215,8 +223,9 @@ class Gateway:
     ) -> Operation:
         level = "object" if key else "bucket" if bucket else "service"
         subresource = subresource_of(request.method, level, query)
-        copies = "+copy" if key and "x-amz-copy-source" in request.headers else ""
-        operation = self._table.get((request.method, level, subresource + copies))
+        operation = self._table.get((request.method, level, subresource))
+        if "x-amz-copy-source" in request.headers:  # `checked` refuses it for other operations
+            operation = self._table.get((request.method, level, f"{subresource}+copy"), operation)
         if operation is None:
             raise not_implemented(request.method, level, subresource, query)
         return operation
@@ -230,20 +239,29 @@ class Gateway:
         headers = request.headers.get("access-control-request-headers", "").split(",")
         cors_headers = await self._cors_headers(request, bucket, method, headers)
         if not cors_headers:
-            raise S3Error("AccessForbidden", "no CORS rule of the bucket allows this request")
+            raise S3Error(
+                "AccessForbidden",
+                "no CORS rule of the bucket allows this request; add one, or see cfs s3 origins",
+            )
         return Response(headers=cors_headers)
 
     async def _cors_headers(
-        self, request: Request, bucket: str, method: str, headers: Iterable[str] = ()
+        self,
+        request: Request,
+        bucket: str,
+        method: str,
+        headers: Iterable[str] = (),
+        exposed: Iterable[str] = (),
     ) -> dict[str, str]:
         """Return the CORS response headers for an S3 request; empty if no rule allows it."""
         origin = request.headers.get("origin")
-        if not origin or not bucket:
+        if not origin:
             return {}
         volume, bucket = split_bucket(bucket)
         key = self._access.key(claimed_key(request.headers, dict(parse_query(request.query))))
         rules = (await self.buckets.settings(bucket, self._access.namespace(key, volume))).cors
-        return granted(rules, origin, method, headers)
+        everywhere = cluster_rule(self._access.table.origins, filter(_TOKEN.fullmatch, exposed))
+        return granted([*rules, everywhere], origin, method, headers)
 
     async def _authenticate_form(self, request: S3Request, check: Check) -> S3Request:
         signed = await self._authenticate(check)

@@ -10,6 +10,7 @@ from cfs.fs.root.access.copies import AccessCopies
 from cfs.fs.root.access.disclosure import protocols_with_volumes
 from cfs.fs.root.access.gateways import REGISTRY, Gateways
 from cfs.fs.root.access.nfs import EXPORTS, NfsCommands
+from cfs.fs.root.access.origins import ORIGINS
 from cfs.fs.root.access.problems import failures, missing_paths, unserved, without_volumes
 from cfs.fs.root.access.review import Reviews
 from cfs.fs.root.access.s3 import ACCESS, S3Commands
@@ -39,7 +40,7 @@ class Access:
             AccessCopies(runtime).feature,
             self.reviews.feature,
             Feature(tables=[TOKENS], commands=tokens.table, notes=tokens.problems),
-            Feature(tables=[ACCESS], commands=s3.table),
+            Feature(tables=[ACCESS, ORIGINS], commands=s3.table),
             Feature(tables=[EXPORTS], commands=nfs.table),
             Feature(tables=[SMB, SERVER], commands=smb.table, handlers=smb.handlers),
             Feature(

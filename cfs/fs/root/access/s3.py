@@ -5,6 +5,7 @@ a msgpack array [1, keys, buckets]. Only the leader changes it, one change at a 
 
 `Access.private` is a secret of its own, one byte, so that a leader of an older release keeps it
 when it rewrites the table. New clusters are created with it; without it buckets are not private.
+`Access.origins` is a table of its own (`origins`).
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from cfs.core.errors import Malformed, NotFound, Refused
 from cfs.core.formats import Format
 from cfs.core.kv import Reader
 from cfs.core.root import commands
+from cfs.fs.root.access.origins import ORIGINS, Origins, checked_origins
 from cfs.fs.root.access.volumes import name_of, number_of
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.replica import RootReplica
@@ -62,6 +64,8 @@ class S3Commands:
             admin.S3BucketList: self._list_buckets,
             admin.S3DefaultsShow: self._show_defaults,
             admin.S3DefaultsSet: self._set_defaults,
+            admin.S3OriginsShow: self._show_origins,
+            admin.S3OriginsSet: self._set_origins,
         }
 
     async def _create_key(self, request: admin.S3KeyCreate, _by: str) -> admin.S3Secret:
@@ -180,6 +184,14 @@ class S3Commands:
         await self._change(lambda access: msgspec.structs.replace(access, private=request.private))
         return admin.S3Defaults(private=request.private)
 
+    async def _show_origins(self, _request: admin.S3OriginsShow, _by: str) -> admin.S3Origins:
+        return admin.S3Origins(origins=read_access(self._vault, await self._replica.read()).origins)
+
+    async def _set_origins(self, request: admin.S3OriginsSet, _by: str) -> admin.S3Origins:
+        origins = checked_origins(request.origins)
+        await self._change(lambda access: msgspec.structs.replace(access, origins=origins))
+        return admin.S3Origins(origins=origins)
+
     async def _change(self, change: Callable[[Access], Access], *, missing: str = "") -> None:
         """Update the cluster's table of S3 access keys and bucket definitions.
 
@@ -228,6 +240,7 @@ def _check_unambiguous(key: Key, access: Access) -> None:
 async def write_access(vault: Vault, replica: RootReplica, access: Access) -> None:
     """Store the S3 access table inside `Stored.locked`; durable on return."""
     await Stored(ACCESS, replica, vault).put(access)
+    await Stored(ORIGINS, replica, vault).put(Origins(patterns=access.origins))
     if access.private != _is_private(vault, replica.state):
         blob = wrap_private(vault, private=access.private)
         await replica.propose(commands.PutSecret(name=SECRET_PRIVATE, blob=blob))
@@ -247,7 +260,11 @@ def _is_private(vault: Vault, state: Reader) -> bool:
 
 def read_access(vault: Vault, state: Reader) -> Access:
     """Read and decrypt the S3 access table. Raises Corrupt, Newer."""
-    return msgspec.structs.replace(ACCESS.read(vault, state), private=_is_private(vault, state))
+    return msgspec.structs.replace(
+        ACCESS.read(vault, state),
+        private=_is_private(vault, state),
+        origins=ORIGINS.read(vault, state).patterns,
+    )
 
 
 def check_bucket_name(name: str) -> str:

@@ -6,9 +6,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 import trio
 
 from cfs.core.api.s3 import Access, Bucket
+from cfs.core.errors import Malformed
 from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, records
 from cfs.fs.root.access.s3 import ACCESS, read_access, write_access
@@ -25,6 +27,13 @@ def test_buckets_of_a_new_cluster_are_private_by_default(tmp_path: Path) -> None
             await admin.admin("s3_defaults_set", private=False)
             assert await admin.admin("s3_defaults_show") == {"private": False}
             assert len((await admin.admin("s3_bucket_list"))["buckets"]) == 1
+            typed = ["HTTPS://App.example:443/", "https://app.example", "http://*.b.example:8080"]
+            await admin.admin("s3_origins_set", origins=typed)
+            for wrong in (["app.example"], ["https://a.example/page"], [""], ["*"] * 101):
+                with pytest.raises(Malformed):
+                    await admin.admin("s3_origins_set", origins=wrong)
+            shown = (await admin.admin("s3_origins_show"))["origins"]
+            assert list(shown) == ["https://app.example", "http://*.b.example:8080"]
 
     trio.run(main)
 

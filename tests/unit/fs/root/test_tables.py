@@ -20,7 +20,7 @@ from cfs.core.errors import Refused
 from cfs.core.kv import MemoryStore
 from cfs.core.root import records
 from cfs.fs.bucket.port import Account
-from cfs.fs.root.access import api_tokens, gateways, nfs, s3, smb
+from cfs.fs.root.access import api_tokens, gateways, nfs, origins, s3, smb
 from cfs.fs.root.backups import catalog, checks, restores
 from cfs.fs.root.cluster.maintenance import windows
 from cfs.fs.root.provisioning import attachments, grants
@@ -50,6 +50,7 @@ DESTINATION = catalog.Destination(
 VALUES = {
     "api-tokens": [TOKEN],
     "s3": Access(keys=(KEY,), buckets=(Bucket(name="b", path="/p", public=True),)),
+    "s3-origins": origins.Origins(patterns=("*",)),
     "nfs": Exports(handle_key=b"k", exports=(EXPORT,)),
     "smb": smb_api.Table(
         shares=(smb_api.Share(name="s", path="/p"),),
@@ -101,6 +102,7 @@ TABLES = {
     for table in (
         api_tokens.TOKENS,
         s3.ACCESS,
+        origins.ORIGINS,
         nfs.EXPORTS,
         smb.SMB,
         smb.SERVER,
@@ -161,7 +163,7 @@ def test_the_stored_bytes_are_unchanged(case):
 @pytest.mark.parametrize("name", TABLES)
 def test_a_change_starts_from_a_cancelled_one_that_is_still_in_the_log(name):
     async def story():
-        replica = SlowReplica()
+        replica = SlowReplica(levels.newest())
         table = Stored(TABLES[name], replica, Vault(bytes(32), SeededEntropy()))
         with trio.move_on_after(1.5):
             await table.update(lambda _: VALUES[name])

@@ -16,4 +16,6 @@ settings_operations  bucket tags, CORS and lifecycle configuration
 lifecycle            parses and formats lifecycle rules
 cors                 evaluates CORS rules
 fixed                bucket queries with constant responses
+described_listings   MinIO's listings with the metadata and tags of each object
+minio_paths          MinIO's health checks, and the refusal of its other paths
 """

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from urllib.parse import quote
 
+from cfs.fs.gateway.s3.api.described_listings import description
 from cfs.fs.gateway.s3.api.new_buckets import DEFAULT_REGION, NewBucket
 from cfs.fs.gateway.s3.auth import canned, guests, publication
 from cfs.fs.gateway.s3.auth.admitted import Admitted
@@ -150,11 +151,14 @@ class BucketOperations:
         if page.last and request.query.get("delimiter"):
             more.append(("NextMarker", encode(page.last)))
         return xml(
-            "ListBucketResult", [*common, *more, *_contents(request, page, encode, owner=True)]
+            "ListBucketResult",
+            [*common, *more, *await self._contents(request, page, encode, owner=True)],
         )
 
     async def list_objects_2(self, request: S3Request) -> Response:
         """Handle the S3 `ListObjectsV2` request."""
+        if (kind := request.query["list-type"]) != "2":
+            raise S3Error("InvalidArgument", f"list-type can only be 2, not {kind}")
         token = request.query.get("continuation-token")
         start = request.key_in("start-after")
         after = _from_token(token) if token else start
@@ -168,7 +172,8 @@ class BucketOperations:
             more.append(("NextContinuationToken", _token(page.last)))
         owner = request.query.get("fetch-owner") == "true"
         return xml(
-            "ListBucketResult", [*common, *more, *_contents(request, page, encode, owner=owner)]
+            "ListBucketResult",
+            [*common, *more, *await self._contents(request, page, encode, owner=owner)],
         )
 
     async def _page(
@@ -189,6 +194,16 @@ class BucketOperations:
         ]
         return page, encode, common
 
+    async def _contents(
+        self, request: S3Request, page: Page, encode: Encode, *, owner: bool
+    ) -> list[tuple[str, Content]]:
+        contents: list[tuple[str, Content]] = []
+        for entry in page.entries:
+            more = await description(self.open, request, entry.key, entry.attr, entry.metadata)
+            contents.append(("Contents", _object(request, entry, encode, owner=owner) + more))
+        common = [("CommonPrefixes", [("Prefix", encode(prefix))]) for prefix in page.common]
+        return [*contents, *common]
+
 
 def _implied(request: S3Request) -> tuple[str, ...]:
     """Return the additional policy actions that an S3 request's headers or form fields imply."""
@@ -203,16 +218,6 @@ def _implied(request: S3Request) -> tuple[str, ...]:
         "PutObjectLegalHold": request.headers.get(locks.HOLD),
     }
     return tuple(action for action, requested in implied.items() if requested)
-
-
-def _contents(
-    request: S3Request, page: Page, encode: Encode, *, owner: bool
-) -> list[tuple[str, Content]]:
-    contents = [
-        ("Contents", _object(request, entry, encode, owner=owner)) for entry in page.entries
-    ]
-    common = [("CommonPrefixes", [("Prefix", encode(prefix))]) for prefix in page.common]
-    return [*contents, *common]
 
 
 def _object(

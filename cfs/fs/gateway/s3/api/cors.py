@@ -1,4 +1,4 @@
-"""Evaluates a bucket's CORS rules and builds the response headers."""
+"""Evaluates the CORS rules of a bucket and of the cluster, and builds the response headers."""
 
 from __future__ import annotations
 
@@ -6,6 +6,18 @@ from collections.abc import Iterable
 
 from cfs.fs.gateway.s3.objects.settings import CorsRule
 from cfs.fs.gateway.s3.protocol.wildcards import matches
+
+METHODS = ("GET", "PUT", "POST", "DELETE", "HEAD")
+
+
+def cluster_rule(origins: tuple[str, ...], exposed: Iterable[str]) -> CorsRule:
+    """Return the rule that allows every request from the origins of `cfs s3 origins`.
+
+    It names the headers of the response, because browsers ignore `*` if a request has credentials.
+    """
+    return CorsRule(
+        origins=origins, methods=METHODS, headers=("*",), exposed=(*exposed, "x-amz-request-id")
+    )
 
 
 def granted(

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from urllib.parse import quote, urlencode, urlsplit
+from urllib.parse import urlencode, urlsplit
 
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
 from cfs.fs.gateway.s3.api.members import checked
-from cfs.fs.gateway.s3.api.object_operations import ObjectOperations, parse_metadata, version_header
+from cfs.fs.gateway.s3.api.object_operations import (
+    ObjectOperations,
+    checksum_headers,
+    parse_metadata,
+    version_header,
+)
 from cfs.fs.gateway.s3.auth.form_policy import verify_form
 from cfs.fs.gateway.s3.auth.signed import KeyOf, Signed
 from cfs.fs.gateway.s3.objects.writing import Writer
@@ -45,7 +50,7 @@ class FormOperations:
     async def post(self, request: S3Request) -> Response:
         """Handle the S3 `PostObject` request."""
         form = await read_form(request.http)
-        fields = form.fields
+        fields = form.filled
         bucket_name = request.bucket
         request = await self._authenticate(
             request, lambda keys, now_s: verify_form(form, bucket_name, keys, now_s)
@@ -58,6 +63,7 @@ class FormOperations:
         http = checked(
             request.operation, replace(request.http, body=form.file, headers=headers), {}
         )
+        url = replace(request, key=key).url
         request = replace(request, http=http, key=key)
         metadata = parse_metadata(headers)
         if "tagging" in fields:
@@ -65,13 +71,14 @@ class FormOperations:
         bucket = await self._buckets.open(request, writes=True)
         destination = await self._objects.destination(request, bucket, metadata)
         stored = await self._writer.put(destination, Payload(http, None, md5=True), metadata, {})
-        return _response(request, stored.metadata.etag, version_header(stored.metadata))
+        more = version_header(stored.metadata) | checksum_headers(stored.metadata)
+        return _response(request, url, stored.metadata.etag, more)
 
 
-def _response(request: S3Request, etag: str, more: dict[str, str]) -> Response:
+def _response(request: S3Request, url: str, etag: str, more: dict[str, str]) -> Response:
     """Build the redirect or status response that the upload form requests."""
-    fields, path = request.headers, f"/{request.bucket}/{quote(request.key)}"
-    headers = {"etag": f'"{etag}"', "location": path, **more}
+    fields = request.headers
+    headers = {"etag": f'"{etag}"', "location": url, **more}
     target = fields.get("success_action_redirect") or fields.get("redirect", "")
     if _is_url(target):
         query = urlencode({"bucket": request.bucket, "key": request.key, "etag": f'"{etag}"'})
@@ -84,7 +91,7 @@ def _response(request: S3Request, etag: str, more: dict[str, str]) -> Response:
         response = xml(
             "PostResponse",
             [
-                ("Location", path),
+                ("Location", url),
                 ("Bucket", request.bucket),
                 ("Key", key_text),
                 ("ETag", f'"{etag}"'),

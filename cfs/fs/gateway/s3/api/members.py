@@ -6,7 +6,7 @@ both with botocore's service model, and `make man` writes the manual's table fro
 
 A header that belongs to another operation is refused if it is a precondition or a protection.
 Otherwise it is dropped, because SDKs repeat an object's description on every part of an upload; a
-policy condition then cannot be met by sending it. Headers that S3 does not define pass.
+policy condition then cannot be met by sending it. Headers that neither S3 nor MinIO defines pass.
 """
 
 from __future__ import annotations
@@ -208,8 +208,21 @@ UNSUPPORTED: Mapping[str, str] = {
     "x-amz-website-redirect-location": "website hosting",
     "x-amz-write-offset-bytes": "appending to an object",
     "content-range": "writing a part of an object",
+    "x-amz-rename-source": "renaming an object",
+    "x-minio-source-": "MinIO's replication",
+    "x-minio-replication-": "MinIO's replication",
+    "x-minio-check-replication-ready": "MinIO's replication",
+    "x-minio-fanout-list": "storing one upload under several keys",
 }
 """The unsupported S3 features, by the header name prefix that requests each."""
+
+_SWITCHES = (
+    "x-minio-extract",
+    "x-minio-force-create",
+    "x-minio-force-delete",
+    f"{META}snowball-auto-extract",
+)
+"""The headers that turn a request into another one in MinIO, such as reading from an archive."""
 
 VALUES: Mapping[str, tuple[str, ...]] = {
     ENCRYPTION: (AES256,),
@@ -227,9 +240,11 @@ VALUES: Mapping[str, tuple[str, ...]] = {
     "x-amz-checksum-mode": ("ENABLED",),
     "x-amz-checksum-type": ("COMPOSITE", "FULL_OBJECT"),
     "x-amz-optional-object-attributes": ("RestoreStatus",),
+    **dict.fromkeys(_SWITCHES, ("false",)),
 }
 """The supported values of enumerated headers, compared case-insensitively."""
-_VALUE_CODES = {ENCRYPTION: "NotImplemented", "x-amz-storage-class": "InvalidStorageClass"}
+_VALUE_CODES = dict.fromkeys((ENCRYPTION, *_SWITCHES), "NotImplemented")
+_VALUE_CODES["x-amz-storage-class"] = "InvalidStorageClass"
 
 _PROTECTS = re.compile(
     rf"x-amz-(grant-|if-|object-lock-|bucket-object-lock-|copy-source)|{ENCRYPTION}-(?!bucket-)"

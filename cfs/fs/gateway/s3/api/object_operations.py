@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import mimetypes
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import NamedTuple
-from urllib.parse import parse_qsl, unquote_to_bytes
+from urllib.parse import parse_qsl
 
+from cfs.core.errors import FsError
 from cfs.core.meta import access
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
@@ -31,11 +33,12 @@ from cfs.fs.gateway.s3.objects.reading import (
 from cfs.fs.gateway.s3.objects.tree import Bucket, Destination, ObjectFile, Tree, retry_on_enoent
 from cfs.fs.gateway.s3.objects.versions import NULL, Versions
 from cfs.fs.gateway.s3.objects.writing import SMALL_BYTES, Stored, Writer
-from cfs.fs.gateway.s3.protocol import digests
+from cfs.fs.gateway.s3.protocol import copy_source, digests
 from cfs.fs.gateway.s3.protocol.conditions import check_read, http_date, if_range_matches, xml_date
 from cfs.fs.gateway.s3.protocol.documents import Content
-from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.errors import S3Error, translated
 from cfs.fs.gateway.s3.protocol.payload import Payload
+from cfs.fs.gateway.s3.protocol.query_headers import as_text
 from cfs.fs.gateway.s3.protocol.request import S3Request, xml
 from cfs.fs.gateway.s3.protocol.tagging import check_tags, read_tags, tag_elements
 from cfs.net.http.message import Response
@@ -65,6 +68,13 @@ class Source(NamedTuple):
     bucket: Admitted
     key: bytes
     version: str
+    request: S3Request
+    """The request with a header that names only this object, as policy conditions need it."""
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The response headers that describe the source."""
+        return {"x-amz-copy-source-version-id": self.version} if self.version else {}
 
 
 class ObjectOperations:
@@ -196,13 +206,14 @@ class ObjectOperations:
     async def copy(self, request: S3Request) -> Response:
         """Handle the S3 `CopyObject` request."""
         file, metadata, source = await self.source(request)
+        request, name = source.request, request.headers.get("x-amz-checksum-algorithm", "").lower()
         replaces = request.headers.get("x-amz-metadata-directive", "COPY").upper() == "REPLACE"
         itself = (source.bucket.name, source.key, source.version) == (
             request.bucket,
             request.key,
             "",
         )
-        if itself and not replaces:
+        if itself and not (replaces or name):
             raise S3Error("InvalidRequest", "an object is copied to itself only to change metadata")
         after = parse_metadata(headers_with_metadata(request)) if replaces else metadata
         if request.headers.get("x-amz-tagging-directive", "COPY").upper() == "REPLACE":
@@ -213,11 +224,8 @@ class ObjectOperations:
         after.parts, after.part_sums = metadata.parts, metadata.part_sums
         after.composite = metadata.composite
         bucket = await self._buckets.open(request, writes=True)
-        name = request.headers.get("x-amz-checksum-algorithm", "").lower()
         if name and name not in metadata.checksum:
-            value = await checksum(
-                self.files, file, source.bucket.principal, name, self._writer.threads
-            )
+            value = await self.checksum(file, source, name, Span(0, size_of(file.attr)))
             after.checksum, after.part_sums, after.composite = {name: value}, {}, False
         destination = await self.destination(request, bucket, after)
         stored = await self.copy_file(source.bucket, request, file, after, destination)
@@ -229,26 +237,34 @@ class ObjectOperations:
                 *checksum_elements(stored.metadata),
             ],
         )
-        response.headers = {**response.headers, **version_header(stored.metadata)}
-        if source.version:
-            response.headers = {**response.headers, "x-amz-copy-source-version-id": source.version}
+        response.headers = {**response.headers, **version_header(stored.metadata), **source.headers}
         return response
+
+    async def checksum(self, file: ObjectFile, source: Source, name: str, span: Span) -> str:
+        """Read a range of a copy's source, and return its checksum. Raises S3Error."""
+        principal, threads = source.bucket.principal, self._writer.threads
+        return await checksum(self.files, file, principal, name, threads, span)
 
     async def source(self, request: S3Request) -> tuple[ObjectFile, ObjectMetadata, Source]:
         """Find the source object in the `x-amz-copy-source` header. Raises S3Error."""
-        named, _, query = request.headers["x-amz-copy-source"].partition("?")
-        version = dict(parse_qsl(query)).get("versionId", "")
-        path = unquote_to_bytes(named).removeprefix(b"/")
-        name, _, key = path.partition(b"/")
-        if not key:
-            raise S3Error("InvalidArgument", f"x-amz-copy-source must be BUCKET/KEY, not {named}")
-        bucket = await self._buckets.open_source(
-            request, name.decode("utf-8", "replace"), key, version
-        )
+        errors = []
+        for header in copy_source.readings(request.headers[copy_source.HEADER]):
+            http = replace(request.http, headers={**request.headers, copy_source.HEADER: header})
+            try:
+                return await self._source(replace(request, http=http))
+            except (FsError, S3Error) as error:
+                if translated(error).name not in {"AccessDenied", "NoSuchKey", "NoSuchVersion"}:
+                    raise
+                errors.append(error)
+        raise errors[0]
+
+    async def _source(self, request: S3Request) -> tuple[ObjectFile, ObjectMetadata, Source]:
+        name, key, version = copy_source.split_source(request.headers[copy_source.HEADER])
+        bucket = await self._buckets.open_source(request, name, key, version)
         file, metadata = await self.find(bucket, key, version)
         access.check(file.attr, bucket.principal.caller, access.READ)
         check_read(request.headers, metadata.etag, file.attr.mtime_ns, prefix="x-amz-copy-source-")
-        return file, metadata, Source(bucket, key, version)
+        return file, metadata, Source(bucket, key, version, request)
 
     async def copy_file(
         self,
@@ -383,7 +399,7 @@ def parse_metadata(headers: Mapping[str, str]) -> ObjectMetadata:
         kept["content-encoding"] = ",".join(rest)
         if not rest:
             del kept["content-encoding"]
-    pairs = parse_qsl(headers.get("x-amz-tagging", ""), keep_blank_values=True)
+    pairs = parse_qsl(as_text(headers.get("x-amz-tagging", "")), keep_blank_values=True)
     tags = dict(sorted(pairs))
     if len(tags) < len(pairs):
         raise S3Error("InvalidTag", "x-amz-tagging names a tag twice")

@@ -3,9 +3,10 @@
 Each row holds the operation's name, its action in bucket policies, and its handler. An operation
 without a row fails with `NotImplemented`, and the error names it.
 
-S3 adds operations as query parameters without a value: `DELETE /b/k?annotation`. A modifying
-request with an unknown parameter of that form is therefore refused. Ignoring the parameter would
-turn this example into a request to delete the object.
+S3 adds operations as query parameters without a value: `DELETE /b/k?annotation`. A request with an
+unknown parameter of that form is therefore refused. Ignoring the parameter would turn this example
+into a request to delete the object. Only a download may have one, since web pages add such words to
+their URLs to bypass caches.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from cfs.fs.gateway.s3.api.fixed import SUBRESOURCES as FIXED
 from cfs.fs.gateway.s3.api.fixed import FixedResponses
 from cfs.fs.gateway.s3.api.form_operations import FormOperations
 from cfs.fs.gateway.s3.api.lock_operations import LockOperations
+from cfs.fs.gateway.s3.api.members import APPLIED
 from cfs.fs.gateway.s3.api.object_operations import ObjectOperations
 from cfs.fs.gateway.s3.api.removal_operations import RemovalOperations
 from cfs.fs.gateway.s3.api.settings_operations import SettingsOperations
@@ -79,6 +81,20 @@ _NAMES = {
     },
 }
 """Unimplemented S3 operations whose names cannot be derived from their subresource."""
+_EXTENSIONS = {
+    ("GET", "service", "events"): "ListenNotification",
+    ("GET", "bucket", "events"): "ListenBucketNotification",
+    ("GET", "bucket", "replication-check"): "ValidateBucketReplicationCreds",
+    ("GET", "bucket", "replication-metrics"): "GetBucketReplicationMetrics",
+    ("GET", "bucket", "replication-reset-status"): "ResetBucketReplicationStatus",
+    ("PUT", "bucket", "replication-reset"): "ResetBucketReplicationStart",
+    ("GET", "object", "lambdaArn"): "GetObjectLambda",
+    ("POST", "object", "lambdaArn"): "PromptObject",
+    ("GET", "service", "Action"): "STS",
+    ("POST", "service", "Action"): "STS",
+    ("POST", "service", ""): "STS",
+}
+"""MinIO's additional operations. Their parameters select them even if they have a value."""
 _LISTS = {
     "analytics": "id", "annotation": "annotationName", "intelligent-tiering": "id",
     "inventory": "id", "metrics": "id",
@@ -86,6 +102,10 @@ _LISTS = {
 """S3 subresources whose GET is a List operation unless the given parameter is present."""
 _POSSIBLE_SUBRESOURCE = re.compile(r"(?!x-|content-|response-|versionId$)[a-z][A-Za-z-]{0,63}")
 """Matches possible subresource names, excluding query headers and an empty versionId."""
+_LISTING = {"metadata", "allow-unordered"}.union(
+    *(members for name, members in APPLIED.items() if name.startswith("List"))
+)
+"""The parameters of listings, which clients also send without a value."""
 
 
 class Operation(NamedTuple):
@@ -197,13 +217,23 @@ def _protection_rows(
 
 
 def subresource_of(method: str, level: str, query: Mapping[str, str]) -> str:
-    """Return the subresource that a query selects, or an empty string if there is none."""
-    bare = [subresource for subresource, value in query.items() if not value]
-    candidates = [subresource for subresource in bare if (method, level, subresource) in _NAMES]
-    candidates += [subresource for subresource in SUBRESOURCES if subresource in query]
+    """Return the subresource that a query selects, or "" if there is none. Raises S3Error."""
+    if not query:
+        return ""
+    bare = [name for name, value in query.items() if not value]
+    unserved = [name for name in bare if (method, level, name) in _NAMES]
+    unserved += [name for name in query if name and (method, level, name) in _EXTENSIONS]
+    unknown = [n for n in bare if n not in SUBRESOURCES and _POSSIBLE_SUBRESOURCE.fullmatch(n)]
     if method not in {"GET", "HEAD"}:
-        candidates += filter(_POSSIBLE_SUBRESOURCE.fullmatch, bare)
-    return candidates[0] if candidates else ""
+        unserved += unknown
+    elif level != "object":
+        unserved += [name for name in unknown if name not in _LISTING]
+    if unserved:
+        return unserved[0]
+    known = [name for name in query if name in SUBRESOURCES]
+    if len(known) > 1:
+        raise S3Error("InvalidArgument", f"{' and '.join(known)} select different operations")
+    return known[0] if known else ""
 
 
 def not_implemented(
@@ -217,7 +247,7 @@ def not_implemented(
         + level.title()
         + SUBRESOURCES.get(subresource, subresource and f"?{subresource}")
     )
-    name = _NAMES.get((method, level, subresource), default)
+    name = (_NAMES | _EXTENSIONS).get((method, level, subresource), default)
     if (
         method == "GET"
         and subresource in _LISTS

@@ -7,6 +7,7 @@ from typing import Any
 
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations
+from cfs.fs.gateway.s3.api.cors import METHODS
 from cfs.fs.gateway.s3.api.lifecycle import read_rules, rule_elements
 from cfs.fs.gateway.s3.api.members import TRANSITION_MINIMUM, VALUES
 from cfs.fs.gateway.s3.objects.settings import (
@@ -151,7 +152,7 @@ def _cors_rule(tree: Tree) -> CorsRule:
         raise S3Error("MalformedXML", "a CORS rule requires an AllowedOrigin and an AllowedMethod")
     if tree.all("MaxAgeSeconds") and rule.max_age_s is None:
         raise S3Error("MalformedXML", "MaxAgeSeconds must be a non-negative integer")
-    wrong = next((m for m in rule.methods if m not in {"GET", "PUT", "POST", "DELETE", "HEAD"}), "")
+    wrong = next((m for m in rule.methods if m not in METHODS), "")
     if wrong:
         raise S3Error("InvalidRequest", f"{wrong} cannot be an AllowedMethod")
     return rule

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from urllib.parse import quote
 
 from cfs.core.errors import FsError
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations, encoding_of, listing_options
@@ -73,6 +72,7 @@ class UploadOperations:
         """Handle the S3 `UploadPart` request."""
         bucket, upload = await self._open(request)
         payload = Payload(request.http, request.signed, md5=True)
+        payload.compute(upload.record.algorithm)
         destination = self._uploads.destination(
             bucket, upload, request.number("partNumber", 0, PARTS_MAX + 1)
         )
@@ -84,22 +84,27 @@ class UploadOperations:
     async def copy_part(self, request: S3Request) -> Response:
         """Handle the S3 `UploadPartCopy` request, copying the source's data by reference."""
         file, metadata, source = await self._objects.source(request)
-        bucket, upload = await self._open(request)
+        bucket, upload = await self._open(source.request)
         size = size_of(file.attr)
         range_header = request.headers.get("x-amz-copy-source-range")
         span = Span(0, size) if range_header is None else exact_range(range_header, size)
         etag = f"{metadata.etag.replace('-', '')}-{span.start}-{span.stop}"
 
         async def fill(handle: int) -> ObjectMetadata:
+            part = ObjectMetadata(etag=etag)
+            if name := upload.record.algorithm:
+                part.checksum = {name: await self._objects.checksum(file, source, name, span)}
             await copy_span(self._objects.files, file, source.bucket, handle, 0, span)
-            return ObjectMetadata(etag=etag)
+            return part
 
         destination = self._uploads.destination(
             bucket, upload, request.number("partNumber", 0, PARTS_MAX + 1)
         )
         stored = await self._writer.put_filled(destination, fill, {})
         elements = [("ETag", f'"{etag}"'), ("LastModified", xml_date(stored.attr.mtime_ns))]
-        return xml("CopyPartResult", elements)
+        response = xml("CopyPartResult", [*elements, *sum_elements(stored.metadata)])
+        response.headers = {**response.headers, **source.headers}
+        return response
 
     async def complete(self, request: S3Request) -> Response:
         """Handle the S3 `CompleteMultipartUpload` request; a retry after success succeeds."""
@@ -311,7 +316,7 @@ def _check_size(request: S3Request, size: int) -> None:
 
 def _completed(request: S3Request, metadata: ObjectMetadata) -> bytes:
     elements: list[tuple[str, Content]] = [
-        ("Location", f"/{request.bucket}/{quote(request.key)}"),
+        ("Location", request.url),
         ("Bucket", request.bucket),
         ("Key", _text(request.key)),
         ("ETag", f'"{metadata.etag}"'),

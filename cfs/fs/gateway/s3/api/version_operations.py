@@ -8,6 +8,7 @@ from functools import partial
 from cfs.core.api.meta import Attr
 from cfs.core.meta import access
 from cfs.fs.gateway.s3.api.bucket_operations import BucketOperations, encoding_of, listing_options
+from cfs.fs.gateway.s3.api.described_listings import description
 from cfs.fs.gateway.s3.objects.listing import (
     CONCURRENCY,
     KEYS_MAX,
@@ -77,7 +78,16 @@ class VersionOperations:
             if isinstance(version, bytes):
                 elements.append(("CommonPrefixes", [("Prefix", encode(version))]))
             else:
-                elements.append(_element(request, version, encode(version.key)))
+                name, details = _element(request, version, encode(version.key))
+                details += await description(
+                    self._buckets.open,
+                    request,
+                    version.key,
+                    version.attr,
+                    version.metadata,
+                    version.id,
+                )
+                elements.append((name, details))
         return xml("ListVersionsResult", elements)
 
     async def _collect(
@@ -226,7 +236,9 @@ def _redacted(bucket: Bucket, versions: list[Version], newest: Attr | None = Non
     ]
 
 
-def _element(request: S3Request, version: Version, key: str) -> tuple[str, Content]:
+def _element(
+    request: S3Request, version: Version, key: str
+) -> tuple[str, list[tuple[str, Content]]]:
     elements: list[tuple[str, Content]] = [
         ("Key", key),
         ("VersionId", version.id),

@@ -15,6 +15,7 @@ from urllib.parse import unquote
 
 from cfs.fs.gateway.s3.api.members import APPLIED
 from cfs.fs.gateway.s3.auth.policy_variables import USER
+from cfs.fs.gateway.s3.protocol.query_headers import as_text
 from cfs.fs.gateway.s3.protocol.request import S3Request
 from cfs.fs.gateway.s3.protocol.scalars import read_iso_date
 
@@ -80,7 +81,7 @@ def value_of(request: S3Request, name: str) -> str | Deferred | None:
         return _circumstance(request, name)
     value = request.headers.get(_HEADERS.get(name, name.removeprefix("s3:")))
     if value is not None and name == "s3:x-amz-copy-source":
-        return unquote(value).removeprefix("/")
+        return unquote(as_text(value)).removeprefix("/")
     return value
 
 

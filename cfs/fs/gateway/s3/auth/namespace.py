@@ -50,6 +50,7 @@ def divided(table: Access, volumes: ServedVolumes) -> dict[int, Namespace]:
             keys=tuple(keys[number]),
             buckets=tuple(buckets[number]),
             private=table.private,
+            origins=table.origins,
             volume=number,
             name=name,
             root=root,

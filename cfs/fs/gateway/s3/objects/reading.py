@@ -17,7 +17,6 @@ import trio
 from cfs.core.api.meta import Attr
 from cfs.core.errors import FsError
 from cfs.fs.client.files import Files
-from cfs.fs.gateway.s3.objects.metadata import size_of
 from cfs.fs.gateway.s3.objects.tree import Bucket, ObjectFile, Principal
 from cfs.fs.gateway.s3.protocol import digests
 from cfs.fs.gateway.s3.protocol.errors import S3Error
@@ -93,10 +92,10 @@ async def read(files: Files, file: ObjectFile, principal: Principal, span: Span)
 
 
 async def checksum(
-    files: Files, file: ObjectFile, principal: Principal, name: str, threads: Threads
+    files: Files, file: ObjectFile, principal: Principal, name: str, threads: Threads, span: Span
 ) -> str:
-    """Read an S3 object and return its base64 checksum. Raises InvalidRequest."""
-    digest, size = digests.make(name), size_of(file.attr)
+    """Read a range of an S3 object and return its base64 checksum. Raises InvalidRequest."""
+    digest, size = digests.make(name), span.stop - span.start
     if size > SUMMED_BYTES_MAX:
         raise S3Error(
             "InvalidRequest",
@@ -106,7 +105,7 @@ async def checksum(
             ),
         )
     if size:
-        async with aclosing(_pieces(files, file.attr, principal, Span(0, size))) as pieces:
+        async with aclosing(_pieces(files, file.attr, principal, span)) as pieces:
             async for piece in pieces:
                 await threads.run(digest.update, piece)
     return digests.encode(digest.digest())

@@ -336,7 +336,10 @@ class Uploads:
             {},
         )  # a program on a mount may have written the record
         sums = [part.metadata.checksum.get(name, "") for part in parts]
-        if name and all(sums):
+        if name and not all(sums):  # a gateway of an earlier release has stored the part
+            number = parts[sums.index("")].number
+            raise S3Error("InvalidPart", f"part {number} has no {name.upper()}; upload it with one")
+        if name:
             values = [
                 digests.decode(text, digests.size_of(name), "a part's checksum") for text in sums
             ]
@@ -425,6 +428,8 @@ def record_of(
     if name:
         digests.make(name)
     kind = headers.get("x-amz-checksum-type", "").upper()
+    if kind and not name:
+        raise S3Error("InvalidRequest", "x-amz-checksum-type needs x-amz-checksum-algorithm")
     default = "FULL_OBJECT" if name == "crc64nvme" else "COMPOSITE"
     kind = kind or default
     if kind not in {"FULL_OBJECT", "COMPOSITE"} or (

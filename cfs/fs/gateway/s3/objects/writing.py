@@ -337,9 +337,8 @@ def summed(metadata: ObjectMetadata, payload: Payload) -> ObjectMetadata:
     """Record the ETag and checksum of a fully received body in the S3 object's metadata."""
     assert payload.md5 is not None
     metadata.etag = payload.md5.digest().hex()
-    if payload.checksum is not None:
-        name, digest = payload.checksum
-        metadata.checksum = {name: digests.encode(digest.digest())}
+    if payload.sums:
+        metadata.checksum = {n: digests.encode(sum_.digest()) for n, sum_ in payload.sums.items()}
     return metadata
 
 

@@ -3,6 +3,7 @@
 request          a parsed S3 request
 hosts            virtual-hosted-style bucket names
 query_headers    headers passed in the query of a presigned URL
+copy_source      decodes the source of a copy
 conditions       conditional requests (`If-Match` and others)
 payload          decodes and verifies request bodies
 form             parses `multipart/form-data` uploads

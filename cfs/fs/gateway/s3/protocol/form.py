@@ -37,9 +37,14 @@ class Form:
     file_name: str
 
     @property
+    def filled(self) -> dict[str, str]:
+        """The fields, with the file's name wherever they have `${filename}`."""
+        return {n: value.replace("${filename}", self.file_name) for n, value in self.fields.items()}
+
+    @property
     def key(self) -> str:
-        """The key of the S3 object, with the file's name where the form has `${filename}`."""
-        return self.fields.get("key", "").replace("${filename}", self.file_name)
+        """The key of the S3 object."""
+        return self.filled.get("key", "")
 
 
 class FormFile:
@@ -118,6 +123,11 @@ async def read_form(request: Request) -> Form:
     while True:
         name, file_name, heads_left = await _part(request.body, heads_left)
         if name == "file":
+            if (
+                size + len(file_name) * "".join(fields.values()).count("${filename}")
+                > FIELDS_BYTES_MAX
+            ):
+                raise _too_long()
             return Form(fields, FormFile(request.body, delimiter), file_name)
         value = await _value(request.body, delimiter, FIELDS_BYTES_MAX - size)
         size += len(value)
@@ -154,7 +164,9 @@ async def _value(body: Body, delimiter: bytes, max_bytes: int) -> bytes:
             return value.removesuffix(b"\n").removesuffix(b"\r")
         value += line
         if len(value) > max_bytes:
-            raise S3Error(
-                "MaxPostPreDataLengthExceeded",
-                f"the form's fields exceed the limit of {FIELDS_BYTES_MAX} bytes",
-            )
+            raise _too_long()
+
+
+def _too_long() -> S3Error:
+    message = f"the form's fields exceed the limit of {FIELDS_BYTES_MAX} bytes"
+    return S3Error("MaxPostPreDataLengthExceeded", message)

@@ -71,6 +71,8 @@ class Payload:
         self.md5: Digest | None = None
         self.checksum: tuple[str, Digest] | None = None
         """The name and running digest of the checksum algorithm that the client chose."""
+        self.sums: dict[str, Digest] = {}
+        """The running digests of all checksums to store, by algorithm."""
         self._left = 0
         self._open = True
         self._chunk: Digest | None = None
@@ -89,6 +91,11 @@ class Payload:
             self._want_sha256(declared)
         if summed:
             self._choose_checksum(headers)
+
+    def compute(self, name: str) -> None:
+        """Also compute the checksum with this name, if any. Call it before the first read."""
+        if name and name not in self.sums:
+            self.sums[name] = self._digest(digests.make(name))
 
     def _length_of(self, decoded: str | None) -> int | None:
         if not self._wrapped:
@@ -115,11 +122,12 @@ class Payload:
         if len(given) > 1:
             raise S3Error("InvalidRequest", "a request may have only one checksum")
         chosen = headers.get("x-amz-sdk-checksum-algorithm", "").lower()
+        chosen = chosen or headers.get("x-amz-checksum-algorithm", "").lower()
         if not given and not chosen:
             return
         name = given[0] if given else chosen
-        digest = self._digest(digests.make(name))
-        self.checksum = name, digest
+        self.sums[name] = self._digest(digests.make(name))
+        self.checksum = name, self.sums[name]
         if digests.PREFIX + name in headers:
             self._want_checksum(headers[digests.PREFIX + name])
 
@@ -272,6 +280,8 @@ class Payload:
             if self.checksum is not None and name == digests.PREFIX + self.checksum[0]:
                 self._want_checksum(value)
                 self._announced = ""
+            elif name.startswith(digests.PREFIX) and not self._announced:
+                raise S3Error("InvalidRequest", f"x-amz-trailer does not announce {name}")
         if self._previous:
             self.due.append(lambda: self._compare_trailer(lines, signature))
 

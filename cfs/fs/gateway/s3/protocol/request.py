@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from urllib.parse import unquote_to_bytes
+from urllib.parse import quote, unquote_to_bytes
 
 from cfs.core.api.s3 import Key
-from cfs.fs.gateway.s3.auth.namespace import Namespace
+from cfs.fs.gateway.s3.auth.namespace import SEPARATOR, Namespace
 from cfs.fs.gateway.s3.auth.signed import Signed
 from cfs.fs.gateway.s3.auth.users import key_of_user
 from cfs.fs.gateway.s3.protocol.documents import Content, document
@@ -40,6 +40,7 @@ class S3Request:
     """The Object Lock in the request's document, in the form of headers, once it has been read."""
     volume: str = ""
     """The volume that the request names in front of its bucket, if any."""
+    is_virtual_hosted: bool = False
 
     @property
     def headers(self) -> Mapping[str, str]:
@@ -50,6 +51,24 @@ class S3Request:
     def user(self) -> Key | None:
         """The requester's access key; None for an anonymous request."""
         return None if self.signed is None else self.signed.key
+
+    @property
+    def url(self) -> str:
+        """The address of the request's object, at the host that the client has used.
+
+        Outside the default volume it names the volume, without which only a signature finds it.
+        """
+        host, bucket = self.http.headers.get("host", ""), f"/{self.bucket}"
+        if self.access.volume:
+            host = host[len(self.bucket) + 1 :] if self.is_virtual_hosted else host
+            bucket = f"/{self.access.name}{SEPARATOR}{self.bucket}"
+        elif self.is_virtual_hosted:
+            bucket = ""
+        # No proxy needs to be trusted for this: only the sender of the header gets the address.
+        secure = self.http.secure or self.headers.get("x-forwarded-proto", "").startswith("https")
+        has_dots = not {b".", b".."}.isdisjoint(self.key.split(b"/"))  # clients would resolve them
+        path = f"{bucket}/{quote(self.key, safe='' if has_dots else '/')}"
+        return f"{'https' if secure else 'http'}://{host}{path}" if host else path
 
     def user_elements(self, uid: int) -> Content:
         """Return the ID and DisplayName elements of a user; anonymous callers see only the uid."""

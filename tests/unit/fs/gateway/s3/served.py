@@ -22,6 +22,7 @@ from cfs.core.api.s3 import Access, Bucket, Key
 from cfs.core.api.volumes import DIRECTORY, WHOLE_CLUSTER, Limits, Phase, Volume, Volumes
 from cfs.core.ids import ALL_VOLUMES, ROOT_INO, first_key_version
 from cfs.fs.client.files import Files
+from cfs.fs.gateway.s3.api.minio_paths import Ability, Diagnosis
 from cfs.fs.gateway.s3.auth.access import AccessTable
 from cfs.fs.gateway.s3.gateway import Gateway, refuse
 from cfs.fs.gateway.s3.protocol.hosts import Hosts
@@ -45,6 +46,7 @@ GUEST = Key(
     grants={"shown": "read", "inbox": "write"},
 )
 BUCKETS = (Bucket(name="open", public=True), Bucket(name="deep", path="/home/deep"))
+ORIGINS = ("https://*.everywhere.example",)
 NUMBERS = itertools.count(1)
 """A counter that gives each test S3 bucket a unique name.
 
@@ -74,6 +76,7 @@ class Served:
         self._table = table
         self.world: World
         self.port = 0
+        self.diagnoses: dict[tuple[Ability, bool], Diagnosis] = {}
         self.files: Files
         self.gateway: Gateway
         self._token: trio.lowlevel.TrioToken
@@ -124,6 +127,7 @@ class Served:
                 threads=TrioThreads(),
                 entropy=SystemEntropy(),
                 hosts=Hosts(["S3.example"]),
+                diagnose=self._diagnose,
             )
             self.files = await world.client("mount")
             service = Service(gateway.answer, name="s3", refuse=refuse)
@@ -162,8 +166,13 @@ class Served:
 
         return ServedVolumes(fetch)
 
+    async def _diagnose(self, ability: Ability, leaving: bool) -> Diagnosis:  # noqa: FBT001
+        return self.diagnoses.get((ability, leaving), Diagnosis())
+
     async def _access(self) -> Access:
-        return self._table or Access(keys=(ROOT, ANN, BOB, CYD, GUEST), buckets=BUCKETS)
+        return self._table or Access(
+            keys=(ROOT, ANN, BOB, CYD, GUEST), buckets=BUCKETS, origins=ORIGINS
+        )
 
 
 @contextlib.contextmanager

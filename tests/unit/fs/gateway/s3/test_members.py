@@ -139,16 +139,16 @@ def test_a_size_greater_than_zero_filter_spares_empty_objects(served, s3, bucket
     assert keys_of(s3, bucket) == ["size0"]
 
 
-@pytest.mark.parametrize("begun", [{}, {"ChecksumAlgorithm": "CRC64NVME"}])
-def test_a_full_object_checksum_is_verified_or_refused(s3, bucket, begun) -> None:
+@pytest.mark.parametrize(
+    ("begun", "code"), [({}, "InvalidRequest"), ({"ChecksumAlgorithm": "CRC64NVME"}, "BadDigest")]
+)
+def test_a_full_object_checksum_is_verified_or_refused(s3, bucket, begun, code) -> None:
     target = {"Bucket": bucket, "Key": "a"}
     target["UploadId"] = s3.create_multipart_upload(**target, **begun)["UploadId"]
     part = {"PartNumber": 1, "ETag": s3.upload_part(**target, PartNumber=1, Body=b"x")["ETag"]}
     wrong = {"ChecksumCRC64NVME": base64.b64encode(bytes(8)).decode()}
     complete = s3.complete_multipart_upload
-    assert (
-        code_of(complete, **target, **wrong, MultipartUpload={"Parts": [part]}) == "InvalidRequest"
-    )
+    assert code_of(complete, **target, **wrong, MultipartUpload={"Parts": [part]}) == code
     assert code_of(complete, **target, MultipartUpload={"Parts": [part | wrong]}) == "InvalidPart"
     assert keys_of(s3, bucket) == []
 

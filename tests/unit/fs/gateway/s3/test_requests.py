@@ -137,10 +137,10 @@ def test_anonymous_users_read_only_public_buckets(s3, served, bucket):
         assert (status, b"AccessDenied" in body) == (403, True), path
 
 
-def signed(served, method, path, body=b"", **headers):
+def signed(served, method, path, body=b"", key=ROOT, **headers):
     """Send a signed request with custom headers; return the status and body."""
     request = AWSRequest(method, served.url + path, headers=headers, data=body)
-    signer = S3SigV4Auth(Credentials(ROOT.access, ROOT.secret), "s3", "us-east-1")
+    signer = S3SigV4Auth(Credentials(key.access, key.secret), "s3", "us-east-1")
     if "x-amz-content-sha256" in headers:
         signer.payload = lambda _request: headers["x-amz-content-sha256"]
     signer.add_auth(request)
