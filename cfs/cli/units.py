@@ -103,4 +103,4 @@ def _property(unit: str, name: str) -> str:
 
 def _systemctl(*words: str) -> subprocess.CompletedProcess[str]:
     command = ["systemctl", *words]
-    return subprocess.run(command, check=False, capture_output=True, text=True)  # noqa: S603
+    return subprocess.run(command, check=False, capture_output=True, text=True, errors="replace")  # noqa: S603

@@ -17,6 +17,8 @@ from contextlib import closing, contextmanager, suppress
 import lmdb
 import pytest
 
+from cfs.fs.gateway.fuse import bound_files
+from cfs.fs.meta.shard.leader import LINGER_S
 from tests.system import kernel_io
 from tests.system.cluster import full, run, until
 from tests.system.overlay import overlay
@@ -209,6 +211,30 @@ def test_a_copy_has_the_dirty_pages_of_a_sparse_file(views, tmp_path, copy):
             assert (tmp_path / "copy").read_bytes() == view[:]
             assert os.lseek(file.fileno(), 0, os.SEEK_DATA) == len(data)
     until(lambda: path.stat().st_blocks * 512 == len(data), seconds=10, what="exact blocks")
+
+
+def test_a_bind_mounted_file_outlives_its_name(views, tmp_path):
+    """One file is replaced on this mount, and one, in another namespace, on the other mount."""
+    for name in ("here", "there"):
+        (views[0] / name).write_text(name)
+        (tmp_path / name).touch()
+    script = """
+        mount --bind "$0" "$1"
+        findmnt -rn -t fuse.cfs -o TARGET | grep -vxF "$1" | xargs -n 1 umount -ilcn
+        echo; read go; cat "$1"
+    """
+    command = ("unshare", "-m", "sh", "-c", script, views[0] / "there", tmp_path / "there")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
+        container.stdout.readline()
+        run("mount", "--bind", views[0] / "here", tmp_path / "here")
+        try:
+            time.sleep(3 * bound_files.POLL_S)
+            run("sed", "-i", "s/.*/new/", views[0] / "here", views[1] / "there")
+            time.sleep(LINGER_S + 2)
+            assert (tmp_path / "here").read_text() == "here"
+            assert container.communicate(b"\n", timeout=60)[0] == b"there"
+        finally:
+            run("umount", "-l", "-c", tmp_path / "here")
 
 
 def test_a_store_through_a_mapping_survives_readers_on_both_mounts(views):

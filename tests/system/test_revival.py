@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from cfs.fs.gateway.fuse import inode_limit
 from cfs.fs.gateway.fuse.attachment import device_of
 from cfs.fs.gateway.fuse.kernel import keeper
 from cfs.fs.node import processes
@@ -33,6 +34,29 @@ mount.WANTED &= ~mount.Init.HAS_RESEND
 main()
 """
 """A daemon that treats the kernel as one before Linux 6.9, and so do its successors."""
+WITH_DEFECT = """
+import os, sys
+from cfs.cli.main import main
+from cfs.fs.client.inodes.cache import Cache
+from cfs.fs.gateway.fuse.kernel import moved_directories
+def fail(*_):
+    return 1 / 0 if os.path.exists({trigger!r}) else set()
+{victim} = fail
+main()
+"""
+"""A daemon in which a periodic task fails once a file exists. Its successors are sound."""
+WITH_FEW_INODES = """
+from cfs.cli.main import main
+from cfs.fs.gateway.fuse import inode_limit
+from cfs.fs.gateway.fuse.kernel import notify
+inode_limit.INODES_MAX, notify.PRUNE, inode_limit._RECONFIGURE = 40, {0}, {1}
+def count(inodes):
+    with open({2!r}, "a") as counts:
+        print(len(inodes._counts), file=counts)
+    return len(inodes._counts)
+inode_limit.Inodes.__len__ = count
+main()
+"""
 WAITER = "import fcntl, sys; f = open(sys.argv[1]); print(flush=True); fcntl.flock(f, 2)"
 SQLITE_KILLS = """
 import contextlib, os, signal, sqlite3, sys
@@ -211,6 +235,44 @@ def test_programs_that_lost_nothing_notice_nothing(mount, opened, tmp_path):
         run("umount", "-il", tmp_path / "bound")
     assert "Rss" in (status := Path(f"/proc/{mount.keeper}/status").read_text())
     assert int(status.split("RssAnon:")[1].split()[0]) < 8 << 10, "KiB in the keeper"
+
+
+@pytest.mark.parametrize("victim", ["moved_directories.working_directories", *rare("Cache.trim")])
+def test_a_defect_leads_to_a_new_daemon(unmounted, opened, tmp_path, victim):
+    mount, trigger = unmounted, tmp_path / "trigger"
+    program = WITH_DEFECT.format(trigger=str(trigger), victim=victim)
+    daemon = mount.foreground("-c", program, stderr=subprocess.PIPE)
+    descriptor = opened(mount.point / "file", b"data")
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
+    trigger.touch()
+    assert daemon.wait(60) == 1
+    mount.await_successor(daemon.pid)
+    assert b"ZeroDivisionError" in daemon.stderr.read1(1 << 20)
+    daemon.stderr.close()
+    assert os.pread(descriptor, 9, 0) == b"data"
+    with pytest.raises(BlockingIOError):
+        fcntl.flock(opened(mount.there / "file"), fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+@pytest.mark.acceptance
+@pytest.mark.parametrize("can_prune", [True, False])
+def test_the_kernel_forgets_the_inodes_above_the_limit(unmounted, opened, tmp_path, can_prune):
+    if can_prune and tuple(map(int, os.uname().release.split(".")[:2])) < (6, 18):
+        pytest.skip("needs Linux 6.18")
+    ways = ("notify.PRUNE", "'pass'") if can_prune else (99, "inode_limit._RECONFIGURE")
+    unmounted.foreground("-c", WITH_FEW_INODES.format(*ways, str(tmp_path / "count")))
+    descriptor = opened(unmounted.point / "open", b"data")
+    files = 75 if can_prune else 200
+    for number in range(files):
+        (unmounted.point / str(number)).touch()
+
+    def has_shrunk():
+        return int((tmp_path / "count").read_text().split()[-1]) <= 80 * (not can_prune) + 40
+
+    time.sleep(2 * inode_limit.CHECK_S)  # the last count includes all files
+    until(has_shrunk, seconds=30, what="the kernel forgets")
+    assert os.pread(descriptor, 9, 0) == b"data"
+    assert len(list(unmounted.point.iterdir())) == files + 1
 
 
 def test_a_lock_file_that_was_only_queued_survives(mount):

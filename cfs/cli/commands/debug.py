@@ -169,7 +169,7 @@ def _process(node_dir: Path) -> dict[str, Any]:
 
 def _fields(path: Path, *names: str) -> dict[str, str]:
     """Read the selected `NAME: VALUE` lines from a file in /proc."""
-    lines = (line.partition(":") for line in path.read_text().splitlines())
+    lines = (line.partition(":") for line in path.read_text(errors="replace").splitlines())
     return {name: value.strip() for name, _, value in lines if name in names}
 
 

@@ -38,7 +38,7 @@ from cfs.fs.gateway.fuse.kernel import group_writes, keeper
 from cfs.fs.gateway.fuse.kernel import mount as kernel_mount
 from cfs.fs.gateway.fuse.kernel.handover import HandoverSocket, InheritedMount, take
 from cfs.fs.gateway.fuse.kernel.metering import Meter
-from cfs.fs.gateway.fuse.kernel.revival import KeeperLink
+from cfs.fs.gateway.fuse.kernel.revival import KeeperLink, run_restarting
 from cfs.fs.gateway.fuse.mount_table import mount_at, resolved
 from cfs.fs.gateway.fuse.seal import seal
 from cfs.fs.gateway.unstored import PROBE_S, UnstoredServer
@@ -301,13 +301,14 @@ def _serve(
 
     async def run(nursery: trio.Nursery) -> None:
         nursery.start_soon(link.require_keeper)
+        tasks: trio.Nursery = await nursery.start(run_restarting, link)
         # Inside another CFS mount, the immutable attribute would apply to every machine.
         if startup.seal and mount_at(point) is None and mount_of(Path(point)) is None:
             seal(point)
         node = ClientNode(directory, cache=view.cache)
         node.process.metrics = metrics
         await node.observe(
-            nursery, functools.partial(mount_metrics.show, meter=meter),
+            tasks, functools.partial(mount_metrics.show, meter=meter),
             timeout_s=HANDOVER_S if inherits else 0,
         )  # fmt: skip
         reader = node.process.member.role == Role.READER
@@ -316,7 +317,7 @@ def _serve(
                 "this client may only read, so it cannot mount exclusively; omit --exclusive"
             )
         files = await node.start(
-            nursery,
+            tasks,
             functools.partial(adopt, node) if inherits else None,
             exclusive=view.exclusive,
             wait_s=keeper.OUTAGE_S if link.is_revival else startup.wait_s,
@@ -332,7 +333,7 @@ def _serve(
             directory, files.client, root, probe=functools.partial(_probe, node),
             give_up=nursery.cancel_scope.cancel,
         )  # fmt: skip
-        await nursery.start(desk.run)
+        await tasks.start(desk.run)
         serve: Callable[..., Awaitable[None]] = functools.partial(
             serve_mount, files, point, options=options
         )
@@ -341,7 +342,7 @@ def _serve(
         on_ready = functools.partial(announce, directory, point, options.name)
         beside = EmbeddedGateway(node, directory)
         if not options.read_only and not options.exclusive:
-            nursery.start_soon(beside.run)
+            tasks.start_soon(beside.run)
         if link.is_revival:  # last, because commands take the pid file to mean that it serves
             processes.claim(directory)
         await serve_to_the_end(serve, on_ready, nursery.cancel_scope.cancel)

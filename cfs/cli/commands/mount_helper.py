@@ -137,6 +137,6 @@ def _remount(mountpoint: Path, text: str, wanted: Options) -> None:
     view = mount_options.parse(",".join([*allowed, kept]), sloppy=True).view
     kept += f",{'suid' if view.suid else 'nosuid'},{'dev' if view.dev else 'nodev'}"
     command = ["mount", "--internal-only", "-o", kept, "--", str(mountpoint)]
-    done = subprocess.run(command, check=False, capture_output=True, text=True)  # noqa: S603
+    done = subprocess.run(command, check=False, capture_output=True, text=True, errors="replace")  # noqa: S603
     if done.returncode:
         raise ProcessError(f"remounting {mountpoint} failed: {done.stderr.strip()}")

@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import trio
@@ -119,8 +120,8 @@ class Contents:
         file.opens += 1
         return self.handles.open(file, flags)
 
-    async def keep(self, ino: int, seconds: float) -> None:
-        """Keep a file's inode from being freed for some seconds, even if it is unlinked.
+    async def keep(self, ino: int, until: Callable[[], Awaitable[object]]) -> None:
+        """Keep a file's inode, even if it is unlinked, while `until` runs in the background.
 
         Raises ENOENT.
         """
@@ -134,7 +135,7 @@ class Contents:
             raise
 
         async def release() -> None:
-            await trio.sleep(seconds)
+            await until()
             self._locks.closed(file)
 
         try_start(client.nursery, release)

@@ -5,7 +5,7 @@ Each operation is declared and documented here, and forwards to the component th
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from typing import Any
 
 import trio
@@ -702,12 +702,12 @@ class Files:
             parent, mode, flags, uid=uid, gid=gid, umask=umask, caller=caller
         )
 
-    async def keep(self, ino: int, seconds: float) -> None:
-        """Keep a file's inode from being freed for some seconds, even if it is unlinked.
+    async def keep(self, ino: int, until: Callable[[], Awaitable[object]]) -> None:
+        """Keep a file's inode, even if it is unlinked, while `until` runs in the background.
 
         Raises ENOENT.
         """
-        await self._contents.keep(ino, seconds)
+        await self._contents.keep(ino, until)
 
     async def write(
         self,

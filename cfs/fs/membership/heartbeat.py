@@ -257,7 +257,7 @@ def load_of(number: int, group: Any) -> GroupLoad:
 
 def rss_anon_bytes() -> int:
     """Return this process's anonymous memory in bytes, or 0 if /proc does not report it."""
-    for line in Path("/proc/self/status").read_text(encoding="ascii").splitlines():
-        if line.startswith("RssAnon:"):
+    for line in Path("/proc/self/status").read_bytes().split(b"\n"):
+        if line.startswith(b"RssAnon:"):
             return int(line.split()[1]) * 1024
     return 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 CGROUPS = Path("/sys/fs/cgroup")
@@ -19,7 +20,7 @@ def unit_of(pid: int) -> str:
 def groups_of(pid: int) -> dict[Path, str]:
     """Return a process's cgroups in the hierarchies by which systemd tracks units: cgroups(7)."""
     try:
-        lines = Path(f"/proc/{pid}/cgroup").read_text().splitlines()
+        lines = os.fsdecode(Path(f"/proc/{pid}/cgroup").read_bytes()).split("\n")[:-1]
     except OSError:
         return {}
     groups = dict(line.split(":", 2)[1:] for line in lines)

@@ -172,7 +172,7 @@ def start(
 def _parent(pid: int) -> int | None:
     """Return a process's parent. In a service, a mount daemon is the child of its keeper."""
     try:
-        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+        return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
     except OSError:
         return None
 
@@ -199,10 +199,10 @@ def start_time(pid: int) -> str | None:
     """Return a process's start time in ticks since boot, or None if it has exited."""
     try:
         # qemu-user invents the content of /proc/PID/stat for a process that reads its own.
-        text = Path(f"/proc/{pid}/task/{pid}/stat").read_text()
+        status = Path(f"/proc/{pid}/task/{pid}/stat").read_bytes()
     except OSError:
         return None
-    fields = text.rpartition(")")[2].split()
+    fields = status.rpartition(b")")[2].decode().split()
     return None if fields[0] in {"Z", "X"} else fields[19]
 
 

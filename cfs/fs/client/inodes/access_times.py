@@ -80,6 +80,7 @@ class AccessTimes:
         try:
             await self._router.call(group, META_ACCESSED, request, deadline=deadline)
         except (Retryable, DeadlineExceeded):
-            self._pending = dict(request.times) | self._pending
+            if len(self._pending) + len(request.times) <= PENDING_MAX:
+                self._pending = dict(request.times) | self._pending
         except CfsError as error:
             LOG.warning("access_times_refused", shard=request.shard, error=str(error))

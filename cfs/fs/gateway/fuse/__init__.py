@@ -3,9 +3,11 @@
 kernel/        the default binding, which speaks the kernel's FUSE protocol directly
 libfuse/       the alternative binding, through pyfuse3
 attachment     mount options, readahead, unmounting and aborting a connection
+bound_files    keeps bind-mounted files alive without a name
 callers        the credentials behind a request, including supplementary groups
 comparisons    serves the changed names of a tree to `cfs snapshot diff`
 failed_writes  keeps a failed direct write from truncating the file
+inode_limit    limits the number of inodes that the kernel caches
 invalidate     invalidates the kernel's attribute and page caches
 known_inodes   tracks the inodes and pages that the kernel has cached
 mount_table    parses /proc/self/mountinfo and resolves mount point paths

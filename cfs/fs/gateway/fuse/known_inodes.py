@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Callable, Iterable
+from itertools import islice
 
 from cfs.core.api.meta import Attr
 from cfs.fs.client.buffers.unlinked import Unlinked
@@ -163,6 +164,13 @@ class Inodes:
         """Record that a buffered write has made a file's cached pages valid up to `end`."""
         if ino in self.ends:
             self.ends[ino] = max(end, self.ends[ino])
+
+    def rotate(self, number: int) -> list[int]:
+        """Return the inodes that have been cached longest, and count them as the newest."""
+        oldest = list(islice(self._counts, number))
+        for ino in oldest:
+            self._counts[ino] = self._counts.pop(ino)
+        return oldest
 
     def counts(self) -> dict[int, int]:
         """Return the kernel's lookup count for each cached inode."""

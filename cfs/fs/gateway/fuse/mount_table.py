@@ -11,6 +11,7 @@ These functions never access a mount point, because an unresponsive daemon would
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections.abc import Iterator
@@ -64,6 +65,25 @@ def covered_paths(thread: int, device: str) -> dict[str, bytes]:
         and under.device == device
         and under.point != mount.point
     }
+
+
+def bind_mounts(device: str) -> dict[Mount, bytes]:
+    """Find the mounts of parts of a file system in all visible namespaces, with a path to each."""
+    found, views = {}, set()
+    # This process is first, because kernel threads are in its namespace but see no mounts.
+    for pid in (b"self", *filter(bytes.isdigit, os.listdir(b"/proc"))):  # noqa: PTH208 bytes
+        with contextlib.suppress(OSError):  # it has exited, or is another user's
+            view = tuple(map(os.readlink, (b"/proc/%s/ns/mnt" % pid, b"/proc/%s/root" % pid)))
+            if view in views:
+                continue
+            lines = Path(f"/proc/{pid.decode()}/mountinfo").read_bytes().split(b"\n")
+            if lines[0]:
+                views.add(view)
+            wanted = b" %s " % device.encode()
+            for mount in _parsed(b"\n".join(line for line in lines if wanted in line)):
+                if mount.device == device and mount.root != "/":
+                    found[mount] = b"/proc/%s/root%s" % (pid, os.fsencode(mount.point))
+    return found
 
 
 def _parsed(table: bytes) -> Iterator[Mount]:

@@ -276,9 +276,9 @@ class Entries:
             del self._given[parent]
 
     def _sweep(self, now: float) -> None:
-        for parent in list(self._given):
-            expired = {n: u for n, u in self._given[parent].items() if u <= now}
+        for parent in {*self._given, *self._raced}:
+            expired = {n: u for n, u in self._given.get(parent, {}).items() if u <= now}
             self._drop(parent, expired)
-            raced = self._raced.get(parent, {})
-            if not any(at + RACE_S > now for at, _ in raced.values()):
-                self._raced.pop(parent, None)
+            raced = self._raced.pop(parent, {})
+            if recent := {name: race for name, race in raced.items() if race[0] + RACE_S > now}:
+                self._raced[parent] = recent

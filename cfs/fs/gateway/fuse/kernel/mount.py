@@ -40,7 +40,7 @@ from cfs.fs.gateway.fuse.kernel.mountpoint import Mountpoint, attach
 from cfs.fs.gateway.fuse.kernel.notify import Notifier
 from cfs.fs.gateway.fuse.kernel.operations import Operations
 from cfs.fs.gateway.fuse.kernel.relay import Relay
-from cfs.fs.gateway.fuse.kernel.revival import KeeperLink, at_most_once
+from cfs.fs.gateway.fuse.kernel.revival import KeeperLink, at_most_once, restarting
 from cfs.fs.gateway.fuse.kernel.session import IDMAP, LOCKS, WANTED
 from cfs.fs.gateway.fuse.kernel.streaming import StreamingSession
 from cfs.fs.gateway.fuse.known_inodes import Inodes
@@ -92,12 +92,19 @@ async def serve_mount(
     if taken is not None:
         operations.restore(taken.state)
     transfer = MountTransfer(files, operations, session, notifier, keeper)
+
+    async def work() -> None:
+        async with restarting(keeper, files):
+            await operations.run(mountpoint, notifier.prune)
+
     try:
+        # The inner uses of `restarting` come before `invalidating` can abort the connection.
         async with (
+            restarting(keeper, files),
             trio.open_nursery() as nursery,
             invalidating(files, invalidator, device, nursery),
         ):
-            nursery.start_soon(operations.run, mountpoint)
+            nursery.start_soon(work)
             if options.signals:
                 write_back = functools.partial(_write_back, operations, mounted, keeper)
                 await nursery.start(end_on_signal, write_back, nursery.cancel_scope.cancel)
@@ -108,7 +115,7 @@ async def serve_mount(
                 await nursery.start(handover.run, session.pause)
             if taken is not None:
                 transfer.resume(taken.state)
-            async with trio.open_nursery() as waiting:
+            async with restarting(keeper, files), trio.open_nursery() as waiting:
                 while await session.serve(waiting):
                     assert handover is not None
                     await handover.hand_over(transfer.prepare, *mounted.descriptors())

@@ -162,6 +162,7 @@ def _run_fusermount(path: str, options: MountOptions) -> int:
             pass_fds=(theirs.fileno(),),
             capture_output=True,
             text=True,
+            errors="replace",
         )
         theirs.close()
         if result.returncode:

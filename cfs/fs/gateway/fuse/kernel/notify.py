@@ -6,8 +6,9 @@
     DELETE       u64 parent, u64 child, u32 name length, u32 -; name, NUL
     RESEND       no body: requeues the requests that were read but not answered (since 7.40)
     INC_EPOCH    no body: expires all cached directory entries (since 7.44)
+    PRUNE        u32 count, 12 bytes -; u64 ino each: evicts unused inodes (since 7.45)
 
-All but the last two may block on a page lock or directory lock that an unanswered request holds.
+All but RESEND and INC_EPOCH may block on a page or directory that an unanswered request locks.
 They must therefore be sent from a worker thread, never from the event loop that answers requests.
 The exception is INVAL_INODE for attributes only, which takes neither lock.
 """
@@ -18,12 +19,12 @@ import contextlib
 import errno
 import mmap
 import os
-from collections.abc import Collection, Iterable
-from struct import Struct
+from collections.abc import Collection, Iterable, Sequence
+from struct import Struct, pack
 
 from cfs.fs.gateway.fuse.kernel.message import OUT
 
-INVAL_INODE, INVAL_ENTRY, STORE, DELETE, RESEND, INC_EPOCH = 2, 3, 4, 6, 7, 8
+INVAL_INODE, INVAL_ENTRY, STORE, DELETE, RESEND, INC_EPOCH, PRUNE = 2, 3, 4, 6, 7, 8, 9
 EXPIRE_ONLY = 1
 """INVAL_ENTRY flag (since 7.38): force revalidation without dropping the entry."""
 _INODE = Struct("=Qqq")
@@ -108,6 +109,10 @@ class Notifier:
         for ino in inos:
             with contextlib.suppress(FileNotFoundError):
                 self.drop(ino, attributes_only=True)
+
+    def prune(self, inos: Sequence[int]) -> None:
+        """Evict those of the inodes that are not in use. An older kernel raises EINVAL."""
+        os.write(self._device, _framed(PRUNE, pack(f"=I12x{len(inos)}Q", len(inos), *inos)))
 
     def resend(self) -> None:
         """Make the kernel resend the FUSE requests that were read but not answered."""

@@ -11,6 +11,8 @@ from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.attachment import device_of
+from cfs.fs.gateway.fuse.bound_files import BoundFiles
+from cfs.fs.gateway.fuse.inode_limit import InodeLimit, Prune
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel.attributes import Attributes
 from cfs.fs.gateway.fuse.kernel.contents import Contents
@@ -186,7 +188,7 @@ class Operations:
     def _start(self, function: Callable[..., Awaitable[None]], *arguments: object) -> None:
         try_start(self.replies.files.client.nursery, function, *arguments)
 
-    async def run(self, mountpoint: str) -> None:
+    async def run(self, mountpoint: str, prune: Prune | None = None) -> None:
         """Do the mount's background work until cancelled."""
         replies = self.replies
         replies.control.device = device_of(mountpoint)
@@ -194,5 +196,8 @@ class Operations:
             replies.invalidator.taint(ino)  # inherited pages, which a mapping may be using
         async with open_tasks() as nursery:
             nursery.start_soon(replies.prefetcher.run)
+            nursery.start_soon(InodeLimit(replies.inodes, mountpoint, prune).run)
+            if replies.control.device is not None and replies.overlay is None:  # no private mount
+                nursery.start_soon(BoundFiles(replies.files, replies.control.device).run)
             nursery.start_soon(forget_ended, replies.files.client.programs)
             nursery.start_soon(replies.moves.run, mountpoint, replies.root or ROOT_INO)

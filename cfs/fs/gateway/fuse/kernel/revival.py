@@ -18,15 +18,16 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 
 import msgspec
 import trio
 
-from cfs.core.errors import FsError, Refused
+from cfs.core.errors import FsError, Refused, cause_of
 from cfs.fs.client import recovery, recovery_log
 from cfs.fs.client.contents import SYNCED
+from cfs.fs.client.files import Files
 from cfs.fs.client.recovery_log import Event, Record, RecoveryLog
 from cfs.fs.gateway import supervisor
 from cfs.fs.gateway.fuse.attachment import device_of
@@ -47,6 +48,8 @@ CHECK_S = 1.0
 """Interval for checking whether the keeper is alive, and whether a checkpoint is due."""
 RETRY_S = 60.0
 """The pause after a keeper could not be started, for example for lack of memory."""
+STORE_S = 10.0
+"""How long programs wait while a daemon with a defect stores their data."""
 _RESENT = 1 << 63
 _ONCE = (
     Opcode.SETATTR,
@@ -202,6 +205,11 @@ class KeeperLink:
         self._send(keeper.END)
         self._close()
 
+    @property
+    def would_restart(self) -> bool:
+        """Whether the keeper starts another daemon if this one exits now."""
+        return self._hold is not None and self._link is not None and not self._paused
+
     def _command(self, link: socket.socket, pid: int) -> list[str]:
         return keeper.command(link, pid, self._directory, self._mountpoint)
 
@@ -247,6 +255,34 @@ class KeeperLink:
             self._process.kill()  # even a stopped keeper must let go of the connection
             self._process.wait()
         self._link = self._process = None
+
+
+@contextlib.asynccontextmanager
+async def restarting(link: KeeperLink | None, files: Files | None = None) -> AsyncIterator[None]:
+    """Answer an unexpected exception with a new daemon, instead of ending the mount.
+
+    This process then exits as if it were killed, after storing what `files` still can. A CfsError
+    passes, because it is a decision, such as the loss of an exclusive mount's claim.
+    """
+    try:
+        yield
+    except Exception as error:
+        if link is None or not link.would_restart or cause_of(error) is not None:
+            raise
+        try:
+            LOG.critical("mount_defect", exc_info=error)
+            if files is not None:
+                with trio.move_on_after(STORE_S, shield=True):
+                    await files.sync()
+        finally:
+            os._exit(1)
+
+
+async def run_restarting(link: KeeperLink, *, task_status: trio.TaskStatus[trio.Nursery]) -> None:
+    """Provide a nursery for the client's tasks that is `restarting`, until cancelled."""
+    async with restarting(link), trio.open_nursery() as nursery:
+        task_status.started(nursery)
+        await trio.sleep_forever()
 
 
 def replay(records: Sequence[Record], last_request: bytes) -> State:

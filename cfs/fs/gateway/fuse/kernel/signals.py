@@ -10,7 +10,7 @@ from __future__ import annotations
 from pathlib import Path
 
 _SIGKILL_BIT = 1 << 8
-_PENDING = ("SigPnd:", "ShdPnd:")
+_PENDING = (b"SigPnd:", b"ShdPnd:")
 
 
 def is_killed(task: int) -> bool:
@@ -21,8 +21,8 @@ def is_killed(task: int) -> bool:
     if not task:
         return True
     try:
-        status = Path(f"/proc/{task}/status").read_text()
+        status = Path(f"/proc/{task}/status").read_bytes()  # the name in it need not be text
     except OSError:
         return True
-    words = [line.split() for line in status.splitlines() if line.startswith(_PENDING)]
+    words = [line.split() for line in status.split(b"\n") if line.startswith(_PENDING)]
     return any(int(mask, 16) & _SIGKILL_BIT for _, mask in words)

@@ -20,7 +20,9 @@ from cfs.fs.gateway.fuse.attachment import (
     device_of,
     raise_readahead,
 )
+from cfs.fs.gateway.fuse.bound_files import BoundFiles
 from cfs.fs.gateway.fuse.ending import end_on_signal, invalidating
+from cfs.fs.gateway.fuse.inode_limit import InodeLimit
 from cfs.fs.gateway.fuse.libfuse.control_requests import ControlHandlers
 from cfs.fs.gateway.fuse.libfuse.read_only import ReadOnlyHandlers
 
@@ -75,6 +77,9 @@ async def serve_mount(
             if options.signals:
                 await nursery.start(end_on_signal, write_back, pyfuse3.terminate)
             nursery.start_soon(raise_readahead, mountpoint, device)
+            nursery.start_soon(InodeLimit(operations.inodes, mountpoint).run)
+            if device is not None:
+                nursery.start_soon(BoundFiles(files, device).run)
             task_status.started()
             await pyfuse3.main(min_tasks=IDLE_TASKS, max_tasks=TASKS_MAX)
     finally:
