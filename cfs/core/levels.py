@@ -47,6 +47,8 @@ TABLE = {
 }
 INVENTORIES = 8
 """The feature level for unverified nodes, reports of missing fragments, and accepted losses."""
+OVERFLOW_RESET = 9
+"""From this level, the count of unrecorded findings ends with the last open finding."""
 INCARNATIONS = 8
 """The feature level for `node.check`, and for noticing copied and reverted nodes."""
 RECOVERIES = 8

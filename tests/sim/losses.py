@@ -13,8 +13,8 @@ import pytest
 import trio
 
 from cfs.core.errors import CfsError, Refused
-from cfs.core.root import commands
-from cfs.fs.root.storage.checks import inventory, losses
+from cfs.core.root import commands, findings
+from cfs.fs.root.storage.checks import examiner, inventory, losses
 from cfs.fs.root.storage.placement.repair_scheduler import RepairScheduler
 from cfs.fs.root.storage.segments.orphan_search import ReferenceWindows
 from cfs.fs.store.jobs import Delete, Put
@@ -63,9 +63,10 @@ async def repaired(scene: Scene) -> Any:
 
 
 async def healthy(scene: Scene) -> None:
-    with trio.fail_after(90):
-        while (await scene.cluster.operator.status()).health != "ok":  # noqa: ASYNC110 - a poll
-            await trio.sleep(1)
+    deadline = trio.current_time() + 90
+    while (status := await scene.cluster.operator.status()).health != "ok":
+        assert trio.current_time() < deadline, status.problems
+        await trio.sleep(1)
 
 
 async def lost_files(scene: Scene) -> set[str]:
@@ -248,7 +249,44 @@ async def more_parity_counts_once_it_is_written(scene: Scene) -> None:
     assert (await scene.cluster.operator.status()).survives == 2
 
 
+async def open_findings(scene: Scene) -> list[str]:
+    return [row["where"] for row in (await scene.command("findings"))["findings"]]
+
+
+async def report_damage(scene: Scene, name: str) -> None:
+    """Damage every fragment of a node, and have that found but not repaired."""
+    machine = scene.cluster.machines[name]
+    for _, _, entry in machine.node.service.committers()[0].disk.after(b"", 0, 100):
+        machine.disk.flip(f"{entry.volume:08d}.volume", entry.payload_at + 100)
+    await scene.do("job_start", kind="scrub", spec={"repair": False})
+    await trio.sleep(2 * examiner.REVIEW_S)
+    assert {where.split()[0] for where in await open_findings(scene)} == {name}
+
+
+async def findings_end_with_their_cause(scene: Scene) -> None:
+    await write_apart(scene, "/coded")
+    await write_apart(scene, "/small", size=COPIED_BYTES)
+    await trio.sleep(2 * examiner.REVIEW_S)
+    for cure in ("replace", "out"):
+        name = (await holders_of(scene, "/small"))[0]
+        with patch.object(findings, "KEPT_MAX", 1 if cure == "replace" else 10):
+            await report_damage(scene, name)
+        if cure == "replace":
+            replace_disks(scene, name)
+        else:
+            scene.cluster.lose(scene.cluster.machines[name])
+            await trio.sleep(5)
+            await scene.command("node_out", node=name)
+        await trio.sleep(3)
+        await healthy(scene)
+        await trio.sleep(2 * examiner.REVIEW_S)
+        assert (await scene.command("findings"))["overflow"] == 0
+        assert (await row_of(scene, "/small"))["survives"] == 1
+    await scene.verify()
+
+
 STORAGE_NODES = {
+    findings_end_with_their_cause: 4,
     more_disks_than_parity: 3,
     more_losses_than_findings: 3,
     a_lost_disk_returns: 3,
@@ -261,8 +299,12 @@ STORAGE_NODES = {
     more_parity_counts_once_it_is_written: 3,
 }
 SCENARIOS = {scenario.__name__: scenario for scenario in STORAGE_NODES}
-UNJUDGED = (reads_report_what_they_miss, misplaced_fragments_are_not_drained_away)
-"""The scenarios that remove fragments in a way that no node can notice."""
+UNJUDGED = (
+    findings_end_with_their_cause,
+    reads_report_what_they_miss,
+    misplaced_fragments_are_not_drained_away,
+)
+"""The scenarios that remove or damage fragments in a way that no node can notice."""
 
 
 def run_scenario(name: str, seed: int, *, show: bool) -> None:

@@ -29,6 +29,7 @@ from cfs.core.root.notes import AcceptLosses as AcceptLosses
 from cfs.core.root.notes import CloseFindings as CloseFindings
 from cfs.core.root.notes import NoteEvent as NoteEvent
 from cfs.core.root.notes import NoteFindings as NoteFindings
+from cfs.core.root.notes import ResetOverflow as ResetOverflow
 from cfs.core.root.processes import SetProcesses as SetProcesses
 from cfs.core.root.quotas import ForgetQuota as ForgetQuota
 from cfs.core.root.quotas import PutQuota as PutQuota
@@ -504,6 +505,7 @@ AnyCommand = (
     | ControlJob
     | NoteFindings
     | CloseFindings
+    | ResetOverflow
     | AcceptLosses
     | NoteEvent
     | Audit

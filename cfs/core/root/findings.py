@@ -28,6 +28,9 @@ LOSS = "stripe"
 FRAGMENT = "fragment"
 """The kind of finding that one fragment is damaged or missing. Its key ends with the node's id."""
 OF_DATA = (LOSS, FRAGMENT)
+EXTENT = "extent"
+OF_REPLICAS = ("replica", "log")
+"""The kinds of findings about a metadata node, whose name is their place."""
 IN_VOLUME = "a volume"
 """The place of a fault that no failed node explains, so that a tenant may have written it."""
 
@@ -124,6 +127,13 @@ def close(kv: Writer, command: commands.CloseFindings) -> int:
             _put(kv, msgspec.structs.replace(record, state=FindingState.GONE))
             closed += 1
     return closed
+
+
+def reset_overflow(kv: Writer, _command: commands.ResetOverflow) -> int:
+    """Forget the count of dropped findings unless some finding is open; return what remains."""
+    if all(finding.state != FindingState.OPEN for finding in read_findings(kv)):
+        kv.delete(OVERFLOW_KEY)
+    return overflow(kv)
 
 
 def accept(kv: Writer, _command: commands.AcceptLosses) -> int:

@@ -466,6 +466,7 @@ _APPLY: dict[type, Any] = {
     commands.CloseRound: rounds.close,
     commands.NoteFindings: findings.note,
     commands.CloseFindings: findings.close,
+    commands.ResetOverflow: findings.reset_overflow,
     commands.AcceptLosses: findings.accept,
     commands.NoteEvent: events.note_event,
     commands.Audit: audit.append,

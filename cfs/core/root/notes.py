@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated, ClassVar
 
 from cfs.core.api.scrub import Finding
-from cfs.core.levels import CODED_EVENTS, INVENTORIES, Since
+from cfs.core.levels import CODED_EVENTS, INVENTORIES, OVERFLOW_RESET, Since
 from cfs.core.root.command import Command
 
 
@@ -43,3 +43,9 @@ class AcceptLosses(Command, frozen=True, kw_only=True, tag="accept_losses"):
     """Stop reporting the lost segments that have open findings. Returns the number of those."""
 
     LEVEL: ClassVar[int] = INVENTORIES
+
+
+class ResetOverflow(Command, frozen=True, kw_only=True, tag="reset_overflow"):
+    """Forget how many findings were not recorded, provided that none is open."""
+
+    LEVEL: ClassVar[int] = OVERFLOW_RESET

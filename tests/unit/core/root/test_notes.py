@@ -83,6 +83,9 @@ def test_findings_are_bounded_and_closed_ones_go_first():
     assert len(kept) == findings.KEPT_MAX
     assert "old" not in {f.key for f in kept}
     assert findings.overflow(store) == 100
+    assert findings.reset_overflow(store, commands.ResetOverflow()) == 100, "some are open"
+    apply(store, commands.CloseFindings(kinds=("fragment",), before_ms=10_000))
+    assert findings.reset_overflow(store, commands.ResetOverflow()) == 0
 
 
 def test_events_derive_from_successful_commands_and_are_limited():

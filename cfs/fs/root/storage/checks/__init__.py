@@ -3,7 +3,7 @@
 scrub       the job that verifies all stored data
 stripes     walks all segments and verifies each stripe
 inventory   decides which segments a repair has found lost
-examiner    examines the segments that readers miss, and closes the findings about lost ones
+examiner    examines the segments that readers miss, and closes the findings that have ended
 losses      stores the findings about lost segments
 replicas    compares metadata replicas
 comparer    runs the replica comparison on a schedule

@@ -6,15 +6,17 @@ state and logs, each once in half of `scrub_days`. The schedule depends only on 
 changes do not affect it.
 
 A replica that differs from a majority is rebuilt from its peers (`replicas`), and the findings are
-recorded.
+recorded. A group with an open finding is read in every pass, which repairs or closes the finding.
 """
 
 from __future__ import annotations
 
-from cfs.core.root import commands
+from cfs.core.api.cluster import ShardPlacement
+from cfs.core.root import commands, findings
+from cfs.core.root.findings import FindingRecord, FindingState
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.storage.checks.replicas import Replicas
+from cfs.fs.root.storage.checks.replicas import Replicas, covers
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
 from cfs.net.workers import Worker
@@ -77,7 +79,8 @@ class Comparer:
         due = self._due(len(groups))
         logs: set[int] = set()
         for index, group in enumerate(groups):
-            thorough = index in due
+            earlier = self._open_findings(group, logs)
+            thorough = index in due or bool(earlier)
             name = "the root group" if group.group == 0 else f"shard {group.group - 1}"
             self._worker.progress = name + ", on disk" * thorough
             verdict = await self._replicas.compare(
@@ -88,10 +91,19 @@ class Comparer:
             )
             if thorough:
                 logs.update(group.voters)
-            if verdict.findings:
+            found = tuple(verdict.findings)
+            if verdict.is_complete:
+                gone = (f for f in earlier if all(f.key != other.key for other in found))
+                found += tuple(findings.resolved(f, "it is intact again") for f in gone)
+            if found:
                 now_ms = self._clock.time_ns() // 1_000_000
-                findings = tuple(verdict.findings)
-                await self._replica.propose(commands.NoteFindings(findings=findings, now_ms=now_ms))
+                await self._replica.propose(commands.NoteFindings(findings=found, now_ms=now_ms))
+
+    def _open_findings(self, group: ShardPlacement, logs: set[int]) -> list[FindingRecord]:
+        """Return the open findings about a group, and about those of its logs not read yet."""
+        names = [n.name for n in self._view.map.nodes if n.node_id in {*group.voters} - logs]
+        stored = findings.read_findings(self._replica.state)
+        return [f for f in stored if f.state == FindingState.OPEN and covers(group, names, f)]
 
     def _due(self, count: int) -> set[int]:
         slot = int(self._clock.time_ns() / 1e9 / self._slice_s())

@@ -1,12 +1,13 @@
-"""The worker that examines single segments: those that readers miss, and those known to be lost.
+"""The worker that examines single segments: those that readers miss, and those with findings.
 
 A reader's report is only a hint. The segment is listed and verified like a stripe of a deep scrub,
 which rebuilds its missing fragments or finds it lost. A node that lacks one fragment without any
 known cause probably lacks more, so it is marked as unverified.
 
-A finding about a segment is closed when no file refers to the segment. A lost segment is also
-examined again whenever nodes or disks have changed, because its fragments may be back. The tier
-reports and checks its own objects.
+A finding about a segment is closed when no file refers to the segment. The segment is also examined
+again whenever nodes or disks have changed, because a repair or a move may have replaced its faulty
+fragments, or they may be back. A damaged fragment is tried every `RETRY_S` too, as its repair may
+only have lacked space or a connection. The tier reports and checks its own objects.
 """
 
 from __future__ import annotations
@@ -19,16 +20,18 @@ import trio
 
 from cfs.core import levels
 from cfs.core.api import admin, meta
+from cfs.core.api.cluster import Profile
 from cfs.core.api.methods import ROOT_MISSING
-from cfs.core.api.scrub import Finding, ReportMissing, Stripe
+from cfs.core.api.scrub import Finding, ReportMissing, Stripe, VerifyStripesReply
 from cfs.core.api.store import FragmentInfo
+from cfs.core.code.erasure import fragment_length
 from cfs.core.errors import DeadlineExceeded, Malformed, Refused, Retryable
 from cfs.core.ids import DEFAULT_VOLUME, SEGMENT_ID_BYTES, volume_of_segment
 from cfs.core.meta.chunk_search import MISSING
 from cfs.core.place.classes import group_of_segment
 from cfs.core.place.repair import is_readable
 from cfs.core.root import commands, findings, records
-from cfs.core.root.findings import LOSS, FindingState
+from cfs.core.root.findings import LOSS, FindingRecord, FindingState
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.runtime.feature import Duty, Feature
@@ -43,6 +46,7 @@ from cfs.net.workers import Worker
 
 POLL_S = 1.0
 REVIEW_S = 5.0
+RETRY_S = 300.0
 SEGMENTS_PER_POLL = 16
 REPORTS_MAX = 1000
 """The reports that may wait. Readers repeat one that is dropped."""
@@ -58,9 +62,13 @@ _Held = Sequence[tuple[int, FragmentInfo]]
 class _Why(enum.IntEnum):
     """The reason for examining a segment. A higher one replaces a lower one."""
 
+    DAMAGED = enum.auto()
     INCOMPLETE = enum.auto()
     UNREADABLE = enum.auto()
     RECORDED = enum.auto()
+
+
+_REPORTED = (_Why.INCOMPLETE, _Why.UNREADABLE)
 
 
 class Examiner:
@@ -87,6 +95,8 @@ class Examiner:
         self._marked_until: dict[int, float] = {}
         self._review_at = 0.0
         self._reviewed_with: object = None
+        self._retried_with: object = None
+        self._retry_at = 0.0
         self.feature = Feature(
             commands={admin.AcceptLosses: self._accept},
             handlers=handles(ROOT_MISSING, self._report),
@@ -104,7 +114,7 @@ class Examiner:
         volume, peer = volume_of_segment(segment), context.peer
         if peer is not None and not peer.scope.covers(volume):  # a backup job calls without one
             raise Refused(f"segment {segment.hex()} is outside this member's volume")
-        reports = [volume_of_segment(s) for s, why in self._queue.items() if why != _Why.RECORDED]
+        reports = [volume_of_segment(s) for s, why in self._queue.items() if why in _REPORTED]
         has_room = len(reports) < REPORTS_MAX and reports.count(volume) < VOLUME_REPORTS_MAX
         if has_room and not segment.startswith(MISSING):
             self._enqueue(segment, _Why.UNREADABLE if request.unreadable else _Why.INCOMPLETE)
@@ -114,7 +124,7 @@ class Examiner:
         self._queue[segment] = max(why, self._queue.get(segment, why))
 
     async def _run(self) -> None:
-        self._reviewed_with = None
+        self._reviewed_with = self._retried_with = None
         await run_periodically(
             self._poll, POLL_S, worker=self._worker, failure_event="root_worker_failed"
         )
@@ -141,15 +151,19 @@ class Examiner:
                 raise
 
     async def _review(self) -> None:
-        """Close the findings about unused segments, and queue the lost ones after any change."""
+        """Close the findings about unused segments, and queue the others after any change."""
         state = self._replica.state
+        stored = findings.read_findings(state)
+        await self._forget_overflow(stored)
+        await self._close_removed(stored)
         standing = [
             finding
-            for finding in findings.read_findings(state)
+            for finding in stored
             if finding.state in (FindingState.OPEN, FindingState.ACCEPTED)
-            and finding.kind in findings.OF_DATA
+            and finding.kind in (*findings.OF_DATA, findings.EXTENT)
             and finding.segment
         ]
+        self._retry_damaged()
         if not standing:
             return
         garbage = await self._fragments.garbage(sorted({f.segment for f in standing}))
@@ -162,18 +176,50 @@ class Examiner:
             for segment in sorted(lost):
                 self._enqueue(segment, _Why.RECORDED)
 
+    def _retry_damaged(self) -> None:
+        basis = self._view.epoch, self._replica.nodes(), self._census.absent()
+        now = trio.current_time()
+        if basis != self._retried_with or now >= self._retry_at:
+            self._retried_with, self._retry_at = basis, now + RETRY_S
+            for segment in sorted(self._census.shortfalls().damaged):
+                self._enqueue(segment, _Why.DAMAGED)
+
+    async def _close_removed(self, stored: Sequence[FindingRecord]) -> None:
+        """Close the findings about the replicas and logs of metadata nodes that were removed."""
+        unresolved = [
+            f for f in stored if f.state == FindingState.OPEN and f.kind in findings.OF_REPLICAS
+        ]
+        names = {record.node.name for record in self._replica.nodes()} if unresolved else ()
+        removed = (f for f in unresolved if f.where not in names)
+        await self._store([findings.resolved(f, "its node was removed") for f in removed])
+
+    async def _forget_overflow(self, stored: Sequence[FindingRecord]) -> None:
+        """Reset the count of unrecorded findings, so that the next fault is not shown with it."""
+        if (
+            findings.overflow(self._replica.state)
+            and all(finding.state != FindingState.OPEN for finding in stored)
+            and self._view.map.level >= levels.OVERFLOW_RESET
+        ):
+            await self._replica.propose(commands.ResetOverflow())
+
     async def _examine(self, segment: bytes, why: _Why, absent: Collection[int]) -> bool:
         """Examine a referenced segment; return False if that must be tried again."""
         cluster_map = self._view.map
         group = group_of_segment(cluster_map, segment)
         members = cluster_map.placement[group]
         is_repairing = why == _Why.INCOMPLETE and any(node in absent for node in members)
+        if why == _Why.DAMAGED:
+            damaged = self._census.shortfalls().damaged.get(segment, ())
+            is_repairing = all(node in absent and node in members for node in damaged)
         is_moving = cluster_map.holders(group) != members
         if is_repairing or is_moving or not all(map(self._fragments.is_up, members)):
             return why != _Why.UNREADABLE  # the others are repaired, or queued after the change
         held = await self._fragments.locate(segment)
         if self._view.epoch != cluster_map.epoch:
             return False
+        if why == _Why.DAMAGED and is_readable(held):
+            await self._verify(_stripe(segment, held), is_recorded=False)
+            return True
         if any(info.tiered for _, info in held) and why != _Why.INCOMPLETE:
             return True
         lacking = _lacking(members, held)
@@ -201,8 +247,26 @@ class Examiner:
             is_done = len(nodes) + failed >= stripe.data + stripe.parity
             if is_done and is_recorded:
                 found.append(losses.loss_of(stripe.segment, "its data is back", repaired=True))
-        await self._store(found)
+        await self._store(found + self._disproved(stripe, reply))
         return is_done
+
+    def _disproved(self, stripe: Stripe, reply: VerifyStripesReply) -> list[Finding]:
+        """Return the reports that close a segment's earlier findings about fragments.
+
+        There are none unless the verification has read or reported every fragment.
+        """
+        length = fragment_length(stripe.segment_length, Profile(stripe.data, stripe.parity))
+        faulty = [f for f in reply.findings if f.kind == findings.FRAGMENT]
+        expected = max(stripe.data + stripe.parity, len(stripe.holders))
+        if reply.bytes_read // length + len(faulty) < expected:
+            return []
+        return [
+            findings.resolved(f, "the fragment was rebuilt or moved")
+            for f in findings.read_findings(self._replica.state)
+            if (f.kind, f.state, f.segment)
+            == (findings.FRAGMENT, FindingState.OPEN, stripe.segment)
+            and all(f.key != other.key and other.kind != LOSS for other in reply.findings)
+        ]
 
     async def _suspect(self, segment: bytes, nodes: Sequence[int]) -> None:
         """Mark nodes that lack a fragment, unless a tenant may have left it out on purpose."""

@@ -9,6 +9,7 @@ rebuilt from its peers. Without a majority nothing is changed, and an operator m
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 
 import msgspec
 import trio
@@ -17,6 +18,7 @@ from cfs.core.api.cluster import NodeState, ShardPlacement
 from cfs.core.api.methods import META_DIGEST, META_REBUILD
 from cfs.core.api.scrub import DigestOf, DigestReply, Finding, RebuildReplica
 from cfs.core.errors import CfsError, DeadlineExceeded
+from cfs.core.root.findings import FindingRecord
 from cfs.fs.membership.view import ClusterView
 from cfs.net.log import LOG
 from cfs.net.ports import Calls
@@ -36,6 +38,8 @@ class Comparison(msgspec.Struct, kw_only=True):
     findings: list[Finding] = []
     silent: list[int] = []
     """Nodes that did not answer."""
+    is_complete: bool = False
+    """Whether the digests of all voters were compared at a common index."""
 
 
 class Replicas:
@@ -57,7 +61,8 @@ class Replicas:
                 detail = reply.log_damage + ("; rewritten from memory" * reply.log_repaired)
                 verdict.findings.append(self._finding("log", node, -1, detail, reply.log_repaired))
         wrong = {n: r.damage for n, r in replies.items() if r.damage}
-        differing, agreed = await self._differing(group, replies)
+        differing, agreed, count = await self._differing(group, replies)
+        verdict.is_complete = count == len(group.voters)
         wrong = {**differing, **wrong}
         for node, detail in wrong.items():
             repaired = False
@@ -96,8 +101,8 @@ class Replicas:
 
     async def _differing(
         self, group: ShardPlacement, replies: dict[int, DigestReply]
-    ) -> tuple[dict[int, str], bool]:
-        """Return the replicas that differ from the majority, and whether there is a majority."""
+    ) -> tuple[dict[int, str], bool, int]:
+        """Return the replicas that differ, whether a majority agrees, and the number compared."""
         nodes = sorted(replies)
         for _ in range(POLLS_MAX):
             common = set.intersection(*(set(replies[n].digests) for n in nodes)) if nodes else set()
@@ -108,18 +113,19 @@ class Replicas:
             replies = {n: fresh[n] for n in nodes if n in fresh}
             nodes = sorted(replies)
         else:
-            return {}, True  # no common index: a replica is far behind, as the status shows
+            return {}, True, 0  # no common index: a replica is far behind, as the status shows
         if not common:
-            return {}, True
+            return {}, True, 0
         index = max(common)
         votes = Counter(replies[n].digests[index] for n in nodes)
         winner, count = votes.most_common(1)[0]
         agreed = count > len(group.voters) // 2
-        return {
+        differing = {
             n: f"its state digest at {index} differs from that of {count} others"
             for n in nodes
             if len(votes) > 1 and (replies[n].digests[index] != winner or not agreed)
-        }, agreed
+        }
+        return differing, agreed, len(nodes)
 
     async def _rebuild(self, group: ShardPlacement, node: int) -> None:
         LOG.warning("replica_rebuild", group=group.group, node=node)
@@ -152,3 +158,10 @@ class Replicas:
         name = member.name if member is not None else f"node {node}"
         key = f"{kind} {name}" + (f" group {group}" if group >= 0 else "")
         return Finding(kind=kind, key=key, where=name, detail=detail, repaired=repaired)
+
+
+def covers(group: ShardPlacement, names: Collection[str], finding: FindingRecord) -> bool:
+    """Return whether comparing a group, whose voters have these names, can repeat a finding."""
+    if finding.kind == "log":
+        return finding.where in names
+    return finding.kind == "replica" and finding.key.endswith(f" group {group.group}")
