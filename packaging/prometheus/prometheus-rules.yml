@@ -470,6 +470,13 @@ groups:
         annotations:
           summary: "Restored metadata refers to data that is permanently lost"
           description: "list the affected files with cfs admin scrub --deep; cfs status shows the details"
+      - alert: CfsScrubLate
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="scrub_late"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="scrub_late"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "A storage node cannot verify all its data within scrub_days"
+          description: "raise scrub_bytes_per_s or scrub_days in its cfs.toml, as cfs status says; cfs status shows the details"
       - alert: CfsClassWaiting
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="class_waiting"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="class_waiting"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1h

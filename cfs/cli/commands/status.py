@@ -127,7 +127,8 @@ def _plain_node(node: NodeStatus) -> dict[str, Any]:
 
 def _plain_store(store: StoreStat) -> dict[str, Any]:
     disks = [{**_as_dict(d), "disk_id": d.disk_id.hex()} for d in store.disks]
-    return {**_as_dict(store), "disks": disks, "tier": store.tier and _as_dict(store.tier)}
+    parts = {"tier": store.tier, "scrub": store.scrub}
+    return {**_as_dict(store), "disks": disks, **{n: p and _as_dict(p) for n, p in parts.items()}}
 
 
 def _as_dict(value: msgspec.Struct) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """Scrub messages: requests to verify data at rest, and the common format of findings.
 
-An on-demand scrub is a cursor that the root leader advances; storage nodes keep no state for it.
+An on-demand scrub is a cursor that the root leader advances on each storage node.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 class VerifyFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Read and verify a storage node's fragments, resuming after a cursor.
 
-    The fragments are visited in order after `(after, after_index)`.
+    The cursor `(after, after_index)` is empty at first, and then that of the last reply.
 
-    Stops after `bytes_max` bytes. With `repair`, damaged fragments are rebuilt from the others.
-    Findings are also reported to the root group.
+    Stops after about `bytes_max` bytes or a few seconds. With `repair`, damaged fragments are
+    rebuilt from the others. Findings are also reported to the root group.
     """
 
     after: bytes = b""
@@ -50,6 +50,18 @@ class VerifyReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     fragments: int
     bytes_read: int
     findings: tuple[Finding, ...] = ()
+
+
+class ScrubStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The warnings of a storage node's scrubber."""
+
+    corrupt_reads: dict[str, int] = {}
+    """The number of recent reads that failed, by the name of the disk."""
+    period_s: float = 0.0
+    late_pass_s: float = 0.0
+    """How long a background pass takes, if that is longer than the period; otherwise 0."""
+    slow_disks: tuple[str, ...] = ()
+    """The disks that could not keep the period even without a rate limit."""
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

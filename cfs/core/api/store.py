@@ -11,6 +11,7 @@ from typing import Annotated
 
 import msgspec
 
+from cfs.core.api.scrub import ScrubStat
 from cfs.core.api.tier import TierStat
 from cfs.core.ids import segment_before
 from cfs.core.levels import Since
@@ -232,6 +233,8 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     lost_ms: int = 0
     """The wall-clock time at which a disk last detected lost fragments, or 0."""
     tier: TierStat | None = None
+    scrub: ScrubStat | None = None
+    """None from a node of release 1.1 or earlier."""
 
     @property
     def usable_disks(self) -> tuple[bytes, ...]:

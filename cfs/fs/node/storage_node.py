@@ -89,6 +89,7 @@ class StorageNode:
             clock=process.time,
             period_days=section.scrub_days,
             bytes_per_s_max=section.scrub_bytes_per_s,
+            client_calls=lambda: self.service.client_calls,
         )
         self.service.suspect = self.scrubber.suspect
         self.service.may_replace = Replacements(

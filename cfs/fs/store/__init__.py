@@ -15,6 +15,7 @@
     last_state  keeps the access tables, and gives them and the map to a restored node
     stats      the node's statistics and warnings
     scrubber   periodically verifies all stored fragments
+    disk_scrubber  does that for one disk, in the order of its logs
     verify     checks one fragment on disk against the index
     repairer   rewrites a damaged fragment
     stripes    deep scrub: verifies a segment across all its fragments

@@ -66,7 +66,7 @@ from cfs.fs.store.reclaim import (
     tombstones_for,
 )
 from cfs.fs.store.recovery import PositionLost, recover
-from cfs.fs.store.verify import damage_of, is_intact
+from cfs.fs.store.verify import Row, damage_of, is_intact, suspects_in
 from cfs.fs.store.volume import VOLUME_BYTES_MAX, VolumeLog
 from cfs.net.ports import WallClock
 
@@ -198,6 +198,10 @@ class Disk:
         The description is empty if the fragment is intact. Raises IndexDamaged.
         """
         return damage_of(self._readable(), self._log, self.disk_id, segment, index)
+
+    def suspects_in(self, run: Sequence[Row]) -> list[Row]:
+        """Verify neighbouring fragments with one read; return those that may be damaged."""
+        return suspects_in(self._log, self.disk_id, run)
 
     def after(
         self, segment: bytes, index: int, limit: int, omit_ns: range = range(0)

@@ -9,8 +9,6 @@ again, from a backup for example, would get references to the damaged copy.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from cfs.core.api.cluster import Profile
 from cfs.core.api.scrub import Finding
 from cfs.core.errors import CfsError, Corrupt, NotFound
@@ -27,10 +25,8 @@ from cfs.net.ports import Threads
 class FragmentRepairer:
     """Repairs the damaged fragments of one node."""
 
-    def __init__(self, *, peers: Peers, threads: Threads, counted: Callable[[], None]) -> None:
+    def __init__(self, peers: Peers) -> None:
         self._peers = peers
-        self._threads = threads
-        self._counted = counted
 
     async def repair(
         self,
@@ -48,7 +44,7 @@ class FragmentRepairer:
         if repair:
             try:
                 payload = entry.stub or await good_bytes(
-                    disk, segment, index, entry, peers=self._peers, threads=self._threads
+                    disk, segment, index, entry, peers=self._peers, threads=committer.threads
                 )
                 await committer.submit(
                     Put(
@@ -66,10 +62,9 @@ class FragmentRepairer:
                         swap=bool(entry.stub),
                     )
                 )
-                _, damage = await self._threads.run(disk.damage_of, segment, index)
+                _, damage = await committer.read(disk.damage_of, segment, index)
                 repaired = not damage
                 detail += "; rewritten" if repaired else f"; rewritten, but still damaged: {damage}"
-                self._counted()
             except CfsError as error:
                 detail += f"; cannot be repaired now: {error}"
         return Finding(
@@ -91,7 +86,7 @@ async def good_bytes(
         _, own = await threads.run(disk.read, segment, index, 0, entry.payload_length)
         return bytes(own)
     except (Corrupt, NotFound):
-        if disk.find(segment, index) is None:
+        if await threads.run(disk.find, segment, index) is None:
             raise
     profile = Profile(entry.data, entry.parity)
     try:

@@ -170,6 +170,8 @@ class StorageService:
         """A callback for closing the files of a disk that was removed."""
         self.just_read = SegmentQueue()
         """The segments that clients have read since tiering last saved the times of reads."""
+        self.client_calls = 0
+        """A number that rises with the reads and writes of clients."""
         self.suspect: Callable[[bytes, int], object] = lambda *_: None
         """A callback for fragments that failed verification on a read."""
         self.may_replace: Callable[[Disk, bytes, int, str], Awaitable[None]] = _refuse_replacement
@@ -241,6 +243,7 @@ class StorageService:
     def note_read(self, segment: bytes) -> None:
         """Record that a client has read a local fragment, which keeps its segment on the disks."""
         self.just_read.add(segment)
+        self.client_calls += 1
 
     async def put_stub(self, request: PutFragment, stub: bytes) -> None:
         """Store a stub that was copied from another node; it is queued without yielding."""
@@ -514,6 +517,7 @@ class StorageService:
             await self.may_replace(committer.disk, put.segment, put.index, requester)
         if not put.repair or epoch:  # check again: a move may have fenced the group
             self._check_placement(put.segment, epoch)
+        self.client_calls += not put.repair
         await committer.submit(put)
         return Empty()
 

@@ -17,8 +17,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Protocol
 
-import trio
-
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.meta import Empty
 from cfs.core.api.methods import STORE_DROP, STORE_FETCH, STORE_GET, STORE_HELD, STORE_SEAL
@@ -56,16 +54,18 @@ from cfs.fs.store.jobs import Delete
 from cfs.fs.store.peers import stub_among
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Calls, Threads
-from cfs.net.tasks import open_tasks
+from cfs.net.tasks import run_all, run_until_error
 
 PAGE_ROWS = 2000
 PAGE_SCANNED_MAX = 50_000
 """The most index entries scanned per disk for one page of a fragment listing (about 0.2 s)."""
 FETCHES_MAX = 256
 FETCHES_AT_ONCE = 4
-"""The most fragments that a storage node fetches from other nodes at the same time.
+FETCHES_PER_DISK = 2
+FETCHING_BYTES_MAX = 32 << 20
+"""A node fetches a few fragments at once, or more to keep all disks busy, up to this size.
 
-Each fetch holds a fragment (up to 4 MiB), or several to rebuild one.
+A fetch that rebuilds its fragment holds several others. Half of the queue for puts stays free.
 """
 GET_S = 10.0
 DIGEST_BYTES = 16
@@ -159,20 +159,23 @@ class Transfers:
         if len(request.fragments) > FETCHES_MAX:
             raise Malformed(f"at most {FETCHES_MAX} fragments can be fetched at once")
         done: list[Fetched] = [Fetched()] * len(request.fragments)
-        limiter = trio.CapacityLimiter(FETCHES_AT_ONCE)
+        longest = max(
+            (-(-f.segment_length // max(1, f.data)) for f in request.fragments), default=1
+        )
+        lanes = min(
+            FETCHES_PER_DISK * len(self._committers()), FETCHING_BYTES_MAX // (longest or 1)
+        )
 
-        async def fetch(slot: int, wanted: Fetch) -> None:
-            async with limiter:
-                try:
-                    done[slot] = await self._ensure_stored(wanted)
-                except (NotFound, Corrupt) as error:
-                    done[slot] = Fetched(error=str(error), lost=True)
-                except CfsError as error:
-                    done[slot] = Fetched(error=str(error))
+        async def fetch(slot: int) -> None:
+            try:
+                done[slot] = await self._ensure_stored(request.fragments[slot])
+            except (NotFound, Corrupt) as error:
+                done[slot] = Fetched(error=str(error), lost=True)
+            except CfsError as error:
+                done[slot] = Fetched(error=str(error))
 
-        async with open_tasks() as nursery:
-            for slot, wanted in enumerate(request.fragments):
-                nursery.start_soon(fetch, slot, wanted)
+        # In the order of the request: ids rise as a client writes, and so do positions on disk.
+        await run_until_error(fetch, range(len(done)), at_once=max(FETCHES_AT_ONCE, lanes))
         return FetchReply(fragments=tuple(done))
 
     async def _ensure_stored(self, wanted: Fetch) -> Fetched:
@@ -252,13 +255,19 @@ class Transfers:
     async def _columns(self, wanted: Fetch, need: int, failed: list[CfsError]) -> dict[int, Buffer]:
         """Read `need` other fragments of the segment, or all that can be read."""
         columns: dict[int, Buffer] = {}
-        for node, index in wanted.holders:
-            if len(columns) == need:
-                break
-            if index != wanted.index and index not in columns:
-                payload = await self._get(node, wanted, index, failed)
-                if payload is not None:
-                    columns[index] = payload
+        untried = [holder for holder in wanted.holders if holder[1] != wanted.index]
+
+        async def read(holder: tuple[int, int]) -> None:
+            if (payload := await self._get(holder[0], wanted, holder[1], failed)) is not None:
+                columns[holder[1]] = payload
+
+        while untried and len(columns) < need:
+            chosen: dict[int, tuple[int, int]] = {}
+            for holder in untried:
+                if len(columns) + len(chosen) < need:
+                    chosen.setdefault(holder[1], holder)
+            await run_all(read, chosen.values())
+            untried = [h for h in untried if h[1] not in columns and h not in chosen.values()]
         return columns
 
     async def _get(

@@ -5,12 +5,48 @@ Reads bypass the page cache, so the disk itself is checked. All functions block 
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 from cfs.core.errors import NotFound
 from cfs.core.levels import Newer
 from cfs.core.segment.record import RecordKind, blocks_match, decode_header, place_of
 from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.index import FragmentIndex
 from cfs.fs.store.volume import VolumeLog
+
+Row = tuple[bytes, int, FragmentEntry]
+"""A fragment's segment, index and entry."""
+RUN_BYTES_MAX = 16 << 20
+GAP_BYTES_MAX = 1 << 20
+"""The longest gap that a run reads over. A hard disk needs twice as long for a seek."""
+
+
+def runs_of(rows: Iterable[Row]) -> list[list[Row]]:
+    """Sort fragments by their position, and group the neighbours that one read can cover."""
+    runs: list[list[Row]] = []
+    volume = start = end = -1
+    for row in sorted(rows, key=lambda row: (row[2].volume, row[2].offset)):
+        entry = row[2]
+        is_near = entry.volume == volume and entry.offset - end <= GAP_BYTES_MAX
+        if not is_near or entry.offset + entry.span - start > RUN_BYTES_MAX:
+            runs.append([])
+            volume, start = entry.volume, entry.offset
+        runs[-1].append(row)
+        end = entry.offset + entry.span
+    return runs
+
+
+def suspects_in(log: VolumeLog, disk_id: bytes, run: Sequence[Row]) -> list[Row]:
+    """Read a run, and return the fragments that may be damaged; `damage_of` decides.
+
+    They may only have been deleted or moved meanwhile, or lie beside a bad sector.
+    """
+    first, last = run[0][2], run[-1][2]
+    try:
+        data = _read_uncached(log, first.volume, first.offset, last.offset + last.span)
+    except (NotFound, OSError):
+        return list(run)
+    return [row for row in run if _damage_in(data[row[2].offset - first.offset :], disk_id, *row)]
 
 
 def damage_of(
@@ -45,14 +81,29 @@ def _damage_at(
 ) -> str:
     """Describe the damage in a fragment's record, or return "" if it is intact."""
     try:
-        log.forget(entry.volume, entry.offset, entry.span)
-        data = memoryview(log.read(entry.volume, entry.offset, entry.length))
+        data = _read_uncached(log, entry.volume, entry.offset, entry.offset + entry.span)
     except NotFound as error:
         return str(error)
     except OSError as error:
         return f"it cannot be read ({error.strerror or error})"
+    return _damage_in(data, disk_id, segment, index, entry)
+
+
+def _read_uncached(log: VolumeLog, volume: int, start: int, end: int) -> memoryview:
+    """Read a range from the disk, and leave the page cache to more useful data."""
+    log.forget(volume, start, end - start)
+    data = log.read(volume, start, end - start)
+    log.forget(volume, start, end - start)
+    return memoryview(data)
+
+
+def _damage_in(
+    data: memoryview, disk_id: bytes, segment: bytes, index: int, entry: FragmentEntry
+) -> str:
+    """Describe the damage in the record with which `data` begins, or return ""."""
     if len(data) < entry.length:
         return f"its volume {entry.volume} ends inside it"
+    data = data[: entry.length]
     start = entry.payload_at - entry.offset
     if not blocks_match(entry.block_crcs, 0, data[start:]):
         return f"its bytes in volume {entry.volume} do not match their checksums"

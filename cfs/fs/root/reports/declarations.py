@@ -17,6 +17,7 @@ from cfs.fs.root.provisioning import kinds as provisioning
 from cfs.fs.root.reports import kinds as reports
 from cfs.fs.root.runtime.problems import Kind
 from cfs.fs.root.sites import event_texts as site_events
+from cfs.fs.root.storage.checks import kinds as checks
 from cfs.fs.root.storage.classes import kinds as classes
 from cfs.fs.root.storage.segments import kinds as segments
 from cfs.fs.root.storage.tier import kinds as tier
@@ -26,6 +27,7 @@ _WITH_KINDS = (
     cluster,
     namespace,
     segments,
+    checks,
     classes,
     tier,
     access,

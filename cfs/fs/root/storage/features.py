@@ -19,6 +19,7 @@ from cfs.fs.root.storage.checks.comparer import Comparer
 from cfs.fs.root.storage.checks.examiner import Examiner
 from cfs.fs.root.storage.checks.fsck import FsckJob
 from cfs.fs.root.storage.checks.inventory import Inventory
+from cfs.fs.root.storage.checks.lateness import late_scrubs
 from cfs.fs.root.storage.checks.replicas import Replicas
 from cfs.fs.root.storage.checks.scrub import ScrubJob
 from cfs.fs.root.storage.checks.stripes import Stripes
@@ -187,7 +188,11 @@ class Storage:
             clock=clock,
             miscounted=self._namespace.quota_commands.miscounted,
         )
-        return Feature(jobs=[scrub.kind, fsck.kind], workers=[Duty(worker, comparer.run)])
+        return Feature(
+            jobs=[scrub.kind, fsck.kind],
+            workers=[Duty(worker, comparer.run)],
+            notes=lambda: late_scrubs(view.map.nodes, self._detector.beats),
+        )
 
     def _inventory(self) -> Inventory:
         return Inventory(

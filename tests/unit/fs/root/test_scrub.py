@@ -137,7 +137,7 @@ class Cluster:
         return Step(after=page[-1], end=page[-1] == SEGMENTS[-1], bytes_read=1, findings=findings)
 
 
-def scrub(cluster: Any, **spec: Any) -> dict[str, Any]:
+def scrub(cluster: Any, rate: int = 0, **spec: Any) -> dict[str, Any]:
     job = ScrubJob(
         replica=cluster.replica,
         view=cluster.view,
@@ -159,7 +159,7 @@ def scrub(cluster: Any, **spec: Any) -> dict[str, Any]:
     )
 
     async def main() -> dict[str, Any]:
-        return await job.run(record, JobContext(record, Pace(lambda: 0, lambda: False)))
+        return await job.run(record, JobContext(record, Pace(lambda: rate, lambda: False)))
 
     return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
@@ -249,3 +249,23 @@ def test_an_older_leader_can_read_the_scrub_cursor() -> None:
 
     written = msgspec.msgpack.encode(now.ScrubCursor(stage="gaps", after=b"a", repaired=3))
     assert msgspec.msgpack.decode(written, type=Place).after == b"a"
+
+
+@pytest.mark.parametrize(("rate", "expected"), [(0, 16e9), (20 * 10**9, 16e9), (10**9, 1e9)])
+def test_the_requests_keep_twenty_disks_busy_up_to_the_rate(rate: int, expected: float) -> None:
+    cluster, ends = Cluster(), [0.0]
+    left, answer = dict.fromkeys(NODES, 10**11), cluster.call
+
+    async def call(node: int, method: str, request: Any, *, timeout_s: float) -> Any:
+        if method != "store.verify":
+            return await answer(node, method, request, timeout_s=timeout_s)
+        count = min(left[node], request.bytes_max * 3 // 4, 12 * 10**9)
+        left[node] -= count
+        await trio.sleep(0.1 + count / 4e9)  # the disks wait for the slowest of them
+        ends.append(trio.current_time())
+        end = not left[node]
+        return VerifyReply(last=b"", last_index=0, end=end, fragments=1, bytes_read=count), b""
+
+    cluster.call = call  # type: ignore[method-assign]
+    scrub(cluster, rate)
+    assert 0.85 < 4 * 10**11 / max(ends) / expected < 1.05

@@ -13,7 +13,8 @@ from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Corrupt, NotFound, Unavailable
 from cfs.core.segment import container
 from cfs.fs.store.committer import Committer
-from cfs.fs.store.scrubber import UNREPAIRED_S, Scrubber
+from cfs.fs.store.disk_scrubber import UNREPAIRED_S
+from cfs.fs.store.scrubber import Scrubber
 from cfs.fs.store.stripes import StripeVerifier
 from tests.unit.fs.store.rig import Rig, make_put, segment_of, store
 
@@ -73,6 +74,7 @@ def with_damaged_fragment(peers, body):
         )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(scrubber.run)
+            await trio.sleep(0.1)
             await body(scrubber, nursery)
             nursery.cancel_scope.cancel()
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from cfs.core.api.cluster import ClusterMap, Move, Profile
 from cfs.core.api.moving import (
@@ -287,3 +288,33 @@ def test_a_listing_can_be_limited_to_a_few_segments_that_need_reencoding(
         assert (len(reply.fragments), reply.end) == (listed, not listed)
 
     play(story)
+
+
+@pytest.mark.parametrize(("disks", "bytes_max", "lanes"), [(1, 1e9, 4), (6, 1e9, 12), (6, 5000, 5)])
+def test_a_rebuild_reads_from_all_sources_at_once_and_more_with_more_disks(
+    monkeypatch: pytest.MonkeyPatch, disks: int, bytes_max: int, lanes: int
+) -> None:
+    monkeypatch.setattr(transfer, "FETCHING_BYTES_MAX", int(bytes_max))
+    world, began = World(), []
+    target, answer = world.nodes[4], world.call
+    target.transfers._committers = lambda: [target.committer] * disks
+
+    async def slowly(*arguments: Any, **options: Any) -> Any:
+        began.append(trio.current_time())
+        await trio.sleep(1)
+        return await answer(*arguments, **options)
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            for node in world.nodes.values():
+                nursery.start_soon(node.committer.run)
+            for number in range(1, 21):
+                await world.store(number, without=0)
+            monkeypatch.setattr(world, "call", slowly)
+            fragments = tuple(wanted(number, 0, (2, 1), (3, 2)) for number in range(1, 21))
+            reply = await target.call("store.fetch", FetchFragments(fragments=fragments))
+            assert all(done.copied for done in reply.fragments)
+            nursery.cancel_scope.cancel()
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
+    assert began.count(began[0]) == 2 * lanes

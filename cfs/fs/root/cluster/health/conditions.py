@@ -254,19 +254,20 @@ def open_findings(kv: Reader) -> tuple[Problem, ...]:
 
 
 def checksum_errors(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
-    """Report nodes whose disks returned corrupt data, whether repaired or not."""
-    stores = [(n.name, n.heartbeat.store) for n in nodes if n.heartbeat is not None]
-    return tuple(
-        Problem(
-            kinds.READS_REFUSED,
-            (
-                f"storage node {name} had {stat.corrupt_reads} checksum errors on reads, "
-                f"and {stat.scrub_repaired} fragments were repaired: check its disks"
-            ),
-        )
-        for name, stat in stores
-        if stat is not None and stat.corrupt_reads
-    )
+    """Report the disks that have recently returned corrupt data, whether repaired or not."""
+    result = []
+    for node in nodes:
+        if node.state in _EXPECTED and node.heartbeat and (stat := node.heartbeat.store):
+            # A node of an earlier release has only a count for its whole life.
+            counts = stat.scrub.corrupt_reads if stat.scrub else {"its disks": stat.corrupt_reads}
+            if total := sum(counts.values()):
+                message = (
+                    f"storage node {node.name} had {total} checksum errors on reads from "
+                    f"{join_names(counts)}: check dmesg and smartctl, then verify the rest with "
+                    f"cfs admin scrub --node {node.name}"
+                )
+                result.append(Problem(kinds.READS_REFUSED, message))
+    return tuple(result)
 
 
 def watermarks(nodes: Iterable[NodeStatus], settings: SettingsRecord) -> tuple[Problem, ...]:

@@ -1,6 +1,8 @@
 """Consistency checks of stored data and metadata.
 
 scrub       the job that verifies all stored data
+lateness    reports the nodes whose background scrub is too slow
+kinds       the kind of that problem
 stripes     walks all segments and verifies each stripe
 inventory   decides which segments a repair has found lost
 examiner    examines the segments that readers miss, and closes the findings that have ended

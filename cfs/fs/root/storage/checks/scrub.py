@@ -17,18 +17,20 @@ many faults were found, how many were repaired, and where they were.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import islice
 from typing import Any
 
 import msgspec
 import trio
 
+from cfs.core import levels
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.methods import STORE_VERIFY
 from cfs.core.api.scrub import Finding, VerifyFragments
 from cfs.core.errors import DeadlineExceeded, Malformed, Retryable
 from cfs.core.ids import segment_before
-from cfs.core.root import commands
-from cfs.core.root.rates import growth, scale
+from cfs.core.root import commands, records
+from cfs.core.root.rates import Rate, growth, scale
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health.conditions import disks_lacking
 from cfs.fs.root.cluster.health.detector import Detector, lacks_fragments
@@ -42,9 +44,16 @@ from cfs.fs.root.storage.placement.gaps import WRITTEN_S, Gaps
 from cfs.net.ports import Calls, WallClock
 from cfs.net.tasks import run_all
 
+DISK_RATE = 250 << 20
+"""The default rate limit for each disk in bytes per second, about the speed of a hard disk."""
 RATE = 100 << 20
-"""The default scrub rate limit in bytes per second, which grows with the cluster."""
+"""The default for verifying stripes, which grows with the cluster. That crosses the network."""
 STEP_BYTES = 16 << 20
+"""The size of the first request to a node. Later ones grow to last `STEP_S` at the job's rate."""
+STEP_S = 2
+UNLIMITED_STEP_BYTES = 64 << 30
+LACKING_MAX = 16
+"""The most nodes whose disks the cursor lists, to limit its size. Repair jobs see to the others."""
 VERIFY_S = 60.0
 ATTEMPTS = 5
 PAUSE_S = 0.5
@@ -59,7 +68,7 @@ class ScrubCursor(msgspec.Struct, array_like=True, kw_only=True):
 
     stage: str = "rest"
     nodes: dict[int, tuple[bytes, int, bool]] = {}
-    """Scrub progress by storage node: the last verified fragment, and whether it is finished."""
+    """Scrub progress by storage node: the node's cursor, and whether it is finished."""
     after: bytes = b""
     group: int = 0
     skipped: list[str] = []
@@ -109,7 +118,7 @@ class ScrubJob:
             name="scrub",
             run=self.run,
             unit="bytes",
-            rate=lambda: scale(RATE, growth(replica.state)),
+            rate=self._default_rate,
             check=_check,
             key=_key,
         )
@@ -127,18 +136,18 @@ class ScrubJob:
         if not context.total:
             context.total = self._stored(storage) * (2 if spec.deep else 1)
         if spec.ino:
-            await self._verify_path(spec, progress, context)
+            await self._verify_path(job, spec, progress, context)
             return _result(progress, context)
         if progress.stage == "rest":
             if not progress.nodes:
-                progress.disks = self._lacking(storage)
+                progress.disks = dict(islice(self._lacking(storage).items(), LACKING_MAX))
             await self._at_rest(spec, storage, progress, context)
             progress.stage = "stripes" if spec.deep else "gaps"
         if progress.stage == "gaps":
             await self._fill(job, spec, progress, context)
             progress.stage = "end"
         if spec.deep and progress.stage == "stripes":
-            await self._verify_all(spec, progress, context)
+            await self._verify_all(job, spec, progress, context)
             progress.stage = "replicas"
         if spec.deep and not spec.nodes and progress.stage == "replicas":
             await self._compare(spec, progress, context)
@@ -150,6 +159,27 @@ class ScrubJob:
             await self._mark_intact(spec, progress, context)
         return _result(progress, context)
 
+    def _default_rate(self) -> Rate:
+        state = self._replica.state
+        nodes = self._replica.nodes()
+        disks = [len(r.disks) or 1 for r in nodes if r.node.role == Role.STORAGE]
+        if not disks or records.get_counters(state).level < levels.DISTRIBUTED_JOBS:
+            return Rate(RATE)
+        return Rate(DISK_RATE * sum(disks), DISK_RATE * max(disks))
+
+    def _stripe_pace(self, job: Job, context: JobContext) -> NodePace:
+        """Return the pace for stripes, whose bytes weigh more at the job's default rate."""
+        default = scale(RATE, growth(self._replica.state)) if job.node_rate else None
+
+        async def pace(node: int, count: int) -> None:
+            at_node = in_all = count
+            if default is not None and context.rate == job.rate:
+                at_node, in_all = count * job.node_rate // RATE, count * job.rate // default.total
+            await context.pace_node(node, at_node)
+            await context.pace(in_all)
+
+        return pace
+
     # --- at rest
 
     async def _at_rest(
@@ -158,19 +188,22 @@ class ScrubJob:
         context.message = f"verifying fragments on {len(storage)} nodes"
 
         async def scrub(node: int) -> None:
-            await self._node(spec, node, progress, context)
+            await self._node(spec, node, len(storage), progress, context)
 
         await run_all(scrub, storage)
 
     async def _node(
-        self, spec: ScrubSpec, node: int, progress: ScrubCursor, context: JobContext
+        self, spec: ScrubSpec, node: int, nodes: int, progress: ScrubCursor, context: JobContext
     ) -> None:
         after, index, finished = progress.nodes.get(node, (b"", 0, False))
-        attempts = 0
+        attempts = unused = 0
+        size = STEP_BYTES
         while not finished:
-            await _pace(context)(node, STEP_BYTES)
+            await context.pace_node(node, max(0, size - unused))
+            await context.pace(max(0, size - unused))
+            unused = size
             request = VerifyFragments(
-                after=after, after_index=index, bytes_max=STEP_BYTES, repair=spec.repair
+                after=after, after_index=index, bytes_max=size, repair=spec.repair
             )
             try:
                 reply, _ = await self._calls.call(node, STORE_VERIFY, request, timeout_s=VERIFY_S)
@@ -185,7 +218,9 @@ class ScrubJob:
                     raise
                 await trio.sleep(PAUSE_S)
                 continue
-            attempts = 0
+            attempts, unused = 0, size - reply.bytes_read
+            share = context.rate * STEP_S // nodes if context.rate else UNLIMITED_STEP_BYTES
+            size = max(STEP_BYTES, min(8 * size, share))
             after, index, finished = reply.last, reply.last_index, reply.end
             progress.nodes[node] = (after, index, finished)
             _count(reply.findings, progress, context)
@@ -201,6 +236,7 @@ class ScrubJob:
             past_s = (self._now_ms() - job.started_ms) / 1000
             await trio.sleep(min(WRITTEN_S, max(0.0, WRITTEN_S - past_s)))
         context.message = "looking for fragments that are missing"
+        pace = self._stripe_pace(job, context)
         end = False
         while not end:
             listed = await self._gaps.step(progress.after, spec.nodes)
@@ -209,7 +245,7 @@ class ScrubJob:
                 if segment <= progress.after:
                     continue  # the step for an earlier gap already covered this segment
                 before = segment_before(segment)
-                step = await self._stripes.step(before, repair=spec.repair, pace=_pace(context))
+                step = await self._stripes.step(before, repair=spec.repair, pace=pace)
                 await self._note(step.findings, progress, context)
                 progress.after = max(segment, step.after)
                 context.advance(step.bytes_read, cursor=_cursor(progress))
@@ -219,9 +255,10 @@ class ScrubJob:
     # --- deep
 
     async def _verify_all(
-        self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
+        self, job: Job, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
     ) -> None:
         context.message = "verifying stripes, extents and dedupe entries"
+        pace = self._stripe_pace(job, context)
         missing = [
             n.name
             for n in self._view.map.nodes
@@ -231,7 +268,7 @@ class ScrubJob:
             n for n in missing if not any(s.startswith(n) for s in progress.skipped)
         ]
         while True:
-            step = await self._stripes.step(progress.after, repair=spec.repair, pace=_pace(context))
+            step = await self._stripes.step(progress.after, repair=spec.repair, pace=pace)
             await self._note(step.findings, progress, context)
             progress.after = step.after
             context.advance(step.bytes_read, cursor=_cursor(progress))
@@ -259,11 +296,12 @@ class ScrubJob:
             context.advance(0, cursor=_cursor(progress))
 
     async def _verify_path(
-        self, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
+        self, job: Job, spec: ScrubSpec, progress: ScrubCursor, context: JobContext
     ) -> None:
         context.message = f"verifying the segments of {spec.path or spec.ino}"
+        pace = self._stripe_pace(job, context)
         context.total = 0
-        async for step in self._stripes.of_tree(spec.ino, repair=spec.repair, pace=_pace(context)):
+        async for step in self._stripes.of_tree(spec.ino, repair=spec.repair, pace=pace):
             await self._note(step.findings, progress, context)
             context.advance(step.bytes_read)
 
@@ -340,14 +378,6 @@ class ScrubJob:
 
     def _now_ms(self) -> int:
         return self._clock.time_ns() // 1_000_000
-
-
-def _pace(context: JobContext) -> NodePace:
-    async def pace(node: int, count: int) -> None:
-        await context.pace_node(node, count)
-        await context.pace(count)
-
-    return pace
 
 
 def _count(new_findings: Sequence[Finding], progress: ScrubCursor, context: JobContext) -> None:

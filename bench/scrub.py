@@ -1,0 +1,153 @@
+"""Measures the scrub of an idle storage node with modelled hard disks, and prints a Markdown table.
+
+    python -m bench.scrub DIRECTORY [--disks 1 4 20] [--kib 1024 64] [--mib 128]
+
+The logs, indexes, threads and scrubber are real. Each disk has one head, which reads 200 MB a
+second and takes 10 ms to reach any position but the next. The data itself comes from the page
+cache, so that the machine's own disk is not measured. The fragments have random ids.
+"""
+
+import argparse
+import random
+import shutil
+import threading
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import trio
+
+from cfs.core.api.methods import STORE_VERIFY
+from cfs.core.api.scrub import VerifyFragments
+from cfs.fs.disk.real import RealDirectory
+from cfs.fs.kv.lmdb_store import LmdbStore
+from cfs.fs.store.committer import Committer
+from cfs.fs.store.engine import Disk
+from cfs.fs.store.jobs import Put
+from cfs.fs.store.scrubber import Scrubber
+from cfs.net.system import SystemClock, TrioThreads
+
+BYTES_PER_S = 200e6
+SEEK_S = 0.01
+ROUNDS = 3
+
+
+class Head:
+    """The mechanics of one hard disk."""
+
+    def __init__(self):
+        self.lock, self.at, self.seeks = threading.Lock(), None, 0
+
+    def read(self, file, offset, length):
+        with self.lock:
+            moves = self.at != (file, offset)
+            done = time.monotonic() + SEEK_S * moves + length / BYTES_PER_S
+            self.at, self.seeks = (file, offset + length), self.seeks + moves
+            data = file.pread(offset, length)
+            time.sleep(max(0.0, done - time.monotonic()))
+            return data
+
+
+class HardFile:
+    def __init__(self, file, head):
+        self._file, self._head = file, head
+
+    def __getattr__(self, name):
+        return getattr(self._file, name)
+
+    def pread(self, offset, length):
+        return self._head.read(self._file, offset, length)
+
+    def forget(self, offset, length):
+        pass
+
+
+class HardDirectory(RealDirectory):
+    def __init__(self, path):
+        super().__init__(path)
+        self.head = Head()
+
+    def open(self, name, *, create=False):
+        return HardFile(super().open(name, create=create), self.head)
+
+
+def filled_disk(path, number, fragment_bytes, total_bytes):
+    path /= str(number)
+    disk = Disk(
+        name=path.name,
+        disk_id=number.to_bytes(16, "big"),
+        directory=HardDirectory(path),
+        open_store=lambda _fresh: LmdbStore(path / "index"),
+        clock=SystemClock(),
+    )
+    rng = random.Random(number)
+    sizes = {"segment_length": 2 * fragment_bytes, "raw_bytes": 0, "sealed_bytes": 0}
+    common = {"index": 0, "data": 2, "parity": 1, "repair": False, **sizes}
+    payload = rng.randbytes(fragment_bytes)
+    count = total_bytes // fragment_bytes
+    puts = [Put(segment=rng.randbytes(16), payload=payload, **common) for _ in range(count)]
+    disk.commit(puts, ())
+    assert not any(put.error for put in puts)
+    disk.checkpoint()
+    return disk
+
+
+async def scrub(disks):
+    """Return the bytes, seconds and CPU seconds of the fastest of several scrubs."""
+    committers = [Committer(disk, TrioThreads()) for disk in disks]
+    scrubber = Scrubber(
+        committers=lambda: committers,
+        peers=None,
+        reporter=SimpleNamespace(run=trio.sleep_forever),
+        threads=TrioThreads(),
+        clock=SystemClock(),
+    )
+    rounds = []
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(scrubber.run)
+        await trio.sleep(1)
+        for _ in range(ROUNDS + 1):  # the first fills the page cache
+            began, cpu, size = time.monotonic(), time.process_time(), 0
+            request, end = VerifyFragments(bytes_max=1 << 40), False
+            while not end:
+                reply = await scrubber.handlers[STORE_VERIFY](None, request, b"")
+                assert not reply.findings
+                request = VerifyFragments(after=reply.last, bytes_max=1 << 40)
+                size, end = size + reply.bytes_read, reply.end
+            rounds.append((size, time.monotonic() - began, time.process_time() - cpu))
+        nursery.cancel_scope.cancel()
+    return min(rounds[1:], key=lambda result: result[1])
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("directory", type=Path)
+    parser.add_argument("--disks", type=int, nargs="+", default=[1, 4, 20])
+    parser.add_argument("--kib", type=int, nargs="+", default=[1024, 64], help="fragment sizes")
+    parser.add_argument("--mib", type=int, default=128, help="data on each disk")
+    options = parser.parse_args()
+    print("| Disks | Fragments | MB/s | Of the sequential rate | CPU seconds per GB |")
+    print("|---|---|---|---|---|")
+    for kib in options.kib:
+        top = options.directory / f"scrub{kib}"
+        top.mkdir(parents=True)
+        disks = []
+        try:
+            for count in sorted(options.disks):
+                while len(disks) < count:
+                    disks.append(filled_disk(top, len(disks), kib << 10, options.mib << 20))
+                size, seconds, cpu = trio.run(scrub, disks)
+                share = size / seconds / (count * BYTES_PER_S)
+                print(
+                    f"| {count} | {kib} KiB | {size / seconds / 1e6:.0f} | {100 * share:.0f} % "
+                    f"| {cpu / size * 1e9:.2f} |",
+                    flush=True,
+                )
+        finally:
+            for disk in disks:
+                disk.close()
+            shutil.rmtree(top)
+
+
+if __name__ == "__main__":
+    main()
