@@ -21,7 +21,7 @@ import typer
 from cfs.cli import completion
 from cfs.cli.examples import add_examples
 from cfs.cli.output.report import json_requested, report_failure
-from cfs.cli.output.screen import guard
+from cfs.cli.output.streams import guard
 from cfs.cli.sections import SectionedGroup
 from cfs.core.errors import CfsError, DeadlineExceeded, Retryable, cause_of
 

@@ -14,7 +14,8 @@ Not for the data path: that is `cfs.core.data`.
 
 from __future__ import annotations
 
-from Crypto.Cipher import AES
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from cfs.core.errors import Corrupt
 from cfs.core.formats import Format
@@ -32,10 +33,8 @@ def wrap(master_key: bytes, secret: bytes, *, purpose: str, entropy: Entropy) ->
     """Encrypt `secret` with the master key, bound to `purpose`."""
     assert len(master_key) == MASTER_KEY_BYTES
     nonce = entropy.random_bytes(_NONCE_BYTES)
-    cipher = AES.new(master_key, AES.MODE_GCM, nonce=nonce, mac_len=_TAG_BYTES)
-    cipher.update(purpose.encode())
-    ciphertext, tag = cipher.encrypt_and_digest(secret)
-    return bytes([_VERSION]) + nonce + tag + ciphertext
+    sealed = AESGCM(master_key).encrypt(nonce, secret, purpose.encode())
+    return bytes([_VERSION]) + nonce + sealed[-_TAG_BYTES:] + sealed[:-_TAG_BYTES]
 
 
 def unwrap(master_key: bytes, wrapped: bytes, *, purpose: str) -> bytes:
@@ -45,11 +44,10 @@ def unwrap(master_key: bytes, wrapped: bytes, *, purpose: str) -> bytes:
         raise Corrupt(f"the wrapped {purpose} is truncated: restore an intact copy")
     version = wrapped[0]
     nonce, tag = wrapped[1 : 1 + _NONCE_BYTES], wrapped[1 + _NONCE_BYTES : _HEADER_BYTES]
-    cipher = AES.new(master_key, AES.MODE_GCM, nonce=nonce, mac_len=_TAG_BYTES)
-    cipher.update((b"" if version == _VERSION else bytes([version])) + purpose.encode())
+    associated = (b"" if version == _VERSION else bytes([version])) + purpose.encode()
     try:
-        secret = cipher.decrypt_and_verify(wrapped[_HEADER_BYTES:], tag)
-    except ValueError:
+        secret = AESGCM(master_key).decrypt(nonce, wrapped[_HEADER_BYTES:] + tag, associated)
+    except InvalidTag:
         raise Corrupt(
             f"the wrapped {purpose} cannot be decrypted: wrong master key or damage; "
             "restore the right one"

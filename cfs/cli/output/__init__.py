@@ -1,6 +1,7 @@
 """Formatting of command output, as text and as JSON.
 
 screen      escapes untrusted text for the terminal
+streams     escapes standard output and error
 report      prints a result or error as a sentence or JSON event
 meter       progress of work that a command does locally
 watching    the --watch loop

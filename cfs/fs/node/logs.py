@@ -5,14 +5,29 @@ To standard error for systemd and terminals, or to a file that rotates by size.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import logging.handlers
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
-import structlog
-
 from cfs.fs.node.configuration import LogSection
+
+
+@contextlib.contextmanager
+def _hidden(package: str) -> Iterator[None]:
+    """Let imports of a package fail during the block, unless it has been imported already."""
+    is_hidden = sys.modules.setdefault(package, None) is None  # type: ignore[arg-type]
+    try:
+        yield
+    finally:
+        if is_hidden:
+            del sys.modules[package]
+
+
+with _hidden("rich"):  # structlog would import 80 modules for a renderer that CFS does not use
+    import structlog
 
 
 def configure(section: LogSection, directory: Path | None = None) -> None:

@@ -87,7 +87,8 @@ def test_echo_escapes_control_characters_but_rich_keeps_its_colours():
 import sys, typer
 from rich.live import Live
 from cfs.cli.commands.jobs import Bar
-from cfs.cli.output.screen import Console, guard, styled
+from cfs.cli.output.screen import Console, styled
+from cfs.cli.output.streams import guard
 guard()
 typer.echo({HOSTILE!r} + "\\udcff")
 print("\\udcff[id]")
