@@ -7,7 +7,7 @@ VERSION :=
 ARCHITECTURES :=
 release release-tools: ARCHITECTURES := amd64 arm64
 
-.PHONY: dist-tools release-tools actionlint seaweedfs minio firefox suites old-glibc dist lintian release publish download verify ci
+.PHONY: dist-tools release-tools actionlint seaweedfs minio firefox suites old-glibc dist lintian accepted release publish download verify ci
 
 dist-tools: setup docs
 	@sh packaging/packages.sh dist
@@ -54,7 +54,11 @@ lintian:
 	@sh packaging/packages.sh lintian
 	lintian --allow-root --fail-on error,warning dist/*.deb
 
-release: release-tools
+# Fails unless every acceptance test has passed on this tree.
+accepted: setup
+	$(BIN)/python -m tools.acceptance --report
+
+release: accepted release-tools
 	$(BIN)/python -m tools.release --key "$(KEY)" --architectures $(ARCHITECTURES)
 
 publish:

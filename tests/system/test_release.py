@@ -51,7 +51,8 @@ def dist(tmp_path_factory):
     shutil.copytree(TOP / "engine", tree / "engine", ignore=shutil.ignore_patterns("target"))
     offline("cosign generate-key-pair; git init; git add .", tree)
     offline("git -c user.name=A -c user.email=a@example.org commit -m Start; git tag v7.8.9", tree)
-    offline(f"make -o release-tools release verify VENV={sys.prefix} RELEASE_KEY=cosign.pub", tree)
+    make = f"make -o accepted -o release-tools VENV={sys.prefix}"  # this run is part of the record
+    offline(f"{make} release verify RELEASE_KEY=cosign.pub", tree)
     shutil.copy(tree / "cosign.pub", tree / "dist")
     return tree / "dist"
 

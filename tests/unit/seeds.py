@@ -6,15 +6,16 @@ from typing import Any
 
 import pytest
 
-from tools.shell import BuildError, git
+from tools.acceptance import tree
+from tools.shell import TOP, BuildError
 
 FAST = 2
 
 
 def commit_seed() -> int:
-    """Return a seed derived from the commit hash, or 1 outside a git checkout."""
+    """Return a seed derived from the commit's code, or 1 outside a git checkout."""
     try:
-        return int(git("rev-parse", "HEAD")[:8], 16)
+        return int(tree.committed_id(TOP)[:8], 16)
     except BuildError:
         return 1
 

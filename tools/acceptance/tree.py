@@ -1,0 +1,37 @@
+"""Identifies the tested code: all committed files, except for Markdown and the record itself.
+
+A correction of the manual, a reworded commit or the commit of the record thus keeps all results.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+from tools.shell import BuildError, git
+
+RECORD = Path("tests/acceptance-record.jsonl")
+_DIGITS = 16
+
+
+def committed_id(top: Path) -> str:
+    """Return the id of the checked-out commit's tree. Raises BuildError outside a checkout."""
+    entries = git("ls-tree", "-rz", "HEAD", repository=top).split("\0")
+    kept = [entry for entry in entries if _is_tested(entry.partition("\t")[2])]
+    return hashlib.sha256("\0".join(kept).encode()).hexdigest()[:_DIGITS]
+
+
+def clean_id(top: Path) -> str:
+    """Return the id of the working tree. Raises BuildError if it differs from its commit."""
+    listings = (
+        ("diff", "--name-only", "--no-renames", "-z", "HEAD"),
+        ("ls-files", "--others", "--exclude-standard", "-z"),
+    )
+    for listing in listings:
+        for path in filter(_is_tested, git(*listing, repository=top).split("\0")):
+            raise BuildError(f"{path} has changes, and results belong to a commit; commit them")
+    return committed_id(top)
+
+
+def _is_tested(path: str) -> bool:
+    return bool(path) and not path.endswith(".md") and Path(path) != RECORD
