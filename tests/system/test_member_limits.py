@@ -5,6 +5,7 @@ import os
 import sys
 import time
 
+import cfs_engine
 import pytest
 import trio
 
@@ -20,6 +21,8 @@ pytestmark = pytest.mark.acceptance
 
 QUICK_S = 15
 """Generous for a loaded machine, but below the deadlines of all callers."""
+ENGINE_CONNECTIONS, ENGINE_REQUEST_BYTES = 64, 26
+"""One member's limit, and the size of a read request, in the engine's fragment server."""
 PROGRAM = "import sys, cfs; cfs.connect(sys.argv[1]).close()"
 
 
@@ -67,31 +70,51 @@ def test_one_process_too_many_is_refused(cluster):
     cfs("status", "--dir", directory)
 
 
-def test_the_last_admitted_mount_can_write_and_waits_at_the_limit(cluster):
-    directory = cluster.join("busy")
+async def occupy_engine(member, stack, name):
+    """Use up the member's connections to a node's native engine, which closes any further one."""
+    node = member.process.view.node(member.node(name))
+    context = member.process.transport.identity.context(server=False)
+    context.set_alpn_protocols([cfs_engine.FRAGMENTS_ALPN.decode()])
+    for _ in range(ENGINE_CONNECTIONS + 1):
+        stream = trio.SSLStream(await trio.open_tcp_stream(node.host, node.port), context)
+        stack.push_async_callback(trio.aclose_forcefully, stream)
+        await stream.do_handshake()
+        await stream.send_all(bytes(ENGINE_REQUEST_BYTES))
+        try:
+            if not await stream.receive_some():
+                return
+        except trio.BrokenResourceError:
+            return
+    raise AssertionError(f"{name} admitted more than {ENGINE_CONNECTIONS} connections")
+
+
+@pytest.mark.parametrize("engine", ["on", "off"])
+def test_the_last_admitted_mount_can_write_and_waits_at_the_limit(cluster, engine):
+    name = f"busy-{engine}"
+    directory = cluster.join(name)
     storage = [f"storage{n}" for n in (1, 2, 3)]
 
     def write(path):
         run("dd", "if=/dev/urandom", f"of={path}", "bs=1M", "count=1", "conv=fsync")
 
     async def scenario(member):
-        async with trio.open_nursery() as others:
-            for name in storage:
-                await occupy(member, others, name, 2 * (BOUNDS.connections - 1))
+        async with trio.open_nursery() as others, contextlib.AsyncExitStack() as native:
+            for node in storage:
+                await occupy(member, others, node, 2 * (BOUNDS.connections - 1))
+                await occupy_engine(member, native, node)  # the engine then falls back to RPC
             async with trio.open_nursery() as writer, trio.open_nursery() as excess:
-                for name in storage:
-                    await occupy(member, excess, name, 2)
-                writer.start_soon(trio.to_thread.run_sync, write, mount / "late")
+                for node in storage:
+                    await occupy(member, excess, node, 2)
+                writer.start_soon(trio.to_thread.run_sync, write, mount / name)
                 await trio.sleep(2 * LIMIT_WAIT_S)
                 assert writer.child_tasks
                 excess.cancel_scope.cancel()
             others.cancel_scope.cancel()
 
-    with cluster.mounted(cluster.state.parent / "busy-mount", name="busy") as mount:
-        # The native engine would write through its own connections, which have a separate limit.
-        remount(mount, CFS_ENGINE="off")
+    with cluster.mounted(cluster.state.parent / f"{name}-mount", name=name) as mount:
+        remount(mount, CFS_ENGINE=engine)
         run_as(scenario, directory)
-    assert len((cluster.mount / "late").read_bytes()) == 1 << 20
+    assert len((cluster.mount / name).read_bytes()) == 1 << 20
 
 
 def test_a_program_is_refused_while_others_use_up_the_new_sessions(cluster):
