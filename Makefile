@@ -9,34 +9,50 @@ HOURS ?= 2
 PACE ?= 1
 MINUTES ?= 60
 FUZZ ?= 100
-BESIDE := tests/contract tests/crash tests/model tests/scenario tests/sim tests/unit
-THEN := $(patsubst %,tests/system/test_%.py,backup posix quota snapshots trash)
-PYTEST := $(BIN)/pytest -m "not acceptance" --durations=10
+PIP := $(BIN)/pip install -qq --require-virtualenv --no-deps
 PARTS ?=
 SCENARIOS ?=
 SECONDS_EACH ?= 60
 # Else each pytest spends seven seconds on compiling what the one before it compiled.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: up down sites setup packages test check bench bench-sharing bench-network bench-sites acceptance guests crash chaos soak clean man offers lock
+.PHONY: up down sites runtime setup packages test check bench bench-sharing bench-network bench-sites acceptance guests crash chaos soak clean man offers lock
 
-setup: packages $(VENV)/.installed engine
+# Everything that a running cluster needs. The engine compiles while pip downloads.
+runtime: packages
+	@$(MAKE) --silent --jobs 2 $(VENV)/.runtime engine
+
+# Also the tools for development.
+setup: runtime
+	@sh packaging/packages.sh check
+	@$(MAKE) --silent $(VENV)/.installed
 
 packages:
 	@sh packaging/packages.sh
 
-$(VENV)/.installed: requirements.lock pyproject.toml
+$(VENV)/.maturin: requirements.lock | packages
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/pip install -qq --require-virtualenv --require-hashes -r requirements.lock
-	$(BIN)/pip install -qq --no-deps --no-build-isolation --editable .
-	$(BIN)/python -m compileall -q cfs tests
+	sed -n '/^maturin==/,/[^\\]$$/p' $< | $(PIP) --require-hashes -r /dev/stdin
+	touch $@
+
+$(VENV)/.runtime: $(VENV)/.maturin pyproject.toml
+	@echo "installing the Python packages"
+	$(PIP) --require-hashes -r requirements.lock
+	$(PIP) --no-build-isolation --editable .
+	$(BIN)/python -m compileall -q cfs
+	touch $@
+
+# Few of these modules are ever imported, so Python compiles them on demand.
+$(VENV)/.installed: requirements-dev.lock $(VENV)/.runtime
+	@echo "installing the development tools"
+	$(PIP) --no-compile --require-hashes -r $<
 	touch $@
 
 # The native engine: see docs/design/engine.md.
 .PHONY: engine
 engine: $(VENV)/.engine
 
-$(VENV)/.engine: $(VENV)/.installed $(wildcard engine/*.*) $(shell find engine/src) | packages
+$(VENV)/.engine: $(VENV)/.maturin $(wildcard engine/*.*) $(shell find engine/src)
 	sh engine/build.sh install $(VENV)
 	touch $@
 
@@ -45,40 +61,24 @@ $(VENV)/clients/.installed: tests/system/clients.lock
 	$(VENV)/clients/bin/pip install -qq --no-compile --require-hashes -r $<
 	touch $@
 
-up: setup docs
+up: runtime
 	$(BIN)/cfs up --state $(STATE) --mount $(MOUNT) $(UP_OPTIONS)
 
 down:
 	$(BIN)/cfs down --state $(STATE)
 
 # Two sites on this machine, and the roles there and back.
-sites: setup
+sites: runtime
 	@sh packaging/sites.sh $(BIN)/cfs .sites
 
 check: setup
-	sh engine/build.sh check $(VENV)
-	sh engine/build.sh test $(VENV)
-	$(BIN)/ruff format --check cfs tests bench tools
-	$(BIN)/ruff check cfs tests bench tools
-	$(BIN)/mypy
-	$(BIN)/pytest -q -n auto tests/unit tests/contract tests/scenario -m "not slow and not acceptance"
+	$(BIN)/pytest -q -n auto -m "not slow and not acceptance" \
+	  tests/static tests/unit tests/contract tests/scenario
 
-# Two lanes run at once, because system tests mostly wait. The background lane runs mypy, BESIDE and
-# THEN, and prints its result last. It has its own temporary directory: every pytest that starts
-# would close a shared one to other users. Choose THEN so that both lanes end at about the same time.
+# Lint, types and all tests share one queue: see tests/work_queue.py.
 test: setup docs $(VENV)/clients/.installed actionlint
 	@sh packaging/packages.sh test
-	$(BIN)/ruff check cfs tests bench tools
-	@{ export PYTEST_DEBUG_TEMPROOT=$$(mktemp -dt b.XXXX); $(BIN)/mypy; others=$$?; \
-	  sh engine/build.sh check $(VENV) && sh engine/build.sh test $(VENV); others=$$((others | $$?)); \
-	  nice -n 15 $(PYTEST) -p no:cacheprovider $(BESIDE); others=$$((others | $$?)); \
-	  $(PYTEST) -p no:cacheprovider $(THEN); others=$$((others | $$?)); \
-	  rm -rf "$$PYTEST_DEBUG_TEMPROOT"; exit $$others; } \
-	  >$(VENV)/beside.log 2>&1 & beside=$$!; \
-	$(PYTEST) tests $(addprefix --ignore=,$(BESIDE) $(THEN)); mounts=$$?; \
-	wait $$beside; others=$$?; echo "types $(BESIDE) $(THEN):"; \
-	grep -v '^\.* *\[ *[0-9]*%\]$$' $(VENV)/beside.log; \
-	exit $$((mounts | others))
+	$(BIN)/pytest -n auto -m "not acceptance" --durations=10
 
 # Every test at full size, including those that `make test` leaves out: hours.
 # It resumes after an interruption. Select parts with: make acceptance PARTS="upgrade sites"
@@ -169,15 +169,15 @@ cfs/fs/console/manual/index.html: $(VENV)/.installed mkdocs.yml tests/README.md 
 man: $(VENV)/.installed
 	$(BIN)/python -m cfs.cli.manual man
 
-# Versions stay as they are where they may; `rm requirements.lock` first for the newest ones.
+# Versions stay as they are where they may; remove a lock file first for the newest ones.
+LOCK := build/lock/bin/uv pip compile -q --universal --generate-hashes --no-annotate \
+  --custom-compile-command "make lock"
 lock:
 	$(PYTHON) -m venv build/lock
 	build/lock/bin/pip install -qq uv
-	printf 'setuptools\nwheel\n' | build/lock/bin/uv pip compile -q --universal --generate-hashes \
-	  --no-annotate --custom-compile-command "make lock" --extra dev pyproject.toml - \
-	  -o requirements.lock
-	build/lock/bin/uv pip compile -q --universal --generate-hashes --no-annotate \
-	  --custom-compile-command "make lock" tests/system/clients.in -o tests/system/clients.lock
+	$(LOCK) pyproject.toml packaging/build.in -o requirements.lock
+	$(LOCK) --extra dev pyproject.toml -c requirements.lock -o requirements-dev.lock
+	$(LOCK) tests/system/clients.in -o tests/system/clients.lock
 
 # Keep what `cfs` offers by now: from then on the tests hold it to that. Before a release.
 offers: $(VENV)/.installed

@@ -1,16 +1,19 @@
 #!/bin/sh
-# Install the Debian packages that CFS needs. `test` adds the test tools, `guests` the container
-# tools for tests/guests, and `acceptance` the large programs of the acceptance tests. `dist` adds
-# the packaging tools, `cross` those for the other architecture, and `network` the programs of
-# `make bench-network`. Prints nothing if all are installed. Uses sudo when not root.
+# Install the Debian packages that CFS needs. `check` adds Rust's linters, `test` the test tools,
+# `guests` the container tools for tests/guests, and `acceptance` the large programs of the
+# acceptance tests. `dist` adds the packaging tools, `cross` those for the other architecture, and
+# `network` the programs of `make bench-network`. Prints nothing if all are installed. Uses sudo
+# when not root.
 set -eu
 packages="python3 python3-venv python3-dev gcc pkg-config libfuse3-dev fuse3"
 # The engine needs Rust 1.85, which Debian 12 packages under other names than later releases.
 # Other distributions may have only an older one, so a toolchain from rustup is accepted there.
 if grep -qs '^VERSION_CODENAME=bookworm' /etc/os-release; then
-  packages="$packages ca-certificates rustc-web cargo-web rust-web-clippy rustfmt-web"
-elif ! command -v cargo >/dev/null; then
-  packages="$packages ca-certificates rustc cargo rust-clippy rustfmt"
+  packages="$packages ca-certificates rustc-web cargo-web"
+  [ "${1:-}" = check ] && packages="$packages rust-web-clippy rustfmt-web"
+elif [ -x /usr/bin/cargo ] || ! command -v cargo >/dev/null; then
+  packages="$packages ca-certificates rustc cargo"
+  [ "${1:-}" = check ] && packages="$packages rust-clippy rustfmt"
 fi
 [ "${1:-}" = test ] && packages="$packages git make tar rsync acl attr ccache sqlite3 dbench e2fsprogs mount iproute2 nftables xfsprogs rclone restic s3cmd awscli s3fs"
 [ "${1:-}" = guests ] && packages="$packages git iproute2 mmdebstrap nftables systemd-container"

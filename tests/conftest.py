@@ -9,10 +9,12 @@ import gc
 import os
 from pathlib import Path
 
+import pytest
 from hypothesis import settings
 
 from cfs.fs.node import discovery
 from cfs.fs.node.process import GC_THRESHOLDS
+from tests import work_queue
 from tools.ci.results import pytest_runtest_logreport  # noqa: F401 - a hook
 
 settings.register_profile("seeded", derandomize=True, deadline=None)
@@ -23,6 +25,20 @@ settings.load_profile("search" if os.environ.get("HYPOTHESIS_SEARCH") else "seed
 def pytest_collection_finish():
     gc.freeze()  # or every full collection would visit all modules and tests, for a second
     gc.set_threshold(*GC_THRESHOLDS)
+
+
+def pytest_xdist_auto_num_workers():
+    return work_queue.worker_count()
+
+
+def pytest_xdist_make_scheduler(config, log):
+    return work_queue.TwoEndedQueue(config, log)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    if hasattr(item.config, "workerinput"):
+        work_queue.set_priority(item.nodeid)
 
 
 def pytest_configure():

@@ -23,7 +23,7 @@ from tests.system.warm import Warm
 
 FULL = bool(os.environ.get("CFS_FULL_SIZE"))
 LENIENT = 1 if FULL else 5
-"""The factor for time limits: `make test` runs two lanes at once, and `make acceptance` one."""
+"""The factor for time limits: `make test` runs modules in parallel, and `make acceptance` not."""
 
 
 def full(size, cut):
@@ -82,7 +82,10 @@ def cfs_json(*arguments, **options):
     return done
 
 
-_warm = functools.cache(Warm)
+@functools.cache
+def _warm():
+    """Return the fork server. At full size every daemon really starts, with its own memory."""
+    return Warm(daemons=not FULL)
 
 
 def checked(done):

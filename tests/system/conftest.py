@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.cluster import FEW_GROUPS, Cluster, full, run
+from tests.system.sharing import position
 
 REASON = None
 if os.geteuid() != 0:
@@ -16,37 +17,14 @@ if os.geteuid() != 0:
 elif not Path("/dev/fuse").exists():
     REASON = "needs /dev/fuse"
 
-TOGETHER = (
-    "bindings",
-    "containers",
-    "contention",
-    "data_interface",
-    "locks",
-    "moved_directories",
-    "permissions",
-    "programs",
-    "races",
-    "remount",
-    "revival",
-    "two_mounts",
-    "workloads",
-    "s3",
-    "signals",
-    "umount",
-    "chattr",
-    "credentials",
-)
-"""Test modules that leave the cluster's setup unchanged, and so run last on a shared cluster.
-
-None of them revokes members or rotates the volume key.
-"""
+_SHARED = pytest.StashKey[tuple[contextlib.ExitStack, Cluster]]()
 
 
 def pytest_collection_modifyitems(items):
     for item in items:
         if "tests/system" in str(item.fspath) and REASON:
             item.add_marker(pytest.mark.skip(reason=REASON))
-    items.sort(key=lambda item: _position(item.module.__name__))
+    items.sort(key=_position)
     if seed := os.environ.get("CFS_SHUFFLE"):  # a module's tests stay together, on their cluster
         items.sort(key=lambda item: random.Random(seed + item.module.__name__).random())
 
@@ -61,10 +39,20 @@ def pytest_runtest_makereport(item):
     return report
 
 
-def _position(module):
-    """Return a test module's place in the run order on the shared test cluster, or -1."""
-    name = module.removeprefix("tests.system.test_")
-    return TOGETHER.index(name) if name in TOGETHER else -1
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item, nextitem):
+    """Stop the shared cluster after its last test, because even an idle one takes CPU time."""
+    try:
+        return (yield)
+    finally:
+        if _SHARED in item.session.stash and (nextitem is None or _position(nextitem) < 0):
+            stack, _ = item.session.stash[_SHARED]
+            del item.session.stash[_SHARED]
+            stack.close()
+
+
+def _position(node):
+    return position(node.nodeid.partition("::")[0])
 
 
 @contextlib.contextmanager
@@ -86,10 +74,13 @@ def memory(tmp_path_factory):
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("home"))
 
 
-@pytest.fixture(scope="session")
-def shared_cluster(tmp_path_factory):
-    with running(tmp_path_factory.mktemp("cluster")) as instance:
-        yield instance
+def _shared_cluster(session, tmp_path_factory):
+    if _SHARED not in session.stash:
+        stack = contextlib.ExitStack()
+        session.addfinalizer(stack.close)  # for an interrupted run
+        instance = stack.enter_context(running(tmp_path_factory.mktemp("cluster")))
+        session.stash[_SHARED] = stack, instance
+    return session.stash[_SHARED][1]
 
 
 @pytest.fixture(scope="module")
@@ -99,8 +90,8 @@ def cluster(request, tmp_path_factory):
     A module can set `GROUPS` to the number of placement groups, and `OPTIONS` to further options of
     `cfs up`.
     """
-    if _position(request.module.__name__) >= 0:
-        shared = request.getfixturevalue("shared_cluster")
+    if _position(request.node) >= 0:
+        shared = _shared_cluster(request.session, tmp_path_factory)
         yield shared
         run("find", shared.mount, "-mindepth", "1", "-delete", timeout=full(1800, 120))
         return

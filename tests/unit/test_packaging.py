@@ -25,8 +25,9 @@ def test_nodes_run_as_a_user_of_their_own_without_privileges(role: str) -> None:
     assert HARDENED - set(lines) == set()
 
 
-def test_every_package_is_locked_by_its_hashes() -> None:
-    lock = (TOP / "requirements.lock").read_text().replace("\\\n", "")
+@pytest.mark.parametrize("name", ["requirements.lock", "requirements-dev.lock"])
+def test_every_package_is_locked_by_its_hashes(name: str) -> None:
+    lock = (TOP / name).read_text().replace("\\\n", "")
     pins = re.findall(r"^\w.*", lock, re.MULTILINE)
     assert pins
     assert [pin for pin in pins if "--hash=sha256:" not in pin] == []
