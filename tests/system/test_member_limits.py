@@ -70,22 +70,28 @@ def test_one_process_too_many_is_refused(cluster):
     cfs("status", "--dir", directory)
 
 
-async def occupy_engine(member, stack, name):
+async def occupy_engine(member, nursery, name):
     """Use up the member's connections to a node's native engine, which closes any further one."""
     node = member.process.view.node(member.node(name))
     context = member.process.transport.identity.context(server=False)
     context.set_alpn_protocols([cfs_engine.FRAGMENTS_ALPN.decode()])
-    for _ in range(ENGINE_CONNECTIONS + 1):
-        stream = trio.SSLStream(await trio.open_tcp_stream(node.host, node.port), context)
-        stack.push_async_callback(trio.aclose_forcefully, stream)
-        await stream.do_handshake()
-        await stream.send_all(bytes(ENGINE_REQUEST_BYTES))
-        try:
-            if not await stream.receive_some():
-                return
-        except trio.BrokenResourceError:
-            return
-    raise AssertionError(f"{name} admitted more than {ENGINE_CONNECTIONS} connections")
+
+    async def is_served(stream):
+        with contextlib.suppress(trio.BrokenResourceError):
+            await stream.send_all(bytes(ENGINE_REQUEST_BYTES))
+            return bool(await stream.receive_some())
+        return False
+
+    async def hold(task_status):
+        async with await trio.open_tcp_stream(node.host, node.port) as connection:
+            stream = trio.SSLStream(connection, context)
+            task_status.started(served := await is_served(stream))
+            while served:  # the engine closes an idle connection
+                await trio.sleep(5)
+                assert await is_served(stream)
+
+    admitted = [await nursery.start(hold) for _ in range(ENGINE_CONNECTIONS + 1)]
+    assert admitted == [True] * ENGINE_CONNECTIONS + [False]
 
 
 @pytest.mark.parametrize("engine", ["on", "off"])
@@ -98,10 +104,10 @@ def test_the_last_admitted_mount_can_write_and_waits_at_the_limit(cluster, engin
         run("dd", "if=/dev/urandom", f"of={path}", "bs=1M", "count=1", "conv=fsync")
 
     async def scenario(member):
-        async with trio.open_nursery() as others, contextlib.AsyncExitStack() as native:
+        async with trio.open_nursery() as others:
             for node in storage:
                 await occupy(member, others, node, 2 * (BOUNDS.connections - 1))
-                await occupy_engine(member, native, node)  # the engine then falls back to RPC
+                await occupy_engine(member, others, node)  # the engine then falls back to RPC
             async with trio.open_nursery() as writer, trio.open_nursery() as excess:
                 for node in storage:
                     await occupy(member, excess, node, 2)
