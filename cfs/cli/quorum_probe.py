@@ -2,10 +2,13 @@
 
 An election takes two seconds, and a busy cluster may need longer to respond. Both are worth waiting
 for, but a missing quorum is not. After `QUIET_S` without a reply, each voter of the root group is
-probed. If no majority is reachable, the call fails with the names of the unreachable nodes.
+probed. If no majority is reachable, the call fails with the names of the unreachable nodes. So
+it does if the majority includes a node with a torn log, which cannot elect a leader without them.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterable
 
 import trio
 
@@ -43,29 +46,51 @@ async def _watch(process: Process) -> None:
     await trio.sleep(QUIET_S)
     while True:
         voters = next((g.voters for g in process.view.map.groups if g.group == ROOT_GROUP), ())
-        offline = await _probe_voters(process, voters)
+        offline, recovering = await _probe_voters(process, voters)
         if voters and 2 * len(offline) >= len(voters):
             raise _no_quorum_error(process, offline, len(voters))
+        if offline and 2 * (len(offline) + len(recovering)) >= len(voters):
+            raise _torn_log_error(process, offline, recovering)
         await trio.sleep(PAUSE_S)
 
 
-async def _probe_voters(process: Process, voters: tuple[int, ...]) -> dict[int, CfsError]:
-    """Probe the voting metadata nodes, and return the error of each unreachable one."""
+async def _probe_voters(
+    process: Process, voters: tuple[int, ...]
+) -> tuple[dict[int, CfsError], list[int]]:
+    """Return the error of each unreachable voter, and the voters that are recovering."""
     offline: dict[int, CfsError] = {}
+    recovering: list[int] = []
 
     async def call(node: int) -> None:
         request = GetMap(have_epoch=process.view.epoch)
         try:
-            await process.pool.call(node, ROOT_MAP, request, timeout_s=PROBE_S)
+            reply, _ = await process.pool.call(node, ROOT_MAP, request, timeout_s=PROBE_S)
         except (Unavailable, DeadlineExceeded) as error:
             offline[node] = error
         except CfsError:  # an error reply shows that the node is reachable
             pass
+        else:
+            recovering.extend([node] * reply.is_recovering)
 
     async with open_tasks() as tasks:
         for node in voters:
             tasks.start_soon(call, node)
-    return offline
+    return offline, recovering
+
+
+def _torn_log_error(
+    process: Process, offline: Iterable[int], recovering: Iterable[int]
+) -> DeadlineExceeded:
+    missing, torn = (
+        ", ".join(sorted(process.view.name_of(node) or str(node) for node in nodes))
+        for nodes in (offline, recovering)
+    )
+    return DeadlineExceeded(
+        f"no leader can be elected without {missing}, because the log of {torn} is torn or "
+        f"incomplete, and {missing} may have the only copy of the last changes: start {missing}; "
+        "if that is permanently lost, see cfs node recover-meta and 'A torn log blocks the "
+        "election' in the manual"
+    )
 
 
 def _no_quorum_error(

@@ -132,6 +132,13 @@ groups:
         annotations:
           summary: "A repair failed or is paused, so lost fragments are not being rebuilt"
           description: "find the cause with cfs admin jobs, then run cfs admin job resume; cfs status shows the details"
+      - alert: CfsRebuildBlocked
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="rebuild_blocked"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="rebuild_blocked"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Lost fragments cannot be rebuilt, because no other machine or disk has room for them"
+          description: "bring back what has failed, add storage, or delete data; cfs status shows the details"
       - alert: CfsDamageOpen
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="damage_open"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="damage_open"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m
@@ -321,6 +328,13 @@ groups:
         annotations:
           summary: "A disk is above the warning watermark"
           description: "add storage before it is full; cfs status shows the details"
+      - alert: CfsRebuildWouldNotFit
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="rebuild_would_not_fit"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="rebuild_would_not_fit"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "If a machine fails, the others have no room to rebuild all its data"
+          description: "add storage, or delete data; cfs status shows the details"
       - alert: CfsFragmentsLost
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="fragments_lost"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="fragments_lost"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m

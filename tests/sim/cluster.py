@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import trio
@@ -53,6 +53,8 @@ class Shape:
     groups: int = 8
     profile: Profile = PROFILE
     capacity: int = 1 << 30
+    disks: tuple[tuple[int, ...], ...] = ()
+    """The sizes of the disks of the first storage nodes. The others have one of `capacity`."""
 
     @staticmethod
     def draw(rng: random.Random) -> Shape:
@@ -177,7 +179,8 @@ class Cluster:
         for number in range(2, shape.metas + 1):
             await self.admit("meta", f"{self.name}meta{number}")
         for number in range(1, shape.storages + 1):
-            await self.admit("storage", f"{self.name}storage{number}")
+            sizes = shape.disks[number - 1] if number <= len(shape.disks) else ()
+            await self.admit("storage", f"{self.name}storage{number}", sizes)
         await self.wait_healthy(120)
         nursery.start_soon(self.watch.run)
 
@@ -205,9 +208,13 @@ class Cluster:
         maps = [m.home.load_map() for m in self.metas() if m.files]
         return max((m for m in maps if m), key=lambda m: m.epoch, default=self.first_map)
 
-    async def admit(self, role: str, name: str) -> None:
-        """Admit a new node and start it."""
+    async def admit(self, role: str, name: str, disks: Sequence[int] = ()) -> None:
+        """Admit a new node and start it. `disks` are the sizes of its disks."""
         machine = self.machine(role, name)
+        if disks:
+            machine.capacity = machine.disk.capacity = disks[0]
+        for size in disks[1:]:
+            machine.add_disk(size)
         token = self._rng.randbytes(16)
         now_ms = EPOCH_NS // 1_000_000 + int(self.clock.now * 1000)
         mint = commands.MintToken(

@@ -359,6 +359,11 @@ class Machine:
             disk.crash(rng.randrange if rng is not None else None)
         self._cancel()
 
+    def add_disk(self, size: int) -> None:
+        """Give a storage node another disk, which it finds at its next start."""
+        name = f"{self.name}/{len(self.more_disks) + 2}"
+        self.more_disks[name] = SimDisk(name, capacity=size), Pairs()
+
     def _all_disks(self) -> list[SimDisk]:
         return [self.disk, *(disk for disk, _ in self.more_disks.values())]
 

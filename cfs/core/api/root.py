@@ -61,6 +61,8 @@ class GetMapReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     delta: MapDelta | None = None
     time: ClusterTime | None = None
     """None from a release that knows only its wall clock."""
+    is_recovering: bool = False
+    """Whether the responder knows no leader, and its vote counts only in a unanimous election."""
 
 
 class NewSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

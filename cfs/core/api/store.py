@@ -241,6 +241,11 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         """The ids of the disks that accept fragments."""
         return tuple(d.disk_id for d in self.disks if d.usable and not d.hung)
 
+    @property
+    def has_no_disk(self) -> bool:
+        """Whether all disks have failed or hang. One that cannot be measured has only a warning."""
+        return not self.usable_disks and bool(self.disks or self.warnings)
+
 
 def disk_space(stores: Iterable[StoreStat]) -> dict[str, int]:
     """Sum capacity and free space in bytes, counting a shared file system once."""

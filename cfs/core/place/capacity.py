@@ -35,7 +35,7 @@ class Capacity:
         )
         serving = {n.node_id for n in cluster.nodes if n.state in _SERVING}
         counted = serving & stores.keys() & {node for pool in shares.values() for node in pool}
-        full = {node for node, store in stores.items() if store.full}
+        full = {node for node, store in stores.items() if store.full or store.has_no_disk}
         return FreeSpace(
             capacity=default.capacity,
             free=default.free,

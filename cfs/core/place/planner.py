@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -42,6 +43,15 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     node_id: int
     domain: str
     weight: float = 1.0
+    load_max: int | None = None
+    """The number of positions from which the node receives no more, because they would not fit."""
+
+
+class Shortage(NamedTuple):
+    """The numbers of positions for which no replacement can be found, by cause."""
+
+    domains: int
+    room: int
 
 
 def domains_of(targets: Iterable[Target], total: int) -> Domains:
@@ -135,6 +145,30 @@ def even(lists: Lists, targets: Sequence[Target], total: int, moves_max: int) ->
     return moves + _move_surplus(state, moves_max - len(moves), {group for group, _, _ in moves})
 
 
+def shortage(
+    lists: Lists, targets: Sequence[Target], total: int, leaving: Collection[int]
+) -> Shortage:
+    """Estimate what repeated calls of `replace` would leave, at a fraction of their cost."""
+    domain_of = {t.node_id: t.domain for t in targets}
+    loads = Counter(itertools.chain.from_iterable(lists))
+    rooms: Counter[str] = Counter()
+    for target in (t for t in targets if t.weight > 0):
+        most = len(lists) * total if target.load_max is None else target.load_max
+        rooms[target.domain] += max(0, most - loads[target.node_id])
+    gone = frozenset(leaving)
+    affected = [members for members in lists if not gone.isdisjoint(members)]
+    taken: Counter[str] = Counter()
+    wanted = homeless = 0
+    for members in affected:
+        staying = {domain_of[m] for m in members if m not in gone} & rooms.keys()
+        needed = sum(m in gone for m in members)
+        wanted += needed
+        homeless += max(0, needed - (len(rooms) - len(staying)))
+        taken.update(staying)
+    fitting = sum(min(room, len(affected) - taken[domain]) for domain, room in rooms.items())
+    return Shortage(domains=homeless, room=max(0, wanted - homeless - fitting))
+
+
 def crowded(lists: Lists, targets: Sequence[Target], total: int) -> int:
     """Count the healthy placement groups with too many members in one failure domain."""
     domains = domains_of(targets, total)
@@ -160,6 +194,7 @@ class _State:
         self.counts = [self.domains.count(members) for members in lists]
         """Each placement group's member count per failure domain."""
         self.usable = sorted(t.node_id for t in targets if t.weight > 0)
+        self._load_max = {t.node_id: t.load_max for t in targets if t.load_max is not None}
         self.load = dict.fromkeys(self.domains.units, 0)
         for members in lists:
             for node in members:
@@ -193,7 +228,7 @@ class _State:
         self.take(leaving, -1)
 
     def best_candidate(self, group: int, members: Sequence[int], groups_left: int) -> int:
-        """Return the best node to add to a placement group, or 0 if no failure domain is left.
+        """Return the best node to add to a placement group, or 0 if none is left that has room.
 
         Nodes that crowd no unit come first. When all groups are planned in order, `groups_left`
         counts this group and the later ones. A unit that needs its full limit in each of them then
@@ -205,7 +240,7 @@ class _State:
         best, best_rank = 0, (0, 0, 0.0, 0)
         for node in self.usable:
             units = self.domains.units[node]
-            if units[-1] in counts:
+            if units[-1] in counts or self.is_full(node):
                 continue
             lacking = self.quota[node] - self.load[node]
             crowding = -self.domains.crowding(node, counts)
@@ -220,6 +255,10 @@ class _State:
                 best, best_rank = node, rank
         return best
 
+    def is_full(self, node: int) -> bool:
+        """Return whether a node has no room for another position."""
+        return node in self._load_max and self.load[node] >= self._load_max[node]
+
     def _is_urgent(self, units: Iterable[str], groups_left: int) -> bool:
         limits = self.domains.limits
         return any(self._deficit[u] > limits[u] * (groups_left - 1) for u in units)
@@ -230,7 +269,7 @@ class _State:
         for unit in self.domains.units[node]:
             if counts.get(unit, 0) >= limits[unit] and unit not in self.domains.units[leaving]:
                 return False
-        return node not in self.lists[group]
+        return node not in self.lists[group] and not self.is_full(node)
 
 
 def _spread_crowded(state: _State, bound: int) -> Moves:

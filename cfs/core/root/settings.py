@@ -94,7 +94,10 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
         float, Setting(Unit.FRACTION, 0, 1, "storage disk usage that raises a warning")
     ] = 0.80
     critical_share: Annotated[
-        float, Setting(Unit.FRACTION, 0, 1, "storage disk usage that raises a critical alert")
+        float,
+        Setting(
+            Unit.FRACTION, 0, 1, "storage disk usage that raises a critical alert and ends rebuilds"
+        ),
     ] = 0.92
     uneven_share: Annotated[
         float,

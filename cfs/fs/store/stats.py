@@ -58,7 +58,7 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
         raw_bytes=sum(t.raw for t in totals),
         sealed_bytes=sum(t.sealed for t in totals),
         corrupt_reads=sum(c.disk.counts().corrupt_reads for c in committers),
-        full=full,
+        full=full and any(d.usable for d in disks),
         warnings=tuple(warnings),
         disks=tuple(disks),
         lost_ms=max((c.disk.counts().lost_ms for c in committers), default=0),

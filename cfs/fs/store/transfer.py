@@ -133,7 +133,13 @@ class Transfers:
         committers = self._committers()
         limit = min(PAGE_ROWS, request.limit // len(committers) + 1) if request.limit else PAGE_ROWS
         for committer in committers:
-            page, stop = await committer.threads.run(page_of, committer.disk, request, limit)
+            try:
+                page, stop = await committer.threads.run(page_of, committer.disk, request, limit)
+            except (CfsError, OSError) as error:
+                is_unreadable = committer.disk.damaged or isinstance(error, OSError)
+                if not (committer.disk.fenced and is_unreadable):
+                    raise
+                continue  # it counts as missing, and must not hold up the rebuild of its data
             if stop is not None:
                 stops.append(stop)
             for row in page:

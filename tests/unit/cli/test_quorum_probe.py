@@ -12,13 +12,19 @@ import trio.testing
 
 from cfs.cli import quorum_probe
 from cfs.core.api.cluster import ShardPlacement
+from cfs.core.api.root import GetMapReply
 from cfs.core.errors import DeadlineExceeded, Unavailable
 
 WAIT_S = 20.0
 
 
 def ask(
-    offline: set[int], *, voters: tuple[int, ...] = (1, 2, 3), answer_s: float = 99.0, **detail: Any
+    offline: set[int],
+    *,
+    voters: tuple[int, ...] = (1, 2, 3),
+    answer_s: float = 99.0,
+    torn: int = 0,
+    **detail: Any,
 ) -> tuple[Any, float]:
     """Call a cluster with some metadata nodes offline; return the result and elapsed time."""
 
@@ -28,10 +34,11 @@ def ask(
             return "status"
         raise DeadlineExceeded("no root leader answered in time")
 
-    async def call(node: int, *_words: Any, timeout_s: float) -> None:
+    async def call(node: int, *_words: Any, timeout_s: float) -> tuple[GetMapReply, bytes]:
         if node in offline:
             await trio.sleep(timeout_s)
             raise Unavailable(f"host{node}: no way there", **detail)
+        return GetMapReply(map=None, is_recovering=node == torn), b""
 
     process: Any = SimpleNamespace(
         leader=SimpleNamespace(call=leader),
@@ -73,6 +80,14 @@ def test_a_rejected_identity_is_not_advised_to_start_nodes() -> None:
     result, _ = ask({1}, voters=(1,), refused=True)
     assert "compare the clocks" in result
     assert "start them" not in result
+
+
+def test_a_torn_log_is_named_only_if_it_blocks_the_election() -> None:
+    result, took_s = ask({3}, torn=2)
+    assert took_s < 6
+    assert "without m3, because the log of m2 is torn" in result
+    assert ask(set(), torn=2, answer_s=12.0)[0] == "status"
+    assert ask({3}, torn=2, voters=(1, 2, 3, 4, 5), answer_s=12.0)[0] == "status"
 
 
 def test_a_slow_reply_is_awaited_while_a_quorum_is_reachable() -> None:

@@ -79,7 +79,11 @@ class Storage:
             lambda: read_settings(replica.state).node_rate, detector.clients_queue_at
         )
         self._fragments = Fragments(
-            view=view, calls=calls, unreferred=self._sweep.unreferred, throttle=self.throttle
+            view=view,
+            calls=calls,
+            unreferred=self._sweep.unreferred,
+            throttle=self.throttle,
+            disks_answer=detector.disks_answer,
         )
         self.census = Census(replica, view, detector)
         self._mover = Mover(replica=replica, fragments=self._fragments, judge=self._inventory())

@@ -49,6 +49,7 @@ class FakeGroup:
         self.group = group
         self.state = MemoryStore()
         self.is_leader = self.ready = voters == (node,)
+        self.doubtful = False
         self.leader: int | None = node if self.is_leader else None
         self.term = self.level = 1
         self.applied = self.commit = self.last_index = 0

@@ -66,6 +66,9 @@ class Cluster:
     def lists(self) -> list[Any]:
         return [SimpleNamespace(members=members) for members in LISTS]
 
+    def stores(self) -> dict[int, Any]:
+        return {}
+
     def moving(self) -> bool:
         return self.busy
 

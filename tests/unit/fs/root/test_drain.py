@@ -30,7 +30,9 @@ class Cluster:
         self.states = dict.fromkeys(range(1, nodes + 1), NodeState.IN)
         self.resting = dict.fromkeys(self.states, NodeState.IN)
         self.silent_s = dict.fromkeys(self.states, 0.0)
-        detector = cast("Any", SimpleNamespace(silent_s=lambda _now, n: self.silent_s[n], beats={}))
+        detector: Any = SimpleNamespace(
+            silent_s=lambda _now, n: self.silent_s[n], beats={}, stores=dict
+        )
         threads = cast("Any", SimpleNamespace(run=_run))
         self.plans = Plans(
             replica=cast("Any", self), mover=cast("Any", self), detector=detector, threads=threads

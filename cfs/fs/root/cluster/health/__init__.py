@@ -7,6 +7,8 @@ audiences        reduces the status for members of one volume
 conditions       detects problems and describes each in one sentence
 kinds            the kinds of this package's problems in `cfs status`
 survival         how many more node failures the cluster can survive
+supply           what the storage nodes' disks can take
+rebuilds         the rebuilds that run, are blocked, or would not fit
 shortfalls       the lost, damaged and weakly encoded data that is known
 census           both of these as they are now, for jobs and commands
 storage_classes  the space, redundancy and problems of each storage class

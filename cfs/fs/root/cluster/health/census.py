@@ -27,7 +27,7 @@ class Census:
 
     def absent(self) -> set[int]:
         """Return the storage nodes that are offline, may lack fragments, or have not reported."""
-        stores = {node: beat.heartbeat.store for node, beat in self._detector.beats.items()}
+        stores = self._detector.stores()
         absent = survival.absences(self._replica.nodes(), stores, ())
         return {*absent, *survival.unheard(self._view.map, stores)}
 

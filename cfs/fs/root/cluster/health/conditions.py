@@ -8,7 +8,7 @@ them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
 from cfs.core.api.root import Heartbeat, NodeStatus
@@ -23,7 +23,7 @@ from cfs.core.root.records import CertificateRecord, JobRecord, JobState, NodeRe
 from cfs.core.root.rollback import RELINK
 from cfs.core.root.settings import SettingsRecord
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.detector import lacks_fragments, used_of
+from cfs.fs.root.cluster.health.detector import disks_lacking, lacks_fragments, used_of
 from cfs.fs.root.cluster.health.lag import Lag
 from cfs.fs.root.runtime.problems import Problem
 from cfs.net.clocks import format_duration
@@ -260,6 +260,9 @@ def checksum_errors(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
         if node.state in _EXPECTED and node.heartbeat and (stat := node.heartbeat.store):
             # A node of an earlier release has only a count for its whole life.
             counts = stat.scrub.corrupt_reads if stat.scrub else {"its disks": stat.corrupt_reads}
+            if stat.scrub and stat.warnings:  # a failed disk has a line of its own
+                in_use = {disk.name for disk in stat.disks if disk.usable}
+                counts = {name: count for name, count in counts.items() if name in in_use}
             if total := sum(counts.values()):
                 message = (
                     f"storage node {node.name} had {total} checksum errors on reads from "
@@ -273,9 +276,8 @@ def checksum_errors(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
 def watermarks(nodes: Iterable[NodeStatus], settings: SettingsRecord) -> tuple[Problem, ...]:
     """Report disks above the warning or critical watermark, fullest first."""
     result: list[tuple[float, Problem]] = []
-    for node in nodes:
-        stat = node.heartbeat.store if node.heartbeat is not None else None
-        for disk in stat.disks if stat is not None else ():
+    for node, stat in _running_stores(nodes):
+        for disk in (disk for disk in stat.disks if disk.usable):
             used = used_of(disk)
             message = f"disk {disk.name} of {node.name} is {100 * used:.0f} % full: "
             if used >= settings.critical_share:
@@ -285,19 +287,6 @@ def watermarks(nodes: Iterable[NodeStatus], settings: SettingsRecord) -> tuple[P
                 message += "add storage before it is full"
                 result.append((used, Problem(kinds.DISK_FILLING, message)))
     return tuple(text for _, text in sorted(result, reverse=True))
-
-
-def repairs(cluster_map: ClusterMap) -> tuple[Problem, ...]:
-    """Report how many placement groups have a member that is out."""
-    out = {n.node_id for n in cluster_map.nodes if n.state == NodeState.OUT}
-    broken = sum(not out.isdisjoint(members) for members in cluster_map.placement)
-    if not broken:
-        return ()
-    message = (
-        f"{broken} placement groups have a member that is out: follow the repair with cfs "
-        "admin jobs"
-    )
-    return (Problem(kinds.GROUPS_INCOMPLETE, message),)
 
 
 def held_repairs(jobs: Iterable[JobRecord]) -> tuple[Problem, ...]:
@@ -440,7 +429,7 @@ def _empty_nodes(
     cluster_map: ClusterMap, nodes: Iterable[NodeStatus], outgrown: Mapping[tuple[str, str], str]
 ) -> tuple[Problem, ...]:
     """Report storage nodes without placement groups: new, drained or lost nodes."""
-    left = {n.node_id: s.fragments for n in nodes if n.heartbeat and (s := n.heartbeat.store)}
+    stores = {node.node_id: stat for node, stat in _running_stores(nodes)}
     held = {node_id for members in cluster_map.placement for node_id in members}
     messages = {
         NodeState.IN: "holds no data yet: run cfs admin rebalance",
@@ -453,10 +442,16 @@ def _empty_nodes(
         software = outgrown.get((node.role, node.name)) if node.state == NodeState.OUT else None
         if software or node.state in messages:
             message = _refused(software, cluster_map.level) if software else messages[node.state]
-            if node.state == NodeState.DRAINING and (count := left.get(node.node_id)):
+            stat = stores.get(node.node_id)
+            if stat and node.state == NodeState.DRAINING and stat.fragments:
                 message = (
-                    f"has left its placement groups, but has {count} fragments: cfs node remove "
-                    "checks that no file needs them"
+                    f"has left its placement groups, but has {stat.fragments} fragments: cfs node "
+                    "remove checks that no file needs them"
+                )
+            elif stat and node.state == NodeState.IN and stat.has_no_disk:
+                message = (
+                    "has no working disk, and its data was rebuilt: replace the disk, or drain and "
+                    "remove the node"
                 )
             result.append(Problem(kinds.NODE_EMPTY, f"storage node {node.name} {message}"))
     return tuple(result)
@@ -542,53 +537,45 @@ def _storage_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> l
             f"replicated {profile.parity + 1} times until you add or start storage nodes"
         )
         result.append(Problem(kinds.PROFILE_UNFILLED, message))
-    for node in nodes:
-        stat = node.heartbeat.store if node.heartbeat is not None else None
-        if stat is None:
-            continue
-        if stat.full:
-            message = f"storage node {node.name} is full: add capacity or delete data"
-            result.append(Problem(kinds.STORAGE_FULL, message))
-        result += [
-            Problem(kinds.DISK_COMPLAINT, f"storage node {node.name}: {warning}")
-            for warning in stat.warnings
-        ]
-    return result
-
-
-def disks_lacking(record: NodeRecord, stats: StoreStat) -> int:
-    """Count a node's data disks that are missing or have failed."""
-    usable = stats.usable_disks
-    return sum(disk not in usable for disk in record.disks)
-
-
-def missing_disks(
-    node_records: Iterable[NodeRecord], nodes: Iterable[NodeStatus], settings: SettingsRecord
-) -> tuple[Problem, ...]:
-    """Report storage nodes that are running without some of their data disks."""
-    stores = {n.node_id: n.heartbeat.store for n in nodes if n.heartbeat is not None}
-    return tuple(
+    return result + [
         Problem(
-            kinds.DISK_MISSING,
-            (
-                f"storage node {r.node.name} lacks {count} of {len(r.disks)} disks with its "
-                "data: mount them and check that storage.disks in its cfs.toml lists them, or "
-                "replace them (cfs node replace-disk); their data is "
-                f"rebuilt from other nodes {settings.grace_s:.0f} s after they went missing "
-                "(cfs admin jobs)"
-            ),
+            kinds.STORAGE_FULL, f"storage node {node.name} is full: add capacity or delete data"
         )
-        for r in node_records
-        if r.node.state in _EXPECTED
-        and (stats := stores.get(r.node.node_id)) is not None
-        and (count := disks_lacking(r, stats))
-        and count > sum(disk.hung for disk in stats.disks)  # those are reported as hung
-    )
+        for node, stat in _running_stores(nodes)
+        if stat.full and not stat.has_no_disk
+    ]
+
+
+def complaints(
+    node_records: Iterable[NodeRecord], nodes: Iterable[NodeStatus]
+) -> tuple[tuple[Problem, ...], tuple[Problem, ...]]:
+    """Return the storage nodes' warnings about their disks, as troubles and notes.
+
+    A disk that is out of use is only noted once the cluster no longer misses its data.
+    """
+    by_id = {record.node.node_id: record for record in node_records}
+    troubles: list[Problem] = []
+    notes: list[Problem] = []
+    for node, stat in _running_stores(nodes):
+        record = by_id.get(node.node_id)
+        is_missed = record is None or disks_lacking(record, stat) or lacks_fragments(record, stat)
+        in_use = tuple(f"disk {d.name}{end}" for d in stat.disks if d.usable for end in " :")
+        for warning in stat.warnings:
+            problem = Problem(kinds.DISK_COMPLAINT, f"storage node {node.name}: {warning}")
+            (troubles if is_missed or warning.startswith(in_use) else notes).append(problem)
+    return tuple(troubles), tuple(notes)
+
+
+def _running_stores(nodes: Iterable[NodeStatus]) -> Iterator[tuple[NodeStatus, StoreStat]]:
+    """Yield the storage nodes whose last heartbeat still describes them."""
+    for node in nodes:
+        if node.state not in _OFFLINE and node.heartbeat and node.heartbeat.store is not None:
+            yield node, node.heartbeat.store
 
 
 def losses(records: Iterable[NodeRecord], nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
     """Report storage nodes that may lack fragments, until a repair has compared them."""
-    stores = {n.node_id: n.heartbeat.store for n in nodes if n.heartbeat is not None}
+    stores = {node.node_id: stat for node, stat in _running_stores(nodes)}
     return tuple(
         Problem(
             kinds.FRAGMENTS_LOST,

@@ -54,6 +54,12 @@ def lacks_fragments(record: NodeRecord, stats: StoreStat) -> bool:
     return record.suspected > record.verified or stats.lost_ms not in (0, record.mended_ms)
 
 
+def disks_lacking(record: NodeRecord, stats: StoreStat) -> int:
+    """Count a node's data disks that are missing or have failed."""
+    usable = stats.usable_disks
+    return sum(disk not in usable for disk in record.disks)
+
+
 def used_of(disk: DiskStat) -> float:
     """Return the used fraction of a disk's usable capacity."""
     capacity = disk.size - disk.reserve
@@ -95,10 +101,20 @@ class Detector:
             and self._polled_at - beat.at < self._limits.silence_s
         )
 
+    def stores(self) -> dict[int, StoreStat | None]:
+        """Return the storage statistics in the last heartbeats. A thread may call this."""
+        return {node_id: beat.heartbeat.store for node_id, beat in dict(self.beats).items()}
+
+    def disks_answer(self, node_id: int) -> bool:
+        """Return False if a node has reported that all its disks hang."""
+        beat = self.beats.get(node_id)
+        disks = beat.heartbeat.store.disks if beat and beat.heartbeat.store else ()
+        return not disks or not all(disk.hung for disk in disks)
+
     def fullest(self) -> float:
-        """Return the used fraction of the fullest disk, according to the last heartbeats."""
-        stores = [beat.heartbeat.store for beat in self.beats.values()]
-        return max((used_of(disk) for s in stores if s for disk in s.disks), default=0.0)
+        """Return the used fraction of the fullest working disk of the running nodes."""
+        stores = [b.heartbeat.store for n, b in self.beats.items() if not self.is_silent(n)]
+        return max((used_of(d) for s in stores if s for d in s.disks if d.usable), default=0.0)
 
     def free_bytes(self, node_ids: Iterable[int]) -> int | None:
         """Return the total free bytes of these storage nodes; None until all have reported."""

@@ -103,6 +103,14 @@ REPAIR_HELD = Kind(
     fact="a repair failed or is paused, so lost fragments are not being rebuilt",
     action="find the cause with cfs admin jobs, then run cfs admin job resume",
 )
+REBUILD_BLOCKED = Kind(
+    name="rebuild_blocked",
+    severity=CRITICAL,
+    after_s=5 * MINUTE_S,
+    fact="lost fragments cannot be rebuilt, because no other machine or disk has room for them",
+    action="bring back what has failed, add storage, or delete data",
+    shown_to_viewers=True,
+)
 DAMAGE_OPEN = Kind(
     name="damage_open",
     severity=CRITICAL,
@@ -328,6 +336,14 @@ DISK_FILLING = Kind(
     fact="a disk is above the warning watermark",
     action="add storage before it is full",
     shown_to_clients=True,
+    shown_to_viewers=True,
+)
+REBUILD_WOULD_NOT_FIT = Kind(
+    name="rebuild_would_not_fit",
+    severity=WARNING,
+    after_s=HOUR_S,
+    fact="if a machine fails, the others have no room to rebuild all its data",
+    action="add storage, or delete data",
     shown_to_viewers=True,
 )
 FRAGMENTS_LOST = Kind(

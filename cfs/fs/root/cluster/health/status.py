@@ -30,8 +30,10 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster import upgrade
 from cfs.fs.root.cluster.health import conditions, replication_lag, storage_classes, survival
 from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.rebuilds import Rebuilds
 from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
 from cfs.fs.root.cluster.health.skew import future_time, skews
+from cfs.fs.root.cluster.health.supply import supplies
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
@@ -116,17 +118,23 @@ class StatusBuilder:
         node_records = self._replica.nodes()
         unreached = conditions.probe_errors(nodes)
         stores, known = survival.stores_of(nodes), read_shortfalls(state)
-        absent = survival.absences(node_records, stores, conditions.unreachable_ids(unreached))
+        supply = supplies(
+            cluster_map, cluster_map.placement, node_records, stores, settings.critical_share
+        )
+        rebuilds = Rebuilds(supply, node_records, stores, settings)
+        absent = survival.absences(
+            node_records, stores, conditions.unreachable_ids(unreached), rebuilds.blocked
+        )
+        failing_disks, retired_disks = conditions.complaints(node_records, nodes)
         spares = survival.spares_by_group(cluster_map, absent, known)
         troubles = conditions.problems(
             cluster_map, nodes, self._silent, self._outgrown, settings.meta_replicas
         )
-        troubles += survival.endangered(cluster_map, absent, known, spares)
+        troubles += failing_disks + survival.endangered(cluster_map, absent, known, spares)
         troubles += survival.quorum_at_risk(cluster_map, nodes)
         troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
         troubles += conditions.open_findings(state)
-        troubles += conditions.missing_disks(node_records, nodes, settings)
-        troubles += conditions.losses(node_records, nodes) + conditions.repairs(cluster_map)
+        troubles += (*rebuilds.troubles(), *conditions.losses(node_records, nodes))
         troubles += conditions.held_repairs(jobs)
         troubles += conditions.worker_failures(state, workers, now_ms)
         troubles += conditions.expiring(state, nodes, now_ms)
@@ -144,6 +152,7 @@ class StatusBuilder:
         troubles += replication_lag.troubles(replication)
         notes += replication_lag.notes(replication, settings.site_period_s)
         notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
+        notes += (*retired_disks, *rebuilds.notes())
         notes += conditions.stopped_jobs(jobs) + conditions.failing_workers(workers)
         notes += conditions.client_losses(totals.losses for totals in self._totals.values())
         notes += tuple(self._notes())

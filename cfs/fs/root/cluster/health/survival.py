@@ -16,22 +16,19 @@ import msgspec
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
 from cfs.core.api.root import NodeStatus
-from cfs.core.api.store import StoreStat
 from cfs.core.place import classes
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.conditions import disks_lacking, join_names
-from cfs.fs.root.cluster.health.detector import lacks_fragments
+from cfs.fs.root.cluster.health.conditions import join_names
+from cfs.fs.root.cluster.health.detector import disks_lacking, lacks_fragments
 from cfs.fs.root.cluster.health.shortfalls import NONE, Shortfalls
+from cfs.fs.root.cluster.health.supply import Stores
 from cfs.fs.root.runtime.problems import Problem
 
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 _VOTING = ("leader", "follower", "candidate")
-
-Stores = Mapping[int, StoreStat | None]
-"""The storage statistics of each node that has sent a heartbeat to this root leader."""
 
 
 class Absence(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,16 +56,22 @@ def unheard(cluster_map: ClusterMap, stores: Stores) -> set[int]:
 
 
 def absences(
-    records: Iterable[NodeRecord], stores: Stores, unreached: Iterable[int]
+    records: Iterable[NodeRecord],
+    stores: Stores,
+    unreached: Iterable[int],
+    blocked: Collection[int] = (),
 ) -> dict[int, Absence]:
-    """Return the storage nodes that may lack fragments or cannot serve them."""
+    """Return the storage nodes that may lack fragments or cannot serve them.
+
+    `blocked` are the nodes whose data cannot be rebuilt.
+    """
     unreachable = frozenset(unreached)
     absent: dict[int, Absence] = {}
     for record in records:
         node, stats = record.node, stores.get(record.node.node_id)
         if node.role != Role.STORAGE:
             continue
-        if node.state == NodeState.DOWN:
+        if node.state == NodeState.DOWN or (node.state in _OFFLINE and node.node_id in blocked):
             advice, gone = "start {}", True
         elif node.state == NodeState.OUT:
             advice, gone = (

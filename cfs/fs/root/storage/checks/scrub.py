@@ -32,8 +32,7 @@ from cfs.core.ids import segment_before
 from cfs.core.root import commands, records
 from cfs.core.root.rates import Rate, growth, scale
 from cfs.fs.membership.view import ClusterView
-from cfs.fs.root.cluster.health.conditions import disks_lacking
-from cfs.fs.root.cluster.health.detector import Detector, lacks_fragments
+from cfs.fs.root.cluster.health.detector import Detector, disks_lacking, lacks_fragments
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.jobs.pace import NodePace
 from cfs.fs.root.runtime.replica import RootReplica

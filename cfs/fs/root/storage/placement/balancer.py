@@ -44,7 +44,7 @@ class Balancer:
             nonlocal seen, since, checked
             counters = records.get_counters(self._replica.state)
             share = read_settings(self._replica.state).uneven_share
-            now = counters.placement_epoch, share, self._is_quiet()
+            now = counters.placement_epoch, share, self._is_quiet(), self._plans.basis()
             if now != seen:
                 seen, since, checked = now, trio.current_time(), False
             if checked or trio.current_time() - since < SETTLED_S:

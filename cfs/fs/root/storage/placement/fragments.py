@@ -65,7 +65,9 @@ class Fragments:
         calls: Calls,
         unreferred: Callable[[list[bytes]], Awaitable[list[bytes]]],
         throttle: Throttle | None = None,
+        disks_answer: Callable[[int], bool] = lambda _node: True,
     ) -> None:
+        self._disks_answer = disks_answer
         self.throttle = throttle or Throttle()
         self._view = view
         self._calls = calls
@@ -79,6 +81,7 @@ class Fragments:
             node is not None
             and node.role == Role.STORAGE
             and node.state in (NodeState.IN, NodeState.DRAINING)
+            and self._disks_answer(node_id)
         )
 
     def name_of(self, node_id: int) -> str:
@@ -231,11 +234,16 @@ class Fragments:
         await run_all(call_node, (node for node in sorted(set(nodes)) if self.is_up(node)))
 
     async def evict(
-        self, context: JobContext, node: int, lists: Mapping[int, Sequence[int]]
+        self,
+        context: JobContext,
+        node: int,
+        lists: Mapping[int, Sequence[int]],
+        *,
+        only_sound: bool = False,
     ) -> int:
         """Delete a node's misplaced fragments once verified elsewhere; return how many remain.
 
-        `lists` holds the members of each group.
+        `lists` holds the members of each group. `only_sound` ignores the node's failed disks.
         """
         parties = {group: (*members, node) for group, members in lists.items()}
         remaining = 0
@@ -244,17 +252,27 @@ class Fragments:
             if after and not self.is_up(node):  # its fragments would be missing from the listing
                 raise Unavailable(f"{self.name_of(node)} went down: start it")
             listing, after = await self.window(parties, after)
-            remaining += await self._evict_listed(context, node, lists, listing)
+            remaining += await self._evict_listed(
+                context, node, lists, listing, only_sound=only_sound
+            )
         return remaining
 
     async def _evict_listed(
-        self, context: JobContext, node: int, lists: Mapping[int, Sequence[int]], listing: Listing
+        self,
+        context: JobContext,
+        node: int,
+        lists: Mapping[int, Sequence[int]],
+        listing: Listing,
+        *,
+        only_sound: bool,
     ) -> int:
         owed: dict[int, list[tuple[Wanted, Held]]] = {}
         remaining = 0
         for group, segments in listing.items():
             for copies in segments.values():
                 for row in [r for holder, r in copies.held if holder == node]:
+                    if only_sound and not row.sound:
+                        continue
                     owner, index = owner_of(copies, row.index, lists[group], node)
                     if owner == 0 or not self.is_up(owner):
                         remaining += 1

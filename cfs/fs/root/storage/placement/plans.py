@@ -11,12 +11,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from cfs.core.api.cluster import Node, NodeState, Role, StorageClass
-from cfs.core.place import classes, planner
+from cfs.core.api.cluster import Node, NodeState
+from cfs.core.place import planner
 from cfs.core.place.planner import Moves, Target
 from cfs.core.root.map import read_map
 from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector
+from cfs.fs.root.cluster.health.supply import Supply, supplies
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.mover import Mover
 from cfs.fs.root.storage.placement.placer import plan_groups
@@ -45,16 +46,23 @@ class _Pool(NamedTuple):
     first: int
     lists: list[tuple[int, ...]]
     targets: list[Target]
-    slots: int
+    supply: Supply
     unfit: set[int]
     """The nodes in service that have no disk of the class."""
 
     def numbered(self, moves: Moves) -> Moves:
         return [(self.first + group, old, new) for group, old, new in moves]
 
+    def leaving(self, nodes: Collection[int], down: Collection[int], most: int = 0) -> Moves:
+        """Replace nodes in `most` groups, or in all."""
+        targets, most = self.supply.targets_without(nodes), most or len(self.lists)
+        return self.numbered(
+            planner.replace(self.lists, targets, self.supply.width, nodes, most, silent=down)
+        )
+
     def even(self) -> Moves:
         """Plan one round of a rebalance, which first replaces the members without a disk."""
-        lists, targets, slots = self.lists, self.targets, self.slots
+        lists, targets, slots = self.lists, self.targets, self.supply.width
         moves = planner.replace(lists, targets, slots, self.unfit, len(lists)) if self.unfit else []
         return moves or planner.even(lists, targets, slots, len(lists))
 
@@ -75,31 +83,56 @@ class Plans:
 
         Call this in a thread.
         """
-        down = [r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.DOWN]
+        return [move for pool in self._pools() for move in pool.leaving(nodes, self._down())]
+
+    def shedding(self, node_id: int) -> Moves:
+        """Plan the moves of the positions that a node's remaining disks cannot hold.
+
+        Call this in a thread.
+        """
         return [
             move
             for pool in self._pools()
-            for move in pool.numbered(
-                planner.replace(
-                    pool.lists, pool.targets, pool.slots, nodes, len(pool.lists), silent=down
-                )
-            )
+            if (excess := pool.supply.excess(node_id))
+            for move in pool.leaving({node_id}, self._down(), excess)
         ]
 
     def basis(self) -> tuple[object, ...]:
-        """Return each node's failure domain, state, weight and disks, to detect stale plans."""
-        return tuple(
-            (r.node.domain, r.node.state, r.node.weight, r.node.labels)
-            for r in self._replica.nodes()
+        """Return what plans depend on apart from the lists, to detect stale ones."""
+        nodes = (record.node for record in self._replica.nodes())
+        full = [
+            {t.node_id for t in supply.targets() if _is_full(supply, t)}
+            for supply in self.supplies()
+        ]
+        return *((n.domain, n.state, n.weight, n.labels) for n in nodes), *full
+
+    def is_tight(self) -> bool:
+        """Return whether the free space of some node may limit a plan."""
+        return any(
+            (room := supply.room(target.node_id)) is not None and 0 < room < len(supply.lists)
+            for supply in self.supplies()
+            for target in supply.targets()
         )
+
+    def supplies(self, changed: Node | None = None) -> list[Supply]:
+        """Return what the nodes can take of each class, optionally with a change to one node."""
+        records = [
+            msgspec.structs.replace(record, node=changed)
+            if changed is not None and record.node.node_id == changed.node_id
+            else record
+            for record in self._replica.nodes()
+        ]
+        fill_share = read_settings(self._replica.state).critical_share
+        cluster, stores = self._replica.cluster(), self._detector.stores()
+        return supplies(cluster, self._lists(), records, stores, fill_share)
 
     def even(self) -> Moves:
         """Return the next moves of a rebalance. Call this in a thread."""
-        return [move for pool in self._pools(NodeState.DOWN) for move in pool.numbered(pool.even())]
+        return [move for pool in self._pools() for move in pool.numbered(pool.even())]
 
     async def rebalance(self, changed: Node | None = None) -> Plan:
         """Plan a complete data rebalance, optionally with a hypothetical change to one node."""
-        return await self._threads.run(_full_plan, self._pools(NodeState.DOWN, changed=changed))
+        return await self._threads.run(_full_plan, self._pools(changed))
 
     async def replicas(self, changed: Node) -> int:
         """Count the metadata replicas that a hypothetical change to one node would move."""
@@ -129,41 +162,26 @@ class Plans:
     def _lists(self) -> list[tuple[int, ...]]:
         return [r.members for r in self._mover.lists()]
 
-    def _pools(self, *also: NodeState, changed: Node | None = None) -> list[_Pool]:
-        lists = self._lists()
+    def _down(self) -> list[int]:
+        return [r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.DOWN]
+
+    def _pools(self, changed: Node | None = None) -> list[_Pool]:
         serving = {r.node.node_id for r in self._replica.nodes() if r.node.state == NodeState.IN}
         pools = []
-        for pool in classes.pools(self._replica.cluster(), len(lists)):
-            own, targets = lists[pool.part], self._targets(pool.storage_class, also, changed)
-            slots = max([pool.storage_class.profile.total, *map(len, own)])
+        for number, supply in enumerate(self.supplies(changed)):
+            lists, targets = list(supply.lists), supply.targets()
             unfit = {t.node_id for t in targets if not t.weight and t.node_id in serving}
-            pools.append(_Pool(pool.groups.start, own, targets, slots, unfit))
+            pools.append(_Pool(number * len(lists), lists, targets, supply, unfit))
         return pools
 
-    def _targets(
-        self, storage_class: StorageClass, also: Collection[NodeState], changed: Node | None
-    ) -> list[Target]:
-        """Return all storage nodes as placement candidates; those taking no data have weight 0.
 
-        Such nodes keep their failure domain. A node that was in and is now in one of the states
-        `also` keeps its weight.
-        """
-        targets = []
-        for record in self._replica.nodes():
-            node = record.node
-            if changed is not None and node.node_id == changed.node_id:
-                node = changed
-            if node.role == Role.STORAGE:
-                was_in = node.state in also and record.resting == NodeState.IN
-                serves = node.state == NodeState.IN or was_in
-                weight = classes.weight_in(node, storage_class) if serves else 0.0
-                targets.append(Target(node_id=node.node_id, domain=node.domain, weight=weight))
-        return targets
+def _is_full(supply: Supply, target: Target) -> bool:
+    return target.load_max is not None and target.load_max <= supply.loads[target.node_id]
 
 
 def _full_plan(pools: Sequence[_Pool]) -> Plan:
     before = _loads([members for pool in pools for members in pool.lists])
-    crowded = sum(planner.crowded(pool.lists, pool.targets, pool.slots) for pool in pools)
+    crowded = sum(planner.crowded(pool.lists, pool.targets, pool.supply.width) for pool in pools)
     moves: Moves = []
     uneven = 0.0
     for pool in pools:

@@ -1,7 +1,7 @@
 """The jobs that keep placement groups complete and balanced.
 
     repair      moves positions off nodes that are out, most endangered groups first; with `node`,
-                rebuilds that node's lost fragments in place
+                rebuilds that node's lost fragments, in place as far as its disks have room
     drain       empties a node: a storage node of its positions and of every fragment in use, a
                 metadata node of its replicas
     rebalance   moves as few positions as possible from overloaded to underloaded nodes
@@ -47,6 +47,8 @@ from cfs.fs.root.storage.placement.plans import Plans
 from cfs.net.ports import Threads
 
 WAIT_S = 0.5
+REPORTED_S = 2.0
+"""How long the heartbeats may take to show the space that a batch has used."""
 DOWN_WAIT_S = 60.0
 """How long the job that drains a node waits for a down node to come back.
 
@@ -120,10 +122,6 @@ class Redundancy:
         moved = await self._move_all(context, plan, by_risk=True)
         out = self._storage(NodeState.OUT)
         left = sum(any(n.node_id in r.members for n in out) for r in self._mover.lists())
-        if left:
-            context.last_error = (
-                f"{left} groups are waiting: no other failure domain is available for them"
-            )
         return {"groups": moved, "bytes": context.done, "groups_left": left}
 
     async def drain(self, job: Job, context: JobContext) -> dict[str, Any]:
@@ -144,8 +142,8 @@ class Redundancy:
         left = sum(node.node_id in r.members for r in self._mover.lists())
         if left:
             raise Unavailable(
-                f"{left} groups cannot leave {node.name}, as no other failure domain is "
-                "available: start the nodes that are down, or add storage nodes"
+                f"{left} groups cannot leave {node.name}, as no other failure domain has "
+                "room for them: start the nodes that are down, or add storage"
             )
         await self._evict_misplaced(node, context)
         if (segment := await self.needed_segment(node)) is not None:
@@ -161,9 +159,12 @@ class Redundancy:
         return {"groups": moved, "bytes": context.done}
 
     async def tidy(self, job: Job, context: JobContext) -> dict[str, Any]:
-        """Drop a node's fragments of the placement groups that it no longer belongs to."""
+        """Drop a node's fragments of the placement groups that it no longer belongs to.
+
+        A failed disk can drop nothing. It is tidied if it returns.
+        """
         node = self._find(job.spec)
-        remaining = await self._evict_misplaced(node, context)
+        remaining = await self._evict_misplaced(node, context, only_sound=True)
         if remaining:
             raise Unavailable(
                 f"{remaining} fragments on {node.name} are not verified elsewhere yet"
@@ -177,7 +178,9 @@ class Redundancy:
             node.node_id, read_shortfalls(self._replica.state).accepted
         )
 
-    async def _evict_misplaced(self, node: Node, context: JobContext) -> int:
+    async def _evict_misplaced(
+        self, node: Node, context: JobContext, *, only_sound: bool = False
+    ) -> int:
         """Move a node's fragments of other groups to their members; return how many remain."""
         lists = self._mover.lists()
         parties = {n: (r.move.source, r.move.target) for n, r in enumerate(lists) if r.move}
@@ -191,7 +194,9 @@ class Redundancy:
         for groups in batched(foreign, BATCH_GROUPS):
             members = {g: lists[g].members for g in groups}
             context.message = f"verifying fragments of {len(foreign)} groups on {node.name}"
-            remaining += await self._fragments.evict(context, node.node_id, members)
+            remaining += await self._fragments.evict(
+                context, node.node_id, members, only_sound=only_sound
+            )
         return remaining
 
     # --- drain preconditions
@@ -314,6 +319,8 @@ class Redundancy:
             )
             busy = self._mover.open_moves()
             if not moves or basis != self._plans.basis():  # a new failure changes the priorities
+                if moved > moved_before_plan and self._plans.is_tight():
+                    await trio.sleep(REPORTED_S)
                 basis, planned = self._plans.basis(), self._mover.lists()
                 # In a thread: it takes up to a second, and Raft shares this loop.
                 moves, moved_before_plan = await self._threads.run(plan), moved
@@ -352,9 +359,11 @@ class Redundancy:
         """Rebuild the fragments that a node has lost, individually or with entire disks.
 
         The cursor holds the next group and a digest of the losses that the rebuild covers. Any
-        further loss restarts it.
+        further loss restarts it. Positions that no longer fit the node move to others first.
         """
         node = self._find(job.spec)
+        if self._excess_of(node):
+            await self._move_all(context, lambda: self._plans.shedding(node.node_id), by_risk=True)
         covered = self._losses_of(node)
         digest = blake2b(commands.encode(covered), digest_size=8).hexdigest().encode()
         groups = [n for n, r in enumerate(self._mover.lists()) if node.node_id in r.members]
@@ -364,9 +373,11 @@ class Redundancy:
         context.total = context.done + average * sum(g >= after for g in groups)
         failed: dict[int, str] = {}
         left = [g for g in groups if g >= after]
-        for start in range(0, len(left), BATCH_GROUPS):
-            batch = left[start : start + BATCH_GROUPS]
-            context.message = f"{len(left) - start} groups of {node.name} to check"
+        while left:
+            if not (count := await self._groups_that_fit(node)):
+                return {"node": node.name, "bytes": context.done, "groups_left": len(left)}
+            context.message = f"{len(left)} groups of {node.name} to check"
+            batch, left = left[:count], left[count:]
             failed |= await self._mover.complete(context, node.node_id, batch)
             if self._losses_of(node) != covered:
                 raise Unavailable(f"the disks of {node.name} have changed: starting again")
@@ -376,6 +387,21 @@ class Redundancy:
         await self._replica.propose(covered)
         context.total = context.done
         return {"node": node.name, "bytes": context.done}
+
+    def _excess_of(self, node: Node) -> int:
+        return sum(supply.excess(node.node_id) for supply in self._plans.supplies())
+
+    async def _groups_that_fit(self, node: Node) -> int:
+        """Return how many groups a node can rebuild in one batch, and leave space for clients."""
+
+        def fitting() -> int:
+            supplies = (each for each in self._plans.supplies() if each.loads[node.node_id])
+            counts = (each.refillable(node.node_id) for each in supplies)
+            return min([BATCH_GROUPS, *(count for count in counts if count is not None)])
+
+        if fitting() < BATCH_GROUPS:
+            await trio.sleep(REPORTED_S)
+        return fitting()
 
     def _losses_of(self, node: Node) -> commands.SetDisks:
         """Return the command that declares a node's present losses repaired."""

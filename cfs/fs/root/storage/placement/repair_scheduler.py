@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import Refused, Retryable
@@ -20,7 +21,7 @@ from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState, NodeRecord, get_counters
 from cfs.core.root.settings import read_settings
 from cfs.core.times import past_ms
-from cfs.fs.root.cluster.health.detector import Detector, lacks_fragments
+from cfs.fs.root.cluster.health.detector import Detector, disks_lacking, lacks_fragments
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.mover import Mover
@@ -33,7 +34,7 @@ HELD_S = 600
 RETRY_S = 60
 """The delay before retrying a background job that skipped some placement groups.
 
-A placement change retries a repair sooner.
+A change of the placement or of the disks retries a repair sooner.
 """
 STARTED_BY = "cluster"
 POLL_S = 0.5
@@ -75,8 +76,11 @@ class RepairScheduler:
         self._detector = detector
         self._clock = clock
         self._missing: dict[int, float] = {}
-        self._left: dict[int, int] = {}
-        """For each repair job that skipped placement groups, the placement version at its end."""
+        self._left: dict[int, object] = {}
+        """For each repair job that skipped groups, the placement and the disks at its end."""
+        self._disks: dict[int, tuple[bytes, ...]] = {}
+        """The working disks that each storage node has last reported."""
+        self._was_impaired = False
         self._stable_since = 0.0
         self._summary = _Summary()
 
@@ -105,11 +109,41 @@ class RepairScheduler:
             await self.start("repair", {})
         elif self._placement().has_moves and not self.moving():
             await self.start("repair", {})  # finish the moves of a cancelled job
+        await self._follow_outages(nodes)
         await self._check_encoding(nodes)
         for record in nodes:
-            if record.stray and record.node.state in (NodeState.IN, NodeState.DRAINING):
+            if record.stray and self._can_tidy(record):
                 await self.start("tidy", {"node": record.node.name})
             await self._check_disks(record)
+
+    def _can_tidy(self, record: NodeRecord) -> bool:
+        """Return whether a node runs, and none of its disks is expected back."""
+        stats = self.store_of(record.node.node_id)
+        if stats is None or record.node.state not in (NodeState.IN, NodeState.DRAINING):
+            return False
+        return not (stats.has_no_disk or disks_lacking(record, stats))
+
+    def _lacks_disks(self, record: NodeRecord) -> bool:
+        beat = self._detector.beats.get(record.node.node_id)
+        stats = beat.heartbeat.store if beat is not None else None
+        return stats is not None and bool(disks_lacking(record, stats))
+
+    async def _follow_outages(self, nodes: list[NodeRecord]) -> None:
+        """Have the data re-encoded after a member was offline or lacked disks.
+
+        Clients may have replicated data until the end, when an earlier job had already passed.
+        """
+        if any(
+            r.node.state in (NodeState.DOWN, NodeState.OUT) or self._lacks_disks(r)
+            for r in nodes
+            if r.node.node_id in self._placement().members
+        ):
+            self._was_impaired = True
+        elif self._was_impaired:
+            is_due = self._replica.degraded() and not self._jobs.active("reencode")
+            if not is_due and self._replica.require().level >= levels.SLOW_DISKS:
+                await self._replica.propose(commands.MarkDegraded())
+            self._was_impaired = False
 
     def _placement(self) -> _Summary:
         epoch = get_counters(self._replica.state).placement_epoch
@@ -134,6 +168,7 @@ class RepairScheduler:
                 for c in classes.all_classes(self._replica.cluster())
             )
             and not any(r.node.state == NodeState.DOWN for r in nodes)
+            and not any(r.node.state != NodeState.OUT and self._lacks_disks(r) for r in nodes)
             and all(surplus >= 0 for surplus in self._placement().surpluses)
             and not self.moving()
         )
@@ -147,7 +182,8 @@ class RepairScheduler:
         """Track a storage node's disks, and start a repair if it has lost data.
 
         New disks are recorded, except during their drain, which ends by removing the record. A
-        missing disk is repaired after the grace period.
+        missing disk is repaired after the grace period. One that returns later may have fragments
+        of groups that have left the node.
         """
         node = record.node
         now = trio.current_time()
@@ -157,9 +193,12 @@ class RepairScheduler:
             return
         struck = {d.disk_id for d in stats.disks if d.draining}.difference(record.disks)
         disks = tuple(disk for disk in stats.usable_disks if disk not in struck)
+        self._disks[node.node_id] = disks
         if all(d in disks for d in record.disks):
             self._missing.pop(node.node_id, None)
             if len(disks) > len(record.disks):
+                if any(d.stored for d in stats.disks if d.disk_id not in record.disks):
+                    await self.start("tidy", {"node": node.name})
                 await self._replica.propose(
                     commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=record.mended_ms)
                 )
@@ -169,7 +208,7 @@ class RepairScheduler:
         since = self._missing.setdefault(node.node_id, now)
         overdue = now - since >= read_settings(self._replica.state).grace_s
         overdue = overdue and node.node_id not in self._detector.in_maintenance
-        if disks and (lacks_fragments(record, stats) or overdue):
+        if overdue or (disks and lacks_fragments(record, stats)):
             await self.start("repair", {"node": node.name})
 
     def store_of(self, node_id: int) -> StoreStat | None:
@@ -205,5 +244,5 @@ class RepairScheduler:
             return age_s < HELD_S
         if not job.result.get("groups_left") or age_s >= RETRY_S:
             return False
-        epoch = get_counters(self._replica.state).placement_epoch
-        return job.kind != "repair" or self._left.setdefault(job.number, epoch) == epoch
+        basis = get_counters(self._replica.state).placement_epoch, hash(tuple(self._disks.items()))
+        return job.kind != "repair" or self._left.setdefault(job.number, basis) == basis

@@ -19,14 +19,14 @@ from typing import Any
 
 import trio
 
-from cfs.core.api.cluster import Profile
+from cfs.core.api.cluster import NodeState, Profile, Role
 from cfs.core.api.repack import Source
 from cfs.core.api.store import ChunkRef
 from cfs.core.errors import BucketUnavailable, Unavailable
 from cfs.core.place import classes
 from cfs.core.root import commands
 from cfs.core.root.rates import default_rate
-from cfs.core.root.records import get_counters
+from cfs.core.root.records import NodeRecord, get_counters
 from cfs.core.segment.container import built_length
 from cfs.fs.data.fragments import Segment
 from cfs.fs.data.sender import REPLICATE_BYTES_MAX, intended_encoding
@@ -98,7 +98,9 @@ class Rewriter:
         """Rewrite every data segment that does not match the current erasure profile."""
         await self._relocator.ready()
         self._require_members()
-        degraded = self._replica.degraded()
+        # While a node is down, clients go on replicating data behind the scan.
+        is_final = all(r.node.state != NodeState.DOWN for r in self._storage_nodes())
+        degraded = self._replica.degraded() if is_final else 0
         epoch = get_counters(self._replica.state).epoch
         nodes = {r.node.node_id for r in self._replica.nodes()}
         await self._fragments.fence(nodes, epoch)  # no write with an older profile can follow
@@ -116,6 +118,9 @@ class Rewriter:
             await self._replica.propose(commands.MarkFullyEncoded(epoch=degraded))
         context.total = context.done
         return {"segments": work.rewritten, "bytes": context.done}
+
+    def _storage_nodes(self) -> list[NodeRecord]:
+        return [record for record in self._replica.nodes() if record.node.role == Role.STORAGE]
 
     def _require_members(self) -> None:
         """Raise Unavailable while placement groups have too few members for the erasure profile."""

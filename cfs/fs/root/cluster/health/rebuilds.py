@@ -1,0 +1,142 @@
+"""Reports the rebuilds that are due, why some cannot run, and whether the next one would fit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from cfs.core.api.cluster import NodeState
+from cfs.core.root.records import NodeRecord
+from cfs.core.root.settings import SettingsRecord
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.conditions import join_names
+from cfs.fs.root.cluster.health.detector import disks_lacking
+from cfs.fs.root.cluster.health.supply import Stores, Supply
+from cfs.fs.root.runtime.jobs.progress import amount
+from cfs.fs.root.runtime.problems import Problem
+
+CHECKED_MAX = 3
+"""The number of nodes whose loss is tried in advance. Those with the most data are the hardest."""
+_SERVING = (NodeState.IN, NodeState.DRAINING)
+
+
+class Rebuilds:
+    """The outlook for the data of nodes that are out or have lost disks, in one status."""
+
+    def __init__(
+        self,
+        supplies: Sequence[Supply],
+        records: Sequence[NodeRecord],
+        stores: Stores,
+        settings: SettingsRecord,
+    ) -> None:
+        self._supplies, self._stores, self._settings = supplies, stores, settings
+        self._records = {record.node.node_id: record for record in records}
+        self._out = {n for n, r in self._records.items() if r.node.state == NodeState.OUT}
+        self.blocked: set[int] = set()
+        """The nodes some of whose data cannot be rebuilt anywhere."""
+        self._obstacles = [problem for each in supplies for problem in self._obstacles_in(each)]
+
+    def troubles(self) -> Iterator[Problem]:
+        """Report the missing disks, and the rebuilds that run or are blocked."""
+        for node_id, record in self._records.items():
+            stats = self._stores.get(node_id)
+            if record.node.state not in _SERVING or stats is None:
+                continue
+            count = disks_lacking(record, stats)
+            if count > sum(disk.hung for disk in stats.disks):  # those are reported as hung
+                grace_s = None if node_id in self.blocked else self._settings.grace_s
+                yield _missing_disks(record, count, grace_s)
+        repaired = self._out - self.blocked
+        lists = (members for each in self._supplies for members in each.lists)
+        if repaired and (count := sum(not repaired.isdisjoint(members) for members in lists)):
+            yield _repairing(count)
+        yield from self._obstacles
+
+    def notes(self) -> Iterator[Problem]:
+        """Warn if a rebuild could start after the loss of a machine, but would not fit."""
+        for each in self._supplies:
+            if any(self._records[node_id].node.state not in _SERVING for node_id in each.loads):
+                continue
+            for node_id, _ in each.loads.most_common(CHECKED_MAX):
+                shortage = each.shortage({node_id})
+                if shortage.room and not shortage.domains and node_id not in self.blocked:
+                    yield _would_not_fit(each, self._records[node_id].node.name, shortage.room)
+                    break
+
+    def _obstacles_in(self, supply: Supply) -> Iterator[Problem]:
+        out = self._out & supply.loads.keys()
+        excesses = {n: excess for n in sorted(supply.loads) if (excess := supply.excess(n))}
+        if lost := out | set(filter(supply.is_diskless, excesses)):
+            shortage = supply.shortage(lost)
+            if shortage.domains:
+                yield _no_spare(supply, self._block(sorted(lost)))
+            elif shortage.room:
+                yield _no_room(supply, self._block(sorted(lost)), shortage.room)
+        for node_id in sorted(excesses.keys() - lost):
+            shortage = supply.shortage({node_id})
+            movable = supply.loads[node_id] - shortage.domains - shortage.room
+            if excesses[node_id] > movable:
+                yield _no_room(supply, self._block([node_id]), excesses[node_id] - movable)
+
+    def _block(self, nodes: Sequence[int]) -> str:
+        self.blocked.update(nodes)
+        return join_names(self._records[node_id].node.name for node_id in nodes)
+
+
+def _missing_disks(record: NodeRecord, count: int, grace_s: float | None) -> Problem:
+    message = (
+        f"storage node {record.node.name} lacks {count} of {len(record.disks)} disks with its "
+        "data: mount them and check that storage.disks in its cfs.toml lists them, or replace "
+        "them (cfs node replace-disk)"
+    )
+    if grace_s is not None:
+        message += (
+            f"; their data is rebuilt {grace_s:.0f} s after they went missing (cfs admin jobs)"
+        )
+    return Problem(kinds.DISK_MISSING, message)
+
+
+def _repairing(count: int) -> Problem:
+    return Problem(
+        kinds.GROUPS_INCOMPLETE,
+        f"{count} placement groups have a member that is out: follow the repair with cfs "
+        "admin jobs",
+    )
+
+
+def _no_spare(supply: Supply, names: str) -> Problem:
+    return Problem(
+        kinds.REBUILD_BLOCKED,
+        f"the data of {names}{_in_class(supply)} cannot be rebuilt, because no other machine is "
+        f"available for it: bring back what has failed, or add a machine with {_disks(supply)}",
+    )
+
+
+def _no_room(supply: Supply, names: str, positions: int) -> Problem:
+    return Problem(
+        kinds.REBUILD_BLOCKED,
+        f"about {_amount(supply, positions)} of the data of {names}{_in_class(supply)} cannot be "
+        "rebuilt, because the remaining space is kept for clients: bring back what has failed, "
+        f"add {_disks(supply)}, delete data, or raise critical_share",
+    )
+
+
+def _would_not_fit(supply: Supply, name: str, positions: int) -> Problem:
+    return Problem(
+        kinds.REBUILD_WOULD_NOT_FIT,
+        f"if {name} fails, the other machines have no room for about {_amount(supply, positions)} "
+        f"of its data{_in_class(supply)}: add {_disks(supply)}, or delete data",
+    )
+
+
+def _amount(supply: Supply, positions: int) -> str:
+    return amount(round(positions * supply.position_bytes))
+
+
+def _in_class(supply: Supply) -> str:
+    name = supply.storage_class.name
+    return f" in the storage class {name}" if name else ""
+
+
+def _disks(supply: Supply) -> str:
+    return f"{supply.storage_class.disks} disks".lstrip()
