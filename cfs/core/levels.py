@@ -45,6 +45,8 @@ TABLE = {
     8: "the protections against stalls and unnoticed losses that docs/upgrade.md lists",
     9: "the features of release 1.2 that docs/upgrade.md lists",
 }
+DISK_WEIGHTS = 9
+"""From this level, the weights of storage nodes follow the sizes of their disks."""
 INVENTORIES = 8
 """The feature level for unverified nodes, reports of missing fragments, and accepted losses."""
 OVERFLOW_RESET = 9

@@ -335,6 +335,13 @@ groups:
         annotations:
           summary: "If a machine fails, the others have no room to rebuild all its data"
           description: "add storage, or delete data; cfs status shows the details"
+      - alert: CfsSpaceUnused
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="space_unused"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="space_unused"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1d
+        labels: {severity: info}
+        annotations:
+          summary: "Some machines will be full long before the others"
+          description: "add disks to the small machines, add a machine, or correct the weights; cfs status shows the details"
       - alert: CfsFragmentsLost
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="fragments_lost"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="fragments_lost"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m

@@ -152,7 +152,7 @@ async def the_other_disk_is_too_small(scene: Scene) -> None:
     before = groups_on(scene, "storage1")
     kill_disk(scene, "storage1")
     await reported(scene, "storage1 lacks")
-    await settled(scene, "disk_complaint", "disk_critical", "rebuild_would_not_fit")
+    await settled(scene, "disk_complaint", "disk_critical", "rebuild_would_not_fit", "space_unused")
     assert 0 < groups_on(scene, "storage1") < before
 
 
@@ -198,6 +198,21 @@ async def an_outage_overlaps_the_reencoding(scene: Scene) -> None:
     await all_encoded(scene)
 
 
+async def unequal_machines_fill_alike(scene: Scene) -> None:
+    await begin(scene, 1)
+    status = await settled(scene)
+    assert [groups_on(scene, f"storage{n}") for n in range(1, 6)] == [8, 16, 24, 24, 24]
+    await scene.command("node_set", node="storage1", weight=status.map.nodes[-1].weight)
+    await reported(scene, "because the weights do not match the disks")
+    await scene.command("node_weigh", node="storage1")
+    await settled(scene)
+    await scene.cluster.admit("storage", "storage6", (1024 * MIB,))
+    await reported(scene, "of storage6 cannot be used, because the profile 2+1")
+    for name in ("storage7", "storage8"):
+        await scene.cluster.admit("storage", name, (1024 * MIB,))
+    assert (await settled(scene)).writable > 5 * status.writable
+
+
 LARGE = (64 * MIB,)
 SHAPES = {
     only_disk_dies: shape(*[LARGE] * 4),
@@ -206,6 +221,7 @@ SHAPES = {
     a_drain_avoids_a_dead_disk: shape(*[LARGE] * 6),
     the_other_disk_is_too_small: shape((48 * MIB, 16 * MIB), *[LARGE] * 3, groups=32),
     a_rebuild_leaves_room_for_clients: shape(*[(32 * MIB,)] * 4, groups=32),
+    unequal_machines_fill_alike: shape((33 * MIB,), (65 * MIB,), *[(97 * MIB,)] * 3, groups=32),
     a_class_has_no_spare_machine: shape(*[LARGE] * 4),
     an_outage_overlaps_the_reencoding: shape(*[LARGE] * 3),
 }

@@ -33,7 +33,7 @@ from cfs.cli.sections import SectionedGroup
 from cfs.core.api import admin
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import Status
-from cfs.core.errors import Refused
+from cfs.core.errors import Malformed, Refused
 from cfs.core.place import classes
 from cfs.core.place.domains import exposure
 from cfs.fs.display.classes import disk_rows
@@ -194,7 +194,12 @@ def remove(name: Name, directory: Directory = ADMIN, as_json: Json = False) -> N
 def set_node(
     name: Name,
     directory: Directory = ADMIN,
-    weight: Annotated[float | None, typer.Option(help="Relative capacity, initially 1.")] = None,
+    weight: Annotated[
+        float | None, typer.Option(help="Relative capacity. Initially it follows the disks.")
+    ] = None,
+    auto_weight: Annotated[  # noqa: FBT002
+        bool, typer.Option("--auto-weight", help="Let the weight follow the disks again.")
+    ] = False,
     domain: Domain = "",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would move.")] = False,  # noqa: FBT002
     as_json: Json = False,  # noqa: FBT002
@@ -205,9 +210,16 @@ def set_node(
     next `cfs admin rebalance`.
     """
     name, path = member_named(directory, name, NODES), domain or None
-    plan = call_admin(directory, admin.RebalancePlan(node=name, domain=path, weight=weight))
+    planned = weight
+    if auto_weight:
+        if weight is not None:
+            raise Malformed("--weight and --auto-weight exclude each other: give one of them")
+        planned = call_admin(directory, admin.NodeWeigh(node=name, dry_run=True)).weight
+    plan = call_admin(directory, admin.RebalancePlan(node=name, domain=path, weight=planned))
     if not dry_run:
         call_admin(directory, admin.NodeSet(node=name, domain=path, weight=weight))
+        if auto_weight:
+            call_admin(directory, admin.NodeWeigh(node=name))
     if as_json:
         typer.echo(json.dumps(admin.plain(plan), indent=2))
         return

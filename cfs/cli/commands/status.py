@@ -104,6 +104,7 @@ def as_plain(cluster: Status) -> dict[str, Any]:
         "shards": cluster.map.shard_count,
         "root_leader": cluster.leader,
         "bytes": totals(cluster),
+        "writable": cluster.writable,
         "nodes": [{**_plain_node(n), "domain": d} for n, d in with_domains(cluster)],
         "gateways": [msgspec.to_builtins(gateway) for gateway in cluster.gateways],
         "service_addresses": [_as_dict(address) for address in cluster.addresses],

@@ -36,7 +36,7 @@ ROWS_MAX = 40
 SILENT_MS = 3000
 BEHIND = 100
 _COLOURS = {"ok": "green", "degraded": "yellow", "in": "green", "joining": "cyan"}
-_RIGHT = frozenset({"leads", "free", "stored", "memory"})
+_RIGHT = frozenset({"leads", "free", "writable", "stored", "memory"})
 _NODE_COLUMNS = (
     "node",
     "domain",
@@ -58,7 +58,7 @@ _DATA_COLUMNS = {
     "capacity": "capacity",
     "free": "free",
 }
-_DATA_LEAST_NEEDED = ("compressed", "deduplicated", "logical", "capacity")
+_DATA_LEAST_NEEDED = ("compressed", "deduplicated", "logical", "capacity", "stored")
 
 
 def show(status: Status) -> None:
@@ -96,6 +96,8 @@ class Overview:
             return
         bytes_ = totals(status)
         sizes = {c: size(bytes_[key]) for c, key in _DATA_COLUMNS.items()}
+        if status.writable is not None:
+            sizes["writable"] = size(status.writable)
         yield _table([sizes], _fitting([sizes], options.max_width, _DATA_LEAST_NEEDED))
         yield Text(
             f"other: {bytes_['inodes']} inodes, {size(bytes_['inline'])} inline until packed, "

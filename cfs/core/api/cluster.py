@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar
 import msgspec
 
 from cfs.core.api.volumes import WHOLE_CLUSTER, Scope
-from cfs.core.levels import CLASSES, META_PROCESSES, RESTORE_HOLD, VOLUMES, Since
+from cfs.core.levels import CLASSES, DISK_WEIGHTS, META_PROCESSES, RESTORE_HOLD, VOLUMES, Since
 
 
 class NodeState(enum.StrEnum):
@@ -93,6 +93,10 @@ class DiskLabel(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The disk's size in bytes, which weights the node's share of a storage class."""
 
 
+SET_BY_HAND = -1
+"""The value of `Node.weighed` after an administrator has set the weight."""
+
+
 class Node(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A metadata or storage node, or a shard process of a metadata node."""
 
@@ -112,6 +116,8 @@ class Node(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """For a shard process, the metadata node that runs it; otherwise 0."""
     labels: Annotated[tuple[DiskLabel, ...], Since(CLASSES)] = ()
     """The classes of a storage node's disks. A disk without a label has its detected class."""
+    weighed: Annotated[int, Since(DISK_WEIGHTS)] = 0
+    """The size in bytes from which the weight was derived, if it was; or `SET_BY_HAND`."""
 
     @property
     def is_meta_node(self) -> bool:

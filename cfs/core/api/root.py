@@ -375,6 +375,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The storage classes, the default one first; empty if there is no other."""
     volume: str = ""
     """For a tenant, the name of its volume, which the totals then describe."""
+    writable: int | None = None
+    """The new data that fits the default storage class, as `df` shows it; None if unknown."""
 
     @property
     def weaker(self) -> str:

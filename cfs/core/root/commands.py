@@ -16,7 +16,15 @@ from cfs.core.api.cluster import Node, Profile, ShardPlacement
 from cfs.core.api.volumes import DEFAULT_SCOPE, Scope
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.formats import UNREADABLE, Format
-from cfs.core.levels import ADOPTION, INCARNATIONS, INVENTORIES, SLOW_DISKS, VOLUMES, Since
+from cfs.core.levels import (
+    ADOPTION,
+    DISK_WEIGHTS,
+    INCARNATIONS,
+    INVENTORIES,
+    SLOW_DISKS,
+    VOLUMES,
+    Since,
+)
 from cfs.core.root.audit import Audit as Audit
 from cfs.core.root.audit import AuditWithExpiry as AuditWithExpiry
 from cfs.core.root.class_commands import AddClass as AddClass
@@ -185,6 +193,26 @@ class SetNode(Command, frozen=True, kw_only=True, tag="node"):
     port: int | None = None
     domain: str | None = None
     weight: float | None = None
+    now_ms: int = 0
+
+
+class Weighing(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A storage node's size and the weight for it. `before` is its present `Node.weighed`."""
+
+    LEVEL: ClassVar[int] = DISK_WEIGHTS
+
+    node_id: int
+    before: int
+    size: int
+    weight: float
+
+
+class SetWeights(Command, frozen=True, kw_only=True, tag="weights"):
+    """Give storage nodes the weights of their disks, unless any was weighed meanwhile."""
+
+    LEVEL: ClassVar[int] = DISK_WEIGHTS
+
+    weighings: tuple[Weighing, ...]
     now_ms: int = 0
 
 
@@ -489,6 +517,7 @@ AnyCommand = (
     | RevokeCertificates
     | SetStates
     | SetNode
+    | SetWeights
     | Place
     | PlaceGroups
     | IssueSessions

@@ -180,6 +180,9 @@ _DESCRIBERS: dict[type, Callable[[Reader, Any, int], list[Event]]] = {
     commands.AddVolumeKey: lambda _kv, _c, value: [texts.KEY_ADDED(value)],
     commands.RetireVolumeKeys: lambda _kv, c, _: [texts.KEYS_RETIRED(c.below)],
     commands.SetNode: lambda kv, c, _: [texts.NODE_CHANGED(_node(kv, c.node_id))],
+    commands.SetWeights: lambda kv, c, changed: [
+        texts.NODE_CHANGED(_node(kv, each.node_id)) for each in c.weighings[:SHOWN_MAX] if changed
+    ],
     commands.SetProcesses: lambda kv, c, _: [texts.PROCESSES_SET(_node(kv, c.node_id), c.count)],
     commands.PlaceGroups: lambda _kv, c, _: [texts.REPLICAS_PLACED(len(c.groups))],
     commands.Place: lambda _kv, c, _: [texts.GROUPS_PLACED(len(c.lists))],

@@ -426,6 +426,7 @@ _APPLY: dict[type, Any] = {
     commands.SetProcesses: processes.set_processes,
     commands.Place: nodes.place,
     commands.PlaceGroups: nodes.place_groups,
+    commands.SetWeights: nodes.set_weights,
     commands.SetDisks: nodes.set_disks,
     commands.MarkUnverified: nodes.mark_unverified,
     commands.NoteRollback: rollback.note,

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from cfs.core import levels
-from cfs.core.api.cluster import Node, NodeState, Profile, Role, ShardPlacement
+from cfs.core.api.cluster import SET_BY_HAND, Node, NodeState, Profile, Role, ShardPlacement
 from cfs.core.errors import Malformed, NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
 from cfs.core.place import classes
@@ -68,6 +68,8 @@ def set_node(kv: Writer, command: commands.SetNode) -> int:
         for name in ("host", "port", "domain", "weight")
         if (value := getattr(command, name)) is not None
     }
+    if "weight" in fields and get_counters(kv).level >= levels.DISK_WEIGHTS:
+        fields["weighed"] = SET_BY_HAND
     node = msgspec.structs.replace(record.node, **fields)
     if node != record.node:
         records.put_node(kv, msgspec.structs.replace(record, node=node))
@@ -76,6 +78,20 @@ def set_node(kv: Writer, command: commands.SetNode) -> int:
             records.put_node(kv, msgspec.structs.replace(process, node=moved))
         records.bump(kv, placed=True)
     return command.node_id
+
+
+def set_weights(kv: Writer, command: commands.SetWeights) -> int:
+    """Store weights that were derived from the nodes' disks, and return how many have changed."""
+    pairs = [(_node(kv, weighing.node_id), weighing) for weighing in command.weighings]
+    for record, weighing in pairs:
+        if record.node.weighed != weighing.before:
+            raise Retryable(f"the weight of {record.node.name} was set meanwhile")
+    for record, weighing in pairs:
+        node = msgspec.structs.replace(record.node, weight=weighing.weight, weighed=weighing.size)
+        records.put_node(kv, msgspec.structs.replace(record, node=node))
+    changed = sum(record.node.weight != weighing.weight for record, weighing in pairs)
+    records.bump(kv, placed=bool(changed))
+    return changed
 
 
 def place(kv: Writer, command: commands.Place) -> int:

@@ -170,7 +170,6 @@ class RootService:
             if context.peer.scope.covers(volume_of_segment(request.repairing)):
                 repairer = self._repairer(request.repairing)
         delta = self._history.since(request.have_epoch) if request.accepts_delta else None
-        group = self._replica.group
         return root.GetMapReply(
             map=self._view.map if delta is None and self._view.epoch > request.have_epoch else None,
             delta=delta,
@@ -178,7 +177,7 @@ class RootService:
             now_ms=self._now_ms(),
             repairer=repairer,
             time=self._view.time.describe(),
-            is_recovering=group is not None and group.leader is None and group.machine.doubtful,
+            is_recovering=self._replica.is_recovering,
         )
 
     async def _session(

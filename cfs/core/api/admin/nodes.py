@@ -71,6 +71,21 @@ class NodeSet(Request[NodeId], frozen=True, kw_only=True):
     weight: float | None = None
 
 
+class AutomaticWeight(msgspec.Struct, frozen=True, kw_only=True):
+    """The weight that a storage node's disks give it."""
+
+    weight: float
+
+
+class NodeWeigh(Request[AutomaticWeight], frozen=True, kw_only=True):
+    """Let a storage node's weight follow its disks again. Raises NotFound, Refused."""
+
+    RULES = Rules("node_weigh", level=levels.DISK_WEIGHTS, feature="an automatic weight")
+
+    node: int | str
+    dry_run: bool = False
+
+
 class NodeName(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the node that an administrative command changed."""
 

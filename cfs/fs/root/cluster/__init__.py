@@ -10,6 +10,7 @@ audit     records administrative commands in the audit log
 rollback  notices that the root group has gone back in time
 hold      reports and releases the hold after a metadata restore
 clock     reports leaps of the cluster's time, and accepts one
+weigher   derives the storage nodes' weights from their disks
 upgrade   raises the cluster's feature level
 health/   failure detection and `cfs status`
 keys/     join tokens, certificates, and the rotation of keys

@@ -26,6 +26,7 @@ from cfs.fs.root.cluster.rollback import RollbackWatch
 from cfs.fs.root.cluster.rollout.service import Rollouts
 from cfs.fs.root.cluster.settings import SettingCommands
 from cfs.fs.root.cluster.upgrade import Upgrade
+from cfs.fs.root.cluster.weigher import Weigher
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
 from cfs.fs.root.runtime.problems import Kind
 from cfs.fs.root.runtime.runtime import Runtime
@@ -70,6 +71,7 @@ class Cluster:
             _health(runtime, detector, status, windows),
             self.incarnations.feature,
             self._slow_disks.feature,
+            Weigher(replica, detector).feature,
             maintenance.feature,
             Feature(
                 commands=NodeRecordCommands(replica).table,

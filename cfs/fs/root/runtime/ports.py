@@ -49,6 +49,11 @@ class Group(Protocol):
         ...
 
     @property
+    def doubtful(self) -> bool:
+        """Whether the replica has lost the tail of its log, and has not recovered it."""
+        ...
+
+    @property
     def is_leader(self) -> bool:
         """Whether this Raft replica is the leader."""
         ...

@@ -73,6 +73,12 @@ class RootReplica:
         leader = group.leader if group is not None else None
         return leader if leader is not None else self._view.root_leader
 
+    @property
+    def is_recovering(self) -> bool:
+        """Whether this node knows no leader, and its log may have lost its tail."""
+        group = self.group
+        return group is not None and group.leader is None and group.doubtful
+
     def require(self, *, made: bool = True) -> Group:
         """Return this node's replica of the root Raft group, which must be the leader.
 

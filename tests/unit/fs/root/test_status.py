@@ -465,6 +465,16 @@ STATES: dict[str, tuple[Callable[[World], None], str, tuple[str, ...]]] = {
         "ok",
         ("most nodes run version 1, but 0 on m2",),
     ),
+    "disk that failed after its data was rebuilt": (
+        lambda w: w.store(11, warnings=("disk old failed (EIO)",)),
+        "ok",
+        ("disk old failed",),
+    ),
+    "complaint about a disk in use": (
+        lambda w: w.store(11, warnings=("disk s1: EIO",)),
+        "degraded",
+        ("disk s1: EIO",),
+    ),
     "disk nearly full": (
         lambda w: w.store(11, disks=(disk("s1", free=50),)),
         "ok",
@@ -483,6 +493,16 @@ def test_losses_of_clients_are_noted_without_lowering_the_health() -> None:
     assert status.problems[0].startswith("client c0 lost its locks on 1 file, most recently 0 min")
     assert status.problems[2].startswith("client c2 lost unsynced changes to 2 files and its locks")
     assert status.problems[5:] == ("c5, c6 also lost changes or locks: see their logs",)
+
+
+def test_the_last_heartbeat_of_a_rebuilt_node_does_not_count() -> None:
+    world = World(Profile(2, 1))
+    world.store(11, full=True, lost_ms=5, warnings=("disk s1 failed",), disks=(disk("s1", free=0),))
+    last = world.beats[11]
+    outgrown_and_empty(world)
+    world.beats[11] = last
+    status, _ = observe(world)
+    assert (status.health, status.problem_kinds) == ("ok", ("node_empty",))
 
 
 def test_a_healthy_cluster_reports_no_problems() -> None:

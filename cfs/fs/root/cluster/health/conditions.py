@@ -437,6 +437,8 @@ def _empty_nodes(
         NodeState.OUT: "is out and its data was rebuilt: start it, or run cfs node remove",
     }
     empty = [n for n in cluster_map.nodes if n.role == Role.STORAGE and n.node_id not in held]
+    total = sum(n.weight for n in cluster_map.nodes if n.node_id in held)
+    least_weight = total / max(1, sum(map(len, cluster_map.placement)))
     result = []
     for node in empty if held else ():
         software = outgrown.get((node.role, node.name)) if node.state == NodeState.OUT else None
@@ -452,6 +454,11 @@ def _empty_nodes(
                 message = (
                     "has no working disk, and its data was rebuilt: replace the disk, or drain and "
                     "remove the node"
+                )
+            elif node.state == NodeState.IN and node.weight < least_weight:
+                message = (
+                    "is too small for a placement group: add disks to it, or split the groups "
+                    "(cfs admin groups set)"
                 )
             result.append(Problem(kinds.NODE_EMPTY, f"storage node {node.name} {message}"))
     return tuple(result)

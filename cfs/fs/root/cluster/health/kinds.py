@@ -346,6 +346,14 @@ REBUILD_WOULD_NOT_FIT = Kind(
     action="add storage, or delete data",
     shown_to_viewers=True,
 )
+SPACE_UNUSED = Kind(
+    name="space_unused",
+    severity=INFO,
+    after_s=DAY_S,
+    fact="some machines will be full long before the others",
+    action="add disks to the small machines, add a machine, or correct the weights",
+    shown_to_viewers=True,
+)
 FRAGMENTS_LOST = Kind(
     name="fragments_lost",
     severity=WARNING,

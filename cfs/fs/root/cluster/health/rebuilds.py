@@ -60,7 +60,7 @@ class Rebuilds:
             for node_id, _ in each.loads.most_common(CHECKED_MAX):
                 shortage = each.shortage({node_id})
                 if shortage.room and not shortage.domains and node_id not in self.blocked:
-                    yield _would_not_fit(each, self._records[node_id].node.name, shortage.room)
+                    yield _would_not_fit(each, each.name_of(node_id), shortage.room)
                     break
 
     def _obstacles_in(self, supply: Supply) -> Iterator[Problem]:
@@ -107,7 +107,7 @@ def _repairing(count: int) -> Problem:
 def _no_spare(supply: Supply, names: str) -> Problem:
     return Problem(
         kinds.REBUILD_BLOCKED,
-        f"the data of {names}{_in_class(supply)} cannot be rebuilt, because no other machine is "
+        f"the data of {names}{supply.in_class} cannot be rebuilt, because no other machine is "
         f"available for it: bring back what has failed, or add a machine with {_disks(supply)}",
     )
 
@@ -115,7 +115,7 @@ def _no_spare(supply: Supply, names: str) -> Problem:
 def _no_room(supply: Supply, names: str, positions: int) -> Problem:
     return Problem(
         kinds.REBUILD_BLOCKED,
-        f"about {_amount(supply, positions)} of the data of {names}{_in_class(supply)} cannot be "
+        f"about {_amount(supply, positions)} of the data of {names}{supply.in_class} cannot be "
         "rebuilt, because the remaining space is kept for clients: bring back what has failed, "
         f"add {_disks(supply)}, delete data, or raise critical_share",
     )
@@ -125,17 +125,12 @@ def _would_not_fit(supply: Supply, name: str, positions: int) -> Problem:
     return Problem(
         kinds.REBUILD_WOULD_NOT_FIT,
         f"if {name} fails, the other machines have no room for about {_amount(supply, positions)} "
-        f"of its data{_in_class(supply)}: add {_disks(supply)}, or delete data",
+        f"of its data{supply.in_class}: add {_disks(supply)}, or delete data",
     )
 
 
 def _amount(supply: Supply, positions: int) -> str:
     return amount(round(positions * supply.position_bytes))
-
-
-def _in_class(supply: Supply) -> str:
-    name = supply.storage_class.name
-    return f" in the storage class {name}" if name else ""
 
 
 def _disks(supply: Supply) -> str:

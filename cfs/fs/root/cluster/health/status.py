@@ -28,7 +28,13 @@ from cfs.core.root.jobs import read_jobs
 from cfs.core.root.settings import read_settings
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster import upgrade
-from cfs.fs.root.cluster.health import conditions, replication_lag, storage_classes, survival
+from cfs.fs.root.cluster.health import (
+    conditions,
+    layout,
+    replication_lag,
+    storage_classes,
+    survival,
+)
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.rebuilds import Rebuilds
 from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
@@ -142,8 +148,8 @@ class StatusBuilder:
         is_known = not survival.unheard(cluster_map, stores)
         survives = survival.with_losses(cluster_map, spares, known) if is_known else {}
         classes: tuple[root.ClassStatus, ...] = ()
+        space = self._capacity.measure(cluster_map, nodes, 0)
         if cluster_map.classes:
-            space = self._capacity.measure(cluster_map, nodes, 0)
             classes = storage_classes.describe(cluster_map, space, survives)
             troubles += tuple(storage_classes.troubles(cluster_map, space))
         notes = self._version_and_time_notes(cluster_map, nodes)
@@ -153,6 +159,7 @@ class StatusBuilder:
         notes += replication_lag.notes(replication, settings.site_period_s)
         notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
         notes += (*retired_disks, *rebuilds.notes())
+        notes += tuple(problem for each in supply for problem in layout.unused_space(each))
         notes += conditions.stopped_jobs(jobs) + conditions.failing_workers(workers)
         notes += conditions.client_losses(totals.losses for totals in self._totals.values())
         notes += tuple(self._notes())
@@ -175,6 +182,7 @@ class StatusBuilder:
             workers=workers,
             tier=self._tier(),
             classes=classes,
+            writable=space.free if space.known else None,
             sessions=records.get_counters(state).next_session - 1,
             survives=min(survives.values(), default=None),
             meta_survives=min(survival.voters_left(cluster_map, nodes).values(), default=None),

@@ -17,7 +17,7 @@ from itertools import chain
 
 from cfs.core.api.cluster import NodeState, Role, StorageClass
 from cfs.core.api.store import DiskStat, StoreStat
-from cfs.core.place import classes, planner
+from cfs.core.place import classes, planner, weights
 from cfs.core.place.planner import Target
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.cluster.health.detector import disks_lacking
@@ -70,6 +70,20 @@ class Supply:
         A node that is only down keeps its share, but receives nothing.
         """
         return [self._target(record) for record in self._records.values()]
+
+    @property
+    def in_class(self) -> str:
+        """The words that name the storage class in a message; empty for the default one."""
+        name = self.storage_class.name
+        return f" in the storage class {name}" if name else ""
+
+    def name_of(self, node_id: int) -> str:
+        """Return a storage node's name."""
+        return self._records[node_id].node.name
+
+    def sizes(self) -> dict[int, int]:
+        """Return the sizes of the nodes that run with all their disks."""
+        return weights.sizes_of({n: d for n, d in self._disks.items() if n not in self._lacking})
 
     def room(self, node_id: int) -> int | None:
         """Return how many more positions a node can take; None if no limit is known.

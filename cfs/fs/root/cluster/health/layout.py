@@ -1,0 +1,59 @@
+"""Reports disk space that the erasure profile or the weights keep from being used."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from msgspec.structs import replace
+
+from cfs.core.place import planner
+from cfs.core.place.planner import Target
+from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.conditions import join_names
+from cfs.fs.root.cluster.health.supply import Supply
+from cfs.fs.root.runtime.jobs.progress import amount
+from cfs.fs.root.runtime.problems import Problem
+
+UNUSED_SHARE = 0.1
+"""The share of all space from which unused space is reported. Less may be rounding."""
+
+
+def unused_space(supply: Supply) -> Iterator[Problem]:
+    """Report the space that would be left when the first node of a balanced cluster is full."""
+    targets = [target for target in supply.targets() if target.weight]
+    known = supply.sizes()
+    sizes = {target.node_id: known.get(target.node_id, 0) for target in targets}
+    if not targets or not all(sizes.values()):
+        return
+    allowed = UNUSED_SHARE * sum(sizes.values())
+    unused = _unused(targets, supply.width, sizes)
+    if sum(unused.values()) <= allowed:
+        return
+    by_size = [replace(target, weight=sizes[target.node_id]) for target in targets]
+    unusable = _unused(by_size, supply.width, sizes)
+    if sum(unused.values()) - sum(unusable.values()) > allowed:
+        yield Problem(
+            kinds.SPACE_UNUSED,
+            f"{_describe(supply, unused)} will stay unused, because the weights do not match the "
+            "disks: let them follow the disks with cfs node set NAME --auto-weight",
+        )
+    elif unusable:
+        profile = supply.storage_class.profile
+        yield Problem(
+            kinds.SPACE_UNUSED,
+            f"{_describe(supply, unusable)} cannot be used, because the profile "
+            f"{profile.data}+{profile.parity} spreads all data over smaller failure domains too: "
+            "add disks to those, or add a machine",
+        )
+
+
+def _unused(targets: list[Target], width: int, sizes: Mapping[int, int]) -> dict[int, float]:
+    shares = planner.quotas(targets, width, 1)
+    stored = min(sizes[node_id] / share for node_id, share in shares.items() if share)
+    left = {node_id: size - stored * shares[node_id] for node_id, size in sizes.items()}
+    return {node_id: size for node_id, size in left.items() if size > sizes[node_id] / 100}
+
+
+def _describe(supply: Supply, unused: Mapping[int, float]) -> str:
+    names = map(supply.name_of, sorted(unused, key=lambda node_id: -unused[node_id]))
+    return f"{amount(round(sum(unused.values())))} of {join_names(names)}{supply.in_class}"
