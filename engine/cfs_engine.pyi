@@ -180,8 +180,6 @@ class Server:
     ) -> Server: ...
     def adopt(self, socket: int) -> None:
         """Serve a duplicate of an accepted socket. Raises OSError above the limits."""
-    def answer_lookups(self, locate: Callable[[bytes, int], tuple[str, int, int] | None]) -> None:
-        """Resolve each awaited (segment, index) to (path, offset, length)."""
     def lookups(self) -> list[Lookup]:
         """Take the connections' questions for the position of a fragment."""
     def found(self, lookup: Lookup, volume: str, at: int, length: int) -> None:

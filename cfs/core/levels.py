@@ -47,6 +47,8 @@ TABLE = {
 }
 DISK_WEIGHTS = 9
 """From this level, the weights of storage nodes follow the sizes of their disks."""
+LARGE_DISKS = 9
+"""From this level, a disk's index is in SQLite, lists its log, and has its dedupe entries apart."""
 INVENTORIES = 8
 """The feature level for unverified nodes, reports of missing fragments, and accepted losses."""
 OVERFLOW_RESET = 9

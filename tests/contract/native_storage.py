@@ -156,10 +156,11 @@ class Storage:
         return fetcher
 
     def damage(self, index):
-        path, at, length = self.services[self.members[index]].location(self.segment, index)
-        with open(path, "r+b") as volume:  # noqa: PTH123
-            volume.seek(at)
-            volume.write(bytes(length))
+        disk = self.services[self.members[index]].committers()[0].disk
+        _, entry = disk.find(self.segment, index)
+        with open(disk.volume_path(entry.volume), "r+b") as volume:  # noqa: PTH123
+            volume.seek(entry.payload_at)
+            volume.write(bytes(entry.payload_length))
 
     @contextlib.asynccontextmanager
     async def connected(self, identity):

@@ -73,7 +73,7 @@ async def send_and_compare(storage, sender, chunks=CHUNKS):
     live = [node for node, scope in storage.scopes.items() if not scope.cancel_called]
     holders = []
     for index, fragment in enumerate(encoded.fragments):
-        [node] = [node for node in live if storage.services[node].location(segment, index)]
+        [node] = [node for node in live if await storage.services[node].location(segment, index)]
         _, data = await storage.call(node, "store.get", GetFragment(segment=segment, index=index))
         assert bytes(data) == bytes(fragment)
         check_record(storage.services[node].committers()[0].disk, segment, index, bytes(fragment))

@@ -3,6 +3,9 @@
 The model knows for each fragment which states are possible: one after an answer, two after a call
 that failed or was cut off by a power loss. A reopened disk must show a possible one, which is then
 the only one.
+
+Most runs start below feature level 9, and convert the index on the way. All limits are tiny, so
+that a dozen segments cross them.
 """
 
 from __future__ import annotations
@@ -15,12 +18,31 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cfs.core.errors import CfsError, NoSpace
+from cfs.core.levels import LARGE_DISKS
+from cfs.fs.store import engine, open_files, presence, reclaim, recovery, tidying, volume
+from cfs.fs.store import index as fragment_index
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.jobs import Delete
 from tests.unit.fs.store.rig import Rig, listing, make_put, read, segment_of
 
 KEYS = 12
-STEPS = 40
+STEPS = 50
+LIMITS = {
+    (engine, "CONVERTED_MAX"): (1, 3, 1000),
+    (engine, "PUNCHES_MAX"): (1, reclaim.PUNCHES_MAX),
+    (fragment_index, "RECENT_MAX"): (1, 4096),
+    (open_files, "OPEN_FILES_MAX"): (1, 256),
+    (presence, "BLOCK_FRAGMENTS_MAX"): (2, 4, 8),
+    (reclaim, "TOMBSTONES_MAX"): (1, 1000),
+    (recovery, "PENDING_MAX"): (2, 20_000),
+    (tidying, "SLACK_BYTES_MIN"): (0,),
+    (tidying, "SPARE_FILES"): (-100,),
+    (tidying, "SPARSE_DIVISOR"): (1, 2),
+    (tidying, "STEP_BYTES"): (8192, 1 << 20),
+    (tidying, "STEP_FRAGMENTS"): (1, 256),
+    (volume, "CACHE_BYTES"): (0, 1 << 20),
+    (volume, "MEASURED_FILES_MAX"): (1, 32),
+}
 
 
 class Model:
@@ -28,7 +50,8 @@ class Model:
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
-        self.rig = Rig(capacity=600_000, reserve=40_000, volume=150_000)
+        level = self.chance.choice([LARGE_DISKS - 1, LARGE_DISKS - 1, LARGE_DISKS])
+        self.rig = Rig(capacity=600_000, reserve=40_000, volume=150_000, level=level)
         self.possible: dict[tuple[int, int], set[bytes | None]] = {}
         self.disk: Disk = self.rig.open()
         self.ghosts: dict[tuple[int, int], set[bytes]] = {}
@@ -42,8 +65,8 @@ class Model:
             for_ever = chance.random() < 0.8
             directory.fail(chance.randrange(1, 14), code, for_ever=for_ever)
         action = chance.choices(
-            [self.put, self.delete, self.checkpoint, self.rebuild, self.lose_power],
-            weights=[10, 5, 3, 0.5, 1],
+            [self.put, self.delete, self.checkpoint, self.rebuild, self.lose_power, self.upkeep],
+            weights=[10, 5, 3, 0.5, 1, 5],
         )[0]
         action()
         if self.disk.fenced or (directory.calls and chance.random() < 0.05):
@@ -86,6 +109,24 @@ class Model:
     def checkpoint(self) -> None:
         self.disk.checkpoint()
 
+    def upkeep(self) -> None:
+        """Convert the index a little, or compact while a put and a delete overtake the moves."""
+        disk = self.disk
+        if self.chance.random() < 0.5:
+            self.rig.level = LARGE_DISKS
+        if disk.needs_conversion(self.rig.level):
+            for _ in range(self.chance.randrange(1, 5)):
+                disk.convert(self.rig.level)
+        elif disk.index.is_ordered:
+            holes, compactor = tidying.HolePuncher(disk), tidying.Compactor(disk)
+            for _ in range(100):
+                holes.step()
+            for _ in range(4):
+                moves = compactor.next_moves() or []
+                if self.chance.random() < 0.3:
+                    self.chance.choice([self.put, self.delete])()
+                disk.commit(moves, ())
+
     def rebuild(self) -> None:
         self.disk.rebuild()
 
@@ -127,6 +168,14 @@ class Model:
         rows = self.disk.after(b"", 0, 1 << 30)
         total = self.disk.counts().total
         assert total.fragments == len(rows)
+        walked = [row[1:] for row in self.disk.walk(b"", 1 << 30)]
+        in_log = sorted(rows, key=lambda row: (row[2].volume, row[2].offset))
+        assert walked == (in_log if self.disk.index.is_ordered else rows)
+        assert all(self.disk.peek(*row[:2]) in (None, row[1:]) for row in rows)
+        if self.disk.index.is_covered:
+            held = {row[0] for row in rows}
+            assert set(filter(self.disk.may_hold, map(segment_of, range(KEYS)))) == held
+        assert self.rig.level >= LARGE_DISKS or not self.disk.index.keeps_order
         assert total.stored == sum(entry.length for _, _, entry in rows)
         assert total.raw == sum(entry.raw_bytes for _, index, entry in rows if index == 0)
 
@@ -156,11 +205,15 @@ class Model:
 
 
 def drive(seed: int) -> None:
-    model = Model(seed)
     try:
-        for _ in range(STEPS):
-            model.step()
-        model.finish()
+        with pytest.MonkeyPatch.context() as patch:
+            chance = random.Random(seed)
+            for (module, name), values in LIMITS.items():
+                patch.setattr(module, name, chance.choice(values))
+            model = Model(seed)
+            for _ in range(STEPS):
+                model.step()
+            model.finish()
     except (AssertionError, CfsError, OSError) as error:
         raise AssertionError(f"seed {seed}: {error!r}") from error
 

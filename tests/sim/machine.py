@@ -145,10 +145,17 @@ class SimPorts:
         def handle(name: str, disk: SimDisk, pairs: Pairs) -> Any:
             def open_store(fresh: bool) -> SimStore:  # noqa: FBT001 - the port
                 if fresh:
-                    pairs.clear()
+                    _remove_keys(pairs, dedupe=False)
                 return SimStore(pairs, life)
 
-            return place(name=name, directory=ProcessDirectory(disk, life), open_store=open_store)
+            def open_dedupe(_disk_id: bytes, fresh: bool) -> SimStore:  # noqa: FBT001 - the port
+                if fresh:
+                    _remove_keys(pairs, dedupe=True)
+                return SimStore(pairs, life)
+
+            more = {"open_dedupe": open_dedupe} if "open_dedupe" in place.__struct_fields__ else {}
+            directory = ProcessDirectory(disk, life)
+            return place(name=name, directory=directory, open_store=open_store, **more)
 
         disks = {machine.name: (machine.disk, machine.pairs), **machine.more_disks}
         return [handle(name, *parts) for name, parts in disks.items()]
@@ -164,6 +171,13 @@ class SimPorts:
 
     def memory_bytes(self) -> int:
         return 1 << 26
+
+
+def _remove_keys(pairs: Pairs, *, dedupe: bool) -> None:
+    """Empty one of a disk's two stores, which share their pairs: no key of theirs starts alike."""
+    for key in [key for key in pairs if (key[:1] in b"CGKN") == dedupe]:
+        del pairs[key]
+        pairs.corrupted.discard(key)
 
 
 class Machine:

@@ -98,8 +98,9 @@ class Scene:
         return (getattr(self.load(), field) - before) / seconds
 
     def on_disks(self) -> int:
-        indexes = [m.node.service.committers()[0].disk.index for m in self.cluster.storages()]
-        return sum(index.space.get(RED.volume, 0) for index in indexes)
+        return sum(
+            m.node.service.space.stored().get(RED.volume, 0) for m in self.cluster.storages()
+        )
 
 
 def noise(size: int, seed: object = 0) -> bytes:

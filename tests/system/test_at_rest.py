@@ -93,7 +93,7 @@ def test_storage_nodes_hold_no_plaintext(cluster, tree):
 
 @pytest.mark.acceptance
 def test_a_damaged_index_never_gives_a_wrong_byte(cluster, tree):
-    index = cluster.state / VICTIM / "disk" / "index" / "data.mdb"
+    index = cluster.state / VICTIM / "disk" / "index" / "fragments.db"
     remount(cluster)
     assert flip(index, every=200, seed=2)
     assert_same(tree, cluster.mount / "tree")

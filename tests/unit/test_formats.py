@@ -54,6 +54,7 @@ from cfs.fs.root.runtime.vault import Vault
 from cfs.fs.root.storage.segments.retained import KEPT
 from cfs.fs.root.storage.tier import settings as tier_settings
 from cfs.fs.store import identity, index, last_state, ledger
+from cfs.fs.store.dedupe import table as dedupe_table
 from cfs.fs.store.tier.objects import decode_owner
 from cfs.net import frame, hello, token, wrapping
 
@@ -66,6 +67,7 @@ OTHERS = {
     "cfs/net/oncrpc/message.py": "of ONC RPC",
     "cfs/fs/node/version.py": "the release's",
     "cfs/core/meta/acl.py": "Linux's",
+    "cfs/fs/disk/real.py": "Linux's",
     "cfs/core/meta/versions.py": "of what snapshots keep",
     "cfs/fs/gateway/s3/objects/versions.py": "of objects",
 }
@@ -156,13 +158,13 @@ def fragments(data):
     return index.FragmentIndex(store)
 
 
-def lmdb_store_of(data):
+def lmdb_store_of(data, version_key=b"Mformat"):
     """Return a fake LMDB store whose format version key holds the given checksummed bytes."""
 
     class Store:
         def get(self, key):
             value = stored(bytes)(data)
-            return value if key == b"Mformat" else None
+            return value if key == version_key else None
 
         def scan(self, *_):
             return iter(())
@@ -289,7 +291,11 @@ SPECIMENS = {
         disk_identity,
         lambda data: identity._find(Memory("cfs-disk.json", data), "the disk"),
     ),
-    "cfs.fs.store.index": (lambda: kept(b"\x03"), fragments),
+    "cfs.fs.store.index": (lambda: kept(b"\x04"), fragments),
+    "cfs.fs.store.dedupe.table": (
+        lambda: kept(b"\x02"),
+        lambda data: dedupe_table.Table(lmdb_store_of(data, b"N")),
+    ),
     "cfs.core.segment.stub": (lambda: kept(b"\x02" + bytes(30)), stored(Stub.decode)),
     "cfs.fs.root.storage.tier.settings": secret_table(tier_settings.CONFIG),
     "cfs.fs.store.tier.objects": (

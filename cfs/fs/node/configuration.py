@@ -70,6 +70,8 @@ class StorageSection:
 
     disks: tuple[str, ...] = ()
     """One data directory per device; relative paths are inside the node directory."""
+    index_dir: str = ""
+    """A directory on an SSD for the disks' [dedupe indexes](capacity.md#hard-disks), if any."""
     reserve_bytes: int = 0
     """Space reserved for deletes and repair; 0 means the larger of 64 MiB and 1 % of the disk."""
     scrub_days: float = 14.0

@@ -161,7 +161,8 @@ class SystemPorts:
         """Return the configured locations of a storage node's disks."""
         configured = self.configuration.storage.disks
         paths = [self.directory / d for d in configured] or [self.directory / "disk"]
-        return [path_of(path) for path in paths]
+        index_dir = self.configuration.storage.index_dir
+        return [path_of(path, self.directory / index_dir if index_dir else None) for path in paths]
 
     def disk_threads(self) -> Threads:
         """Return a thread pool for one disk, so that a hung disk takes no thread from others."""

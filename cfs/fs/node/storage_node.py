@@ -35,6 +35,7 @@ from cfs.fs.store.sorter import DiskSorter
 from cfs.fs.store.tier.link import Link
 from cfs.fs.store.tier.service import TierService
 from cfs.fs.store.transfer import Transfers
+from cfs.fs.store.upkeep import Upkeep
 from cfs.net.log import LOG
 from cfs.net.supervision import keep_running
 from cfs.net.tls import TlsTransport
@@ -80,7 +81,7 @@ class StorageNode:
             handlers=self.service.handlers,
         )
         self.tier = self._tier_service(peers)
-        self._drainer = Drainer(self.service, peers, process.threads)
+        self._drainer = Drainer(self.service, peers)
         self.scrubber = Scrubber(
             committers=self.service.committers,
             peers=peers,
@@ -93,9 +94,7 @@ class StorageNode:
         )
         self.service.suspect = self.scrubber.suspect
         self.service.may_replace = Replacements(
-            leader=process.leader,
-            cluster_map=lambda: process.view.map,
-            threads=process.threads,
+            leader=process.leader, cluster_map=lambda: process.view.map
         ).check
         self.transfers = Transfers(
             node_id=process.member.node_id,
@@ -157,7 +156,7 @@ class StorageNode:
                 **self.tier.handlers,
                 **repacker.handlers,
                 **last_state.handlers,
-                **OrphanFinder(self.service.committers, process.threads, process.time).handlers,
+                **OrphanFinder(self.service.committers, process.time).handlers,
             }
         )
         await nursery.start(process.pool.run)
@@ -167,17 +166,16 @@ class StorageNode:
         nursery.start_soon(keep_running, process.renew)
         nursery.start_soon(keep_running, self._loads.run)
         nursery.start_soon(keep_running, self.scrubber.run)
-        nursery.start_soon(
-            keep_running, track_encoding, self.service.committers, self._encoding, process.threads
-        )
+        nursery.start_soon(keep_running, track_encoding, self.service.committers, self._encoding)
         sorter = DiskSorter(
             node_id=process.member.node_id,
             storage=self.service,
             drainer=self._drainer,
             cluster_map=lambda: process.view.map,
-            threads=process.threads,
         )
         nursery.start_soon(keep_running, sorter.run)
+        upkeep = Upkeep(self.service, self._drainer.moving, lambda: process.view.map.level)
+        nursery.start_soon(keep_running, upkeep.run)
         if self.fragment_server is not None:
             nursery.start_soon(self.fragment_server.run)
         LOG.info("node_serving", role="storage", host=process.member.host, port=server.port)

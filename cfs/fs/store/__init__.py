@@ -28,7 +28,15 @@
     jobs       put and delete requests to a disk
     reclaim    frees the space of deleted fragments
     recovery   replays the logs into the index after a crash, or rebuilds the index
-    index      fragment locations and dedupe entries, in LMDB
+    locator    finds a fragment among the disks, off the event loop
+    upkeep     the worker that converts indexes, and runs the next two
+    tidying    compacts sparse log files, and restores the holes of a copied disk
+    duplicates drops the second copy of a fragment that is on two disks
+    dedupe     the node's part of the dedupe index
+    index      where each fragment of a disk is
+    presence   the filter that tells from memory which segments a disk may hold
+    buffered   the pairs of an index: its store, and the changes since the last checkpoint
+    index_files  the files of those stores
     encodings  lists the fragments that need re-encoding
     entry      the index entry of a fragment
     scan       reads a log record by record, skipping damage and holes

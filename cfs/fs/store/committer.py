@@ -7,12 +7,14 @@ jobs are idempotent. A group is limited by `GROUP_BYTES_MAX`, and the queue by t
 
 The committer also times its disk (`cfs.fs.disk.latency`). When the disk hangs, all its jobs fail,
 including those in the thread: the node goes on without the disk, so none may be acknowledged later.
+The callers of `read` and `call` fail too, and leave their threads behind.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from typing import TypeVar, TypeVarTuple
 
 import trio
@@ -66,6 +68,8 @@ class Committer:
         self._due = trio.Event()
         self._closed = False
         self._scope = trio.CancelScope()
+        self._nursery: trio.Nursery | None = None
+        self._calls: dict[trio.Event, None] = {}
         self.draining = False
         """Whether the disk is being emptied, and takes no new fragments."""
         self.leaving = False
@@ -93,13 +97,22 @@ class Committer:
             raise job.error
 
     async def read(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
-        """Run a short read of the disk in a thread, and watch how long it waits."""
-        with self.latency.waiting("read"):
-            return await self.threads.run(function, *args)
+        """Run a short read of the disk in a thread, and watch how long it waits.
+
+        Raises Unavailable when the disk hangs.
+        """
+        return await self._in_thread(function, args, is_timed=True)
 
     async def call(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
-        """Run a longer job on the disk in a thread. Its duration says nothing about the disk."""
-        return await self.threads.run(function, *args)
+        """Like `read`, for longer work whose duration says nothing about the disk."""
+        return await self._in_thread(function, args, is_timed=False)
+
+    def start_soon(self, task: Callable[[], Awaitable[None]]) -> bool:
+        """Start a task that ends with `serve` at the latest; False if that is not running."""
+        if self._nursery is None or self._closed:
+            return False
+        self._nursery.start_soon(task)
+        return True
 
     def client_peak(self) -> int:
         """Return the peak bytes of client writes queued for this disk since the last call."""
@@ -110,7 +123,9 @@ class Committer:
         """Run the commits and checkpoints until cancelled or stopped."""
         with self._scope:
             async with open_tasks() as nursery:
+                self._nursery = nursery
                 nursery.start_soon(self.run)
+                nursery.start_soon(keep_running, self._flush_dedupe)
                 nursery.start_soon(keep_running, self.run_checkpoints)
                 nursery.start_soon(keep_running, self._measure)
                 nursery.start_soon(self._watch)
@@ -144,6 +159,13 @@ class Committer:
             elif disk.dirty and disk.usable:
                 await self.threads.run(disk.checkpoint)
 
+    async def _flush_dedupe(self) -> None:
+        """Store new dedupe entries. They may be on another device, so this is not timed."""
+        while True:
+            if self.disk.dedupe.dirty and self.disk.usable:
+                await self.threads.run(self.disk.dedupe.flush)
+            await trio.sleep(CHECKPOINT_S)
+
     async def _measure(self) -> None:
         """Keep the disk's figures current, and time a suspect disk that is being avoided."""
         disk, latency = self.disk, self.latency
@@ -162,7 +184,9 @@ class Committer:
         """Notice when the disk hangs, and when it answers again."""
         while True:
             await trio.sleep(TICK_S)
-            if self.disk.usable:  # else a commit may be waiting for a rebuild of the index
+            if (
+                self.disk.usable or self.disk.fenced
+            ):  # else a commit may be waiting for a rebuild of the index
                 self.latency.tick(TICK_S)
             if self.is_hung == self.latency.is_hung:
                 continue
@@ -170,9 +194,37 @@ class Committer:
             LOG.warning("disk_hung" if self.is_hung else "disk_answers_again", disk=self.disk.name)
             if self.is_hung:
                 self._fail_queued(self._hung_error())
+                for done in self._calls:
+                    done.set()
                 for job, done in self._running:
                     job.error = self._hung_error()
                     done.set()
+
+    async def _in_thread(
+        self, function: Callable[[*_Args], _T], args: tuple[*_Args], *, is_timed: bool
+    ) -> _T:
+        """Run a function in a task of its own, which the caller can leave if the disk hangs."""
+        if self.is_hung:
+            raise self._hung_error()
+        done, results, errors = trio.Event(), list[_T](), list[Exception]()
+
+        async def run() -> None:
+            try:
+                with self.latency.waiting("read") if is_timed else nullcontext():
+                    results.append(await self.threads.run(function, *args))
+            except Exception as error:  # noqa: BLE001 - the caller raises it
+                errors.append(error)
+            finally:
+                del self._calls[done]
+                done.set()
+
+        self._calls[done] = None
+        if not self.start_soon(run):
+            await run()
+        await done.wait()
+        if results:
+            return results.pop()
+        raise errors.pop() if errors else self._hung_error()
 
     def _hung_error(self) -> Unavailable:
         return Unavailable(f"disk {self.disk.name} does not answer")

@@ -21,21 +21,21 @@ import trio
 from cfs.core.api.disks import DrainDisk, DrainedDisk
 from cfs.core.api.methods import STORE_DRAIN_DISK
 from cfs.core.errors import CfsError, NoSpace, Refused, Unavailable
-from cfs.core.ids import SegmentId, chunk_key
+from cfs.core.ids import SegmentId
 from cfs.fs.store.committer import Committer
+from cfs.fs.store.dedupe.service import distribute
 from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.jobs import Delete, Put, is_same
 from cfs.fs.store.peers import Peers
 from cfs.fs.store.repairer import good_bytes
 from cfs.fs.store.service import StorageService
 from cfs.net.handlers import Context, Handler, handles
-from cfs.net.ports import Threads
 from cfs.net.tasks import run_all
 
 STEP_BYTES_MAX = 32 << 20
 STEP_FRAGMENTS_MAX = 256
 STEP_SEGMENTS_MAX = 64
-"""The segments whose dedupe entries move in one step, on the event loop."""
+"""The segments whose dedupe entries move in one step."""
 COPIES_AT_ONCE = 8
 """Concurrent copies share their syncs, and each holds a fragment of up to 4 MiB."""
 
@@ -45,10 +45,12 @@ _Row = tuple[bytes, int, FragmentEntry]
 class Drainer:
     """The handler of `store.drain_disk`."""
 
-    def __init__(self, storage: StorageService, peers: Peers, threads: Threads) -> None:
-        self._storage, self._peers, self._threads = storage, peers, threads
+    def __init__(self, storage: StorageService, peers: Peers) -> None:
+        self._storage, self._peers = storage, peers
         self._turn = trio.Lock()
         """A step that the leader has given up on may still run when it sends the next."""
+        self.moving = trio.Lock()
+        """Held from reading a copy back until its original is deleted; see `duplicates`."""
         self.handlers: Mapping[str, Handler] = handles(STORE_DRAIN_DISK, self._handle)
 
     async def _handle(self, _context: Context, request: DrainDisk, _payload: object) -> DrainedDisk:
@@ -74,9 +76,7 @@ class Drainer:
 
     async def _move_fragments(self, source: Committer, request: DrainDisk) -> DrainedDisk:
         disk, budget = source.disk, min(request.bytes_max, STEP_BYTES_MAX)
-        page = await self._threads.run(
-            disk.after, request.after, request.after_index, STEP_FRAGMENTS_MAX
-        )
+        page = await source.call(disk.after, request.after, request.after_index, STEP_FRAGMENTS_MAX)
         rows: list[_Row] = []
         for row in page:
             rows.append(row)
@@ -97,6 +97,10 @@ class Drainer:
 
         Raises NoSpace.
         """
+        async with self.moving:
+            return await self._move(source, rows)
+
+    async def _move(self, source: Committer, rows: list[_Row]) -> tuple[int, list[str]]:
         disk = source.disk
         copied: list[_Row] = []
         errors: list[str] = []
@@ -107,7 +111,7 @@ class Drainer:
             except NoSpace:
                 raise
             except CfsError as error:
-                if disk.find(row[0], row[1]) is not None:  # otherwise it was deleted meanwhile
+                if await source.read(disk.find, *row[:2]):  # otherwise it was deleted meanwhile
                     errors.append(f"fragment {row[0].hex()}.{row[1]}: {error}")
             else:
                 copied.append(row)
@@ -126,9 +130,10 @@ class Drainer:
         if await self._has_copy(source, segment, index, entry):
             return
         payload = entry.stub or await good_bytes(
-            source.disk, segment, index, entry, peers=self._peers, threads=self._threads
+            source.disk, segment, index, entry, peers=self._peers, threads=source.threads
         )
-        if source.disk.find(segment, index) != (index, entry):
+        stored = await self._storage.held(segment)
+        if await source.read(source.disk.find, segment, index) != (index, entry):
             raise Unavailable("it has changed meanwhile")
         put = Put(
             segment=SegmentId(segment),
@@ -143,7 +148,7 @@ class Drainer:
             replace=True,
             stub=bool(entry.stub),
         )
-        await self._storage.destination(source, put, entry.span).submit(put)
+        await self._storage.destination(source, put, entry.span, stored).submit(put)
         if not await self._has_copy(source, segment, index, entry):
             raise Unavailable("its copy cannot be read back: check the other disks")
 
@@ -153,25 +158,21 @@ class Drainer:
         """Read a fragment back from the other disks. A stub is no copy of a local fragment."""
         for committer in self._storage.committers():
             disk = committer.disk
-            if committer is not source and disk.usable and disk.find(segment, index):
-                copy, damage = await self._threads.run(disk.damage_of, segment, index)
+            if committer is not source and disk.usable and disk.may_hold(segment):
+                copy, damage = await committer.read(disk.damage_of, segment, index)
                 if copy and not damage and copy.stub in (b"", entry.stub) and is_same(copy, entry):
                     return True
         return False
 
     async def _move_entries(self, source: Committer, others: list[Committer]) -> bool:
         """Move some dedupe entries, and return whether there were any."""
-        index, targets = source.disk.index, [committer.disk for committer in others]
-        if any(disk.checkpoint_due for disk in (source.disk, *targets)):
+        dedupe = source.disk.dedupe
+        if any(c.disk.checkpoint_due or c.disk.dedupe.is_crowded for c in (source, *others)):
             await trio.sleep(0.1)
             return True
-        rows = await self._threads.run(index.entries, b"", STEP_SEGMENTS_MAX)
-        for segment, refs in rows:
-            for ref in refs:
-                key = chunk_key(ref.chunk_id, ref.key_version)
-                if index.find(key) == ref and not any(disk.index.find(key) for disk in targets):
-                    targets[ref.chunk_id[0] % len(targets)].index.publish((ref,))
-            index.forget(segment)
+        rows = await source.call(dedupe.entries, b"", STEP_SEGMENTS_MAX)
+        distribute((ref for _, refs in rows for ref in refs), others)
+        dedupe.forget_all([segment for segment, _ in rows])
         return bool(rows)
 
     async def _remove(self, source: Committer, heir: Committer) -> bool:
@@ -179,7 +180,7 @@ class Drainer:
         lost_ms = source.disk.counts().lost_ms
         if lost_ms > heir.disk.counts().lost_ms:  # the node reports the latest loss of any disk
             try:
-                await self._threads.run(heir.disk.note_loss, lost_ms)
+                await heir.call(heir.disk.note_loss, lost_ms)
             except OSError as error:
                 raise Unavailable(f"disk {heir.disk.name} failed: {error}") from error
         if source.queued_bytes or source.disk.index.total.fragments:

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from cfs.core.api.moving import Encoding
 from cfs.fs.store.committer import Committer
 from cfs.net.periodic import run_periodically
-from cfs.net.ports import Threads
 from cfs.net.workers import Worker
 
 PAGE = 1000
@@ -24,7 +23,6 @@ IDLE_S = 5.0
 async def track_encoding(
     committers: Callable[[], Sequence[Committer]],
     intended: Callable[[], Encoding | None],
-    threads: Threads,
 ) -> None:
     """Keep the lists current until cancelled. `intended` returns None below feature level 5."""
     pause_s = IDLE_S
@@ -34,9 +32,9 @@ async def track_encoding(
         pause_s = IDLE_S
         if (encoding := intended()) is None:
             return
-        for disk in (committer.disk for committer in committers()):
-            if disk.usable and not disk.index.tracks(encoding):
-                await threads.run(disk.classify, encoding, PAGE)
+        for committer in committers():
+            if (disk := committer.disk).usable and not disk.index.tracks(encoding):
+                await committer.call(disk.classify, encoding, PAGE)
                 pause_s = PAUSE_S
 
     await run_periodically(

@@ -6,11 +6,13 @@ of puts and deletes at a time:
     put      append record -> fdatasync -> index (memory) -> reply
     delete   append tombstone -> fdatasync -> index (memory), dedupe entries -> punch -> reply
     swap     append stub or fragment -> fdatasync -> index (memory) -> delete the old record
+    move     the same, for a record that compaction takes to the end of the log
     later    `checkpoint`: fdatasync punched volumes -> commit index, synced -> remove empty volumes
 
 The index lags the logs. `recovery` replays them into it at open, and rebuilds it if it is missing
 or damaged. All calls block and may come from any thread. The *write lock* serialises `commit`,
-`rebuild` and the critical part of `checkpoint`.
+`rebuild` and the critical part of `checkpoint`. The event loop may use only what says that it works
+from memory.
 
 Space: puts leave `reserve` bytes of the file system free, and repair puts half of that. Deletes and
 the index may use everything. A write that still hits a full disk is truncated away.
@@ -35,12 +37,17 @@ import lmdb
 from cfs.core.api.incarnations import DiskMark
 from cfs.core.api.moving import Encoding
 from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Unavailable
-from cfs.core.levels import Newer
+from cfs.core.kv import MemoryStore
+from cfs.core.levels import LARGE_DISKS, OLDEST, Newer
 from cfs.core.segment.record import ALIGNMENT, HEADER_BYTES_MAX, Record, Tombstone, blocks_match
 from cfs.fs.disk.port import Directory
+from cfs.fs.store.buffered import IndexDamaged
+from cfs.fs.store.dedupe.index import DedupeIndex
+from cfs.fs.store.dedupe.legacy_table import LegacyTable
 from cfs.fs.store.entry import FragmentEntry, Use
 from cfs.fs.store.history import History
-from cfs.fs.store.index import PENDING_MAX, FragmentIndex, IndexDamaged
+from cfs.fs.store.index import PENDING_MAX, Found, FragmentIndex, Step
+from cfs.fs.store.index_files import IndexFiles
 from cfs.fs.store.jobs import (
     Buffer,
     Delete,
@@ -51,7 +58,7 @@ from cfs.fs.store.jobs import (
     record_of,
     touched_blocks,
 )
-from cfs.fs.store.layout import OpenStore, open_empty_index, open_index
+from cfs.fs.store.layout import OpenDedupe, OpenStore, in_memory, open_empty_index, open_index
 from cfs.fs.store.reclaim import (
     PUNCHES_MAX,
     append_late_tombstones,
@@ -75,6 +82,8 @@ FULL_BYTES = 4 << 20
 
 It is the size of one largest fragment.
 """
+CONVERTED_MAX = 1000
+"""The entries of the index that one step of its conversion handles, while writes may wait."""
 PROBE_NAME = "cfs-probe"
 REBUILT_MS = 3_600_000
 """How long the status shows a warning after an index rebuild."""
@@ -103,6 +112,9 @@ class Disk:
         directory: Directory,
         open_store: OpenStore,
         clock: WallClock,
+        open_dedupe: OpenDedupe = in_memory,
+        files: IndexFiles | None = None,
+        level: int = OLDEST,
         reserve_bytes: int | None = None,
         volume_bytes_max: int = VOLUME_BYTES_MAX,
     ) -> None:
@@ -113,6 +125,9 @@ class Disk:
         self.fenced = False
         self._directory = directory
         self._open_store = open_store
+        self._files = files
+        self.dedupe = DedupeIndex(functools.partial(open_dedupe, disk_id))
+        self._allow(level)
         self._clock = clock
         self._write_lock = threading.Lock()
         self._checkpointing = threading.Lock()
@@ -135,17 +150,21 @@ class Disk:
 
     # --- reading -------------------------------------------------------------------------------
 
-    def find(self, segment: bytes, index: int) -> tuple[int, FragmentEntry] | None:
+    def find(self, segment: bytes, index: int) -> Found | None:
         """Look up a fragment on this disk; an `index` of -1 matches any fragment of the segment.
 
         Raises IndexDamaged.
         """
-        fragments = self._readable()
-        if index < 0:
-            entries = fragments.of_segment(segment)
-            return entries[0] if entries else None
-        entry = fragments.get(segment, index)
-        return None if entry is None else (index, entry)
+        return self._readable().find(segment, index)
+
+    def peek(self, segment: bytes, index: int) -> Found | None:
+        """Return from memory what `find` has recently found; None says nothing."""
+        return None if self._rebuilding else self._index.peek(segment, index)
+
+    def may_hold(self, segment: bytes) -> bool:
+        """Return from memory whether `find` may find a fragment of a segment."""
+        index = self._index
+        return self._rebuilding or index.may_hold(segment)
 
     def volume_path(self, volume: int) -> str | None:
         """Return the path of a fragment log file, or None on a simulated disk."""
@@ -218,18 +237,22 @@ class Disk:
                     break
         return page
 
-    def walk(self, cursor: bytes, limit: int) -> list[tuple[bytes, bytes, int, FragmentEntry]]:
-        """List live fragments, each after the cursor that continues behind it; `b""` starts."""
-        rows = self.after(cursor[:16], int.from_bytes(cursor[16:], "big"), limit)
-        return [(row[0] + row[1].to_bytes(2, "big"), *row) for row in rows]
+    def walk(self, cursor: bytes, limit: int) -> list[Step]:
+        """List live fragments, each after the cursor that continues behind it; `b""` starts.
+
+        They are in log order once the index is converted, and else in the order of their ids.
+        """
+        return self._readable().walk(cursor, limit, divmod(self._synced, 1 << 40))
 
     @property
     def index(self) -> FragmentIndex:
-        """The disk's index, for access to its deduplication entries.
-
-        Raises IndexDamaged during a rebuild.
-        """
+        """The disk's index. Raises IndexDamaged during a rebuild."""
         return self._readable()
+
+    @property
+    def log(self) -> VolumeLog:
+        """The disk's log files. Only this class appends to them."""
+        return self._log
 
     @property
     def usable(self) -> bool:
@@ -275,7 +298,7 @@ class Disk:
             self._usage = self._directory.usage()
             self.measured = Measured(
                 self.allocated(),
-                self._index.bytes_used(),
+                self._index.pairs.bytes_used() + self.dedupe.bytes_used(),
                 self._directory.device(),
                 self.detected_class,
             )
@@ -350,6 +373,38 @@ class Disk:
             if self.usable and not self.checkpoint_due:
                 self._index.classify(encoding, limit)
 
+    def needs_conversion(self, level: int) -> bool:
+        """Return from memory whether `convert` has work at a feature level."""
+        index = self._index
+        if level < LARGE_DISKS and not index.keeps_order:
+            return not index.is_covered
+        return not index.is_ordered or self.dedupe.legacy is not None or self._is_lmdb
+
+    def convert(self, level: int) -> None:
+        """Take one step towards the index of a feature level. Raises CfsError.
+
+        At any level the filter is built. From level 9 the dedupe entries then move to their table,
+        the rest moves from LMDB to SQLite, and the filter and the log order are stored there.
+        """
+        with self._checkpointing:
+            if not self.usable or self.checkpoint_due:
+                return
+            self._allow(level)
+            index = self._index
+            if not index.is_covered:
+                with self._write_lock:
+                    index.cover(CONVERTED_MAX)
+            elif not self.dedupe.uses_table:
+                return
+            elif self.dedupe.legacy is not None:
+                self.dedupe.convert(CONVERTED_MAX)
+            elif self._files is not None and self._is_lmdb:
+                self._leave_lmdb(self._files)
+            elif not index.keeps_order:
+                with self._write_lock:
+                    index.begin_order()
+                    index.cover(CONVERTED_MAX)
+
     def note_loss(self, at_ms: int = 0) -> None:
         """Durably record that this node lost fragments, so that the cluster rebuilds them.
 
@@ -369,18 +424,21 @@ class Disk:
         """Rebuild a damaged fragment index from the logs. Blocks for a long time."""
         with self._checkpointing, self._write_lock:
             self._rebuilding = True
-            unread = False
+            unread, former = False, self._index
             try:
                 self._rebuild("a stored value fails its checksum", synced=True)
             except (CfsError, OSError) as error:
                 self._fence(error)
                 # Fragments that are not indexed yet must not be reported as missing.
                 unread = isinstance(error, Newer)
+                if not unread and (self._index is former or self._index.damaged):
+                    self._give_up_index()
             finally:
                 self._rebuilding = unread
 
     def close(self) -> None:
         """Checkpoint the fragment index and close all files."""
+        self.dedupe.close()
         if self.usable:
             self.checkpoint()
         self._index.close()
@@ -415,7 +473,7 @@ class Disk:
         if swapped and locations:
             append_late_tombstones(self._log, swapped, self._clock.time_ns())
         for delete in deletes:
-            self._index.forget_all(delete.segments)
+            self.dedupe.forget_all(delete.segments)
         punch_dead(self._log, self._index, PUNCHES_MAX)
 
     def _superseded(
@@ -430,13 +488,13 @@ class Disk:
         for put, _ in fresh:
             if (old := self._index.get(put.segment, put.index)) is not None:
                 tombstone = Tombstone(put.segment, put.index, old.volume, old.offset)
-                (swapped if put.stub or old.stub else replaced).append(tombstone)
+                (swapped if put.stub or old.stub or put.relocates else replaced).append(tombstone)
         return replaced, swapped
 
     def _floor(self, put: Put) -> int:
         """Return the free bytes that a write must leave. Eviction has to work on a full disk."""
         if put.swap:
-            return 0 if put.stub else self.reserve_bytes
+            return 0 if put.stub and not put.relocates else self.reserve_bytes
         return self.reserve_bytes // 2 if put.repair else self.reserve_bytes
 
     def _admit(self, puts: Sequence[Put]) -> list[tuple[Put, Record]]:
@@ -449,29 +507,35 @@ class Disk:
             free = self._directory.usage()[1]
         fresh: dict[tuple[bytes, int], tuple[Put, Record]] = {}
         now_ns = self._clock.time_ns()
-        for put in puts:
+        for put in sorted(puts, key=lambda put: put.relocates is not None):  # others go first
             record = record_of(put, now_ns)
             new = FragmentEntry.of(record, 0, 0, put.payload)
             duplicate = fresh.get((put.segment, put.index))
-            existing = self._index.get(put.segment, put.index)
             if duplicate is not None:
                 if not is_same(FragmentEntry.of(duplicate[1], 0, 0, duplicate[0].payload), new):
                     put.error = differs(put)
                 continue
-            if put.swap and (existing is None or (put.replace and not existing.stub)):
-                continue  # it was deleted meanwhile, or recalled before its stub was repaired
-            if existing is not None and not put.replace:
-                if not is_same(existing, new):
-                    put.error = differs(put)
-                    continue
-                if not put.repair or (existing.stub == new.stub and is_intact(self._log, existing)):
-                    continue
+            if not self._changes(put, self._index.get(put.segment, put.index), new):
+                continue
             if free - record.span < self._floor(put):
                 put.error = NoSpace(f"disk {self.name} has no free space above its reserve")
                 continue
             free -= record.span
             fresh[put.segment, put.index] = put, record
         return list(fresh.values())
+
+    def _changes(self, put: Put, existing: FragmentEntry | None, new: FragmentEntry) -> bool:
+        """Return whether a put has to be written; set its error if it is refused."""
+        if put.relocates:
+            return existing == put.relocates and is_same(put.relocates, new)
+        if put.swap and (existing is None or (put.replace and not existing.stub)):
+            return False  # it was deleted meanwhile, or recalled before its stub was repaired
+        if existing is None or put.replace:
+            return True
+        if not is_same(existing, new):
+            put.error = differs(put)
+            return False
+        return put.repair and not (existing.stub == new.stub and is_intact(self._log, existing))
 
     def _store(self, fresh: list[tuple[Put, Record]]) -> list[tuple[int, int]]:
         if not fresh:
@@ -513,8 +577,58 @@ class Disk:
             self._rebuild(str(error), lost=isinstance(error, PositionLost))
 
     def _recover(self, *, synced: bool = False) -> None:
-        recover(self._log, self._index, now_ms=self._now_ms(), synced=synced)
-        punch_dead(self._log, self._index)
+        index, is_new = self._index, self._index.position is None
+        if is_new and self.dedupe.uses_table and not self._is_lmdb:
+            index.begin_order()
+        if index.keeps_order:
+            self._allow(LARGE_DISKS)
+        if not index.is_covered:
+            index.cover(CONVERTED_MAX)
+        self.dedupe.legacy = None if index.keeps_order else LegacyTable(index)
+        recover(self._log, index, now_ms=self._now_ms(), synced=synced)
+        punch_dead(self._log, index)
+
+    def _allow(self, level: int) -> None:
+        if level >= LARGE_DISKS:
+            self.dedupe.uses_table = True
+            if self._files is not None:
+                self._files.allows_sqlite = True
+
+    @property
+    def _is_lmdb(self) -> bool:
+        return self._files is not None and self._files.is_lmdb
+
+    def _leave_lmdb(self, files: IndexFiles) -> None:
+        """Copy a page of the index to SQLite, and switch to that after the last."""
+        pairs = self._index.pairs
+        try:
+            if self.space()[1] < -self.reserve_bytes // 2:
+                raise NoSpace("delete something or add a disk")
+            if pairs.successor is None:
+                pairs.begin_copy(files.create_successor())
+            if not pairs.copy(CONVERTED_MAX):
+                return
+        except (CfsError, OSError) as error:
+            pairs.abandon_copy()
+            with contextlib.suppress(OSError):
+                files.remove_successor()
+            raise Unavailable(
+                f"disk {self.name}: its index cannot be converted: {error}"
+            ) from error
+        try:
+            pairs.switch()
+            files.remove_lmdb()
+        except OSError as error:  # both are complete, and neither changes any more
+            self._fence(error)
+
+    def _give_up_index(self) -> None:
+        """Replace an unreadable index by an empty one, so that the other disks can be listed."""
+        former, self._index = self._index, FragmentIndex(MemoryStore())
+        self._index.cover(1)
+        self._index.count_corrupt(former.corrupt_reads)
+        self._index.note_loss(former.lost_ms)
+        self.dedupe.legacy = None
+        former.close()
 
     def _rebuild(self, reason: str, *, lost: bool = False, synced: bool = False) -> None:
         self.warnings["rebuilt"] = f"disk {self.name}: index rebuilt from the logs ({reason})"
@@ -532,9 +646,10 @@ class Disk:
     def current_warnings(self) -> list[str]:
         """Return the disk's current warnings; an index rebuild is reported for an hour."""
         old = self._now_ms() - self._rebuilt_ms > REBUILT_MS
-        return [
-            message for kind, message in self.warnings.items() if not (old and kind == "rebuilt")
-        ]
+        warnings = [text for kind, text in self.warnings.items() if not (old and kind == "rebuilt")]
+        if self.dedupe.warning and not self.fenced:
+            warnings.append(f"disk {self.name}: its dedupe index fails: {self.dedupe.warning}")
+        return warnings
 
     def _now_ms(self) -> int:
         return self._clock.time_ns() // 1_000_000

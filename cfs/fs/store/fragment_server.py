@@ -11,6 +11,8 @@ import resource
 import socket
 from typing import TYPE_CHECKING
 
+import trio
+
 from cfs.core.api.cluster import effective_scope
 from cfs.core.api.methods import BY_NAME, STORE_PUT
 from cfs.core.api.volumes import DEFAULT_SCOPE, WHOLE_CLUSTER
@@ -75,7 +77,9 @@ class FragmentServer:
         try:
             async with open_tasks() as nursery:
                 nursery.start_soon(serve_puts, self._engine, put, self._meter)
-                await engine_events.follow(self._engine, self._answer, self.collect)
+                await engine_events.follow(
+                    self._engine, lambda: self._take_lookups(nursery), self.collect
+                )
         finally:
             self._engine.close()
 
@@ -100,5 +104,12 @@ class FragmentServer:
         except OSError:
             self._counters.add("engine_refused")
 
-    def _answer(self) -> None:
-        self._engine.answer_lookups(self._service.location)
+    def _take_lookups(self, nursery: trio.Nursery) -> None:
+        for lookup in self._engine.lookups():  # at most one for each connection
+            nursery.start_soon(self._answer, lookup)
+
+    async def _answer(self, lookup: cfs_engine.Lookup) -> None:
+        if location := await self._service.location(lookup.segment, lookup.index):
+            self._engine.found(lookup, *location)
+        else:
+            lookup.absent()

@@ -1,10 +1,13 @@
-"""The index of one disk: where each fragment is, and this disk's part of the dedupe index.
+"""The index of one disk: where each fragment is.
 
 Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
 
     F segment(16) index(2)       a fragment: `FragmentEntry`, byte table below
-    D chunk key                  a dedupe entry: msgpack `ChunkRef` after a version byte (1)
-    R segment(16) chunk key      empty: the dedupe entries that point to a segment
+    L volume(4) offset(8)        segment(16) index(2): the fragments in log order (level 9)
+    B segment(0 or 16)           a block of the filter (`presence`), from that id on (level 9)
+    M ordered                    the segment id below which `L` and `B` are complete (level 9)
+    M compared                   the saved progress of the search for `duplicates` (level 9)
+    D, R                         below level 9: `dedupe.legacy_table`
     U number(2)                  bytes(8) that a volume of the namespace takes (level 7)
     P volume(4) offset(8)        length(4): a dead record whose blocks are not known to be free
     V volume(4)                  use of a volume: fragments(4) stored(8) raw(8) sealed(8)
@@ -24,8 +27,7 @@ Owns the keys of one `cfs.core.kv.Store`. Numbers big endian:
            raw(8) sealed(8) written_ns(8) block checksums(4 each)
     Entry of a stub: the same with version 2, followed by the stub
 
-A chunk key is the chunk id(32), followed by the number(2) of its volume unless that is the default
-one. Elsewhere in this table, a volume is a log file.
+Except in `U`, a volume is a log file.
 
 The block checksums are here too, so that a read costs one access to the disk, not two. Where values
 of a later version are written, `M format` has named it before. The store has every value under a
@@ -33,41 +35,40 @@ checksum, so another version is no damage.
 
 Changes collect in memory and go to the store together, synced, in `commit`, with the log position
 they reach: the store holds the state at one log position, and a crash loses only logged changes.
-Dedupe entries are in no log: losing the newest costs space, nothing else.
 
-Any thread may read. Fragments and positions change in one thread at a time (under the write lock);
-`publish` may come from another.
+Any thread may read, and reads block, except for `may_hold`, `peek` and the attributes. Fragments
+and positions change in one thread at a time (under the write lock).
 """
 
 from __future__ import annotations
 
 import struct
-import threading
-from bisect import bisect_right
+from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 
-import lmdb
 import msgspec
-from sortedcontainers import SortedDict
 
 from cfs.core.api.cluster import Profile
 from cfs.core.api.moving import Encoding
-from cfs.core.api.store import ChunkRef
-from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.formats import Format
-from cfs.core.ids import chunk_key, volume_of_segment
-from cfs.core.kv import Store, prefix_end
-from cfs.core.levels import OLDEST, TIERING, packer
+from cfs.core.ids import volume_of_segment
+from cfs.core.kv import Store
+from cfs.core.levels import LARGE_DISKS, OLDEST, TIERING, Newer
+from cfs.fs.store.buffered import BufferedPairs
 from cfs.fs.store.entry import FragmentEntry, Use
+from cfs.fs.store.presence import END, Changes, Presence
+from cfs.net.caches import cache_limit
 
 _FORMAT = Format(
-    "the fragment index", "the disk stays as it is, out of use", levels=(OLDEST, TIERING)
+    "the fragment index",
+    "the disk stays as it is, out of use",
+    levels=(OLDEST, TIERING, LARGE_DISKS),
 )
 PENDING_MAX = 20_000
 """The number of buffered index changes at which a commit is due: 10 MB at 500 bytes each."""
-ENTRY_BYTES = 256
-"""The space that a dedupe entry counts as."""
+RECENT_MAX = cache_limit(4096)
+"""The entries that `peek` can return, in 3 MB."""
 
 _entry = struct.Struct(">BIQIHHIQQQ")
 _use = struct.Struct(">IQQQ")
@@ -75,30 +76,34 @@ _location = struct.Struct(">IQ")
 _u16, _u32, _u64 = (struct.Struct(form) for form in (">H", ">I", ">Q"))
 _POSITION, _CORRUPT, _SCRUB = b"Mposition", b"Mcorrupt", b"Mscrub"
 _LOST, _LOST_MS, _FORMAT_KEY = b"Mlost", b"Mlostms", b"Mformat"
+_ORDERED, _COMPARED = b"Mordered", b"Mcompared"
 _TIERED, _tiered = b"Mtiered", struct.Struct(">QQQ")
 _ENCODING, _encoding = b"Mencoding", struct.Struct(">HHI")
 _CLASSES, _class = b"Mclasses", struct.Struct(">BHH")
-_VERSION, _STUB_VERSION = 1, 2
-_encode_ref = packer(ChunkRef)
-_decode_ref = msgspec.msgpack.Decoder(ChunkRef).decode
+VALUE_VERSION, _STUB_VERSION, _ORDERED_VERSION = 1, 2, 3
+LOG_START = bytes(_location.size)
+"""The place before the first fragment in log order."""
 
-
-class IndexDamaged(Unavailable):
-    """The fragment index is unreadable and is being rebuilt from the logs; retry later."""
+Found = tuple[int, FragmentEntry]
+"""The index of a fragment within its segment, and its entry."""
+Step = tuple[bytes, bytes, int, FragmentEntry]
+"""A cursor, and the segment, index and entry of the fragment behind which it continues."""
 
 
 class FragmentIndex:
-    """The fragment and dedupe index of one disk. Raises IndexDamaged or Newer."""
+    """The fragment index of one disk. Raises IndexDamaged or Newer."""
 
     def __init__(self, store: Store) -> None:
-        self.damaged = False
-        self._store = store
-        self._lock, self._commit_lock = threading.Lock(), threading.Lock()
-        self._pending: SortedDict[bytes, bytes | None] = SortedDict()
-        self._frozen: SortedDict[bytes, bytes | None] = SortedDict()
-        version = int.from_bytes(self._get(_FORMAT_KEY) or b"", "big")
-        if version > _FORMAT.version:
-            raise _FORMAT.later(version)
+        self.pairs = pairs = BufferedPairs(store)
+        self._lock, self._get, self._scan = pairs.lock, pairs.get, pairs.scan
+        self._version = int.from_bytes(self._get(_FORMAT_KEY) or b"", "big")
+        if self._version > _FORMAT.version:
+            raise _FORMAT.later(self._version)
+        self._presence = Presence()
+        if self.keeps_order:
+            blocks = ((key[1:], block) for key, block in self._scan(b"B", b"C"))
+            self._presence = Presence(blocks, self._get(_ORDERED) or b"")
+        self._recent: OrderedDict[tuple[bytes, int], list[Found]] = OrderedDict()
         self.stubs, self.tiered_segments, self.tiered_bytes = _tiered.unpack(
             self._get(_TIERED) or bytes(_tiered.size)
         )
@@ -122,6 +127,8 @@ class FragmentIndex:
             _u32.unpack_from(key, 1)[0]: Use(*_use.unpack(value))
             for key, value in self._scan(b"V", b"W")
         }
+        self.occupied = {number for number, use in self.volumes.items() if use.fragments}
+        """The log files that have live fragments."""
         self.space: dict[int, int] = {
             _u16.unpack_from(key, 1)[0]: _u64.unpack(value)[0]
             for key, value in self._scan(b"U", b"V")
@@ -137,18 +144,44 @@ class FragmentIndex:
         self.total = Use(
             *(sum(getattr(use, name) for use in self.volumes.values()) for name in _USE_FIELDS)
         )
+        if self.is_covered and (count := len(self._presence)) != self.total.fragments:
+            raise pairs.damage(f"its filter has {count} of {self.total.fragments} fragments")
 
     # --- fragments -----------------------------------------------------------------------------
 
     def get(self, segment: bytes, index: int) -> FragmentEntry | None:
         """Look up a fragment's location in the disk's index."""
-        value = self._get(b"F" + segment + _u16.pack(index))
+        value = self._get(b"F" + segment + _u16.pack(index)) if self.may_hold(segment) else None
         return None if value is None else _decode(value)
+
+    def may_hold(self, segment: bytes) -> bool:
+        """Return False if the disk certainly has no fragment of a segment."""
+        with self._lock:
+            return self._presence.may_hold(segment)
+
+    def find(self, segment: bytes, index: int) -> Found | None:
+        """Look up a fragment, and remember it for `peek`. An `index` of -1 matches any."""
+        with self._lock:  # a change from here on takes the slot out of the cache
+            slot = self._recent.setdefault((segment, index), [])
+            self._recent.move_to_end((segment, index))
+            if len(self._recent) > RECENT_MAX:
+                self._recent.popitem(last=False)
+        if not slot:
+            if index < 0:
+                slot += self.of_segment(segment)[:1]
+            elif (entry := self.get(segment, index)) is not None:
+                slot.append((index, entry))
+        return slot[0] if slot else None
+
+    def peek(self, segment: bytes, index: int) -> Found | None:
+        """Return what `find` has recently found, unless it has changed since."""
+        slot = self._recent.get((segment, index))
+        return slot[0] if slot else None
 
     def of_segment(self, segment: bytes) -> list[tuple[int, FragmentEntry]]:
         """List the fragments of a segment."""
         start = b"F" + segment
-        rows = self._scan(start, start + b"\xff\xff\xff")
+        rows = self._scan(start, start + b"\xff\xff\xff") if self.may_hold(segment) else ()
         return [(_u16.unpack_from(key, 17)[0], _decode(value)) for key, value in rows]
 
     def after(self, segment: bytes, index: int) -> Iterator[tuple[bytes, int, FragmentEntry]]:
@@ -160,6 +193,35 @@ class FragmentIndex:
         for key, value in self._scan(start, b"G"):
             yield key[1:17], _u16.unpack_from(key, 17)[0], _decode(value)
 
+    def walk(self, cursor: bytes, limit: int, end: tuple[int, int]) -> list[Step]:
+        """List fragments after a cursor, each with its own: in log order if `is_ordered`.
+
+        An empty cursor starts a walk up to the log position `end`, and so does one from before the
+        index was ordered. Without an end, it would meet every fragment that it has repaired.
+        """
+        is_in_log = len(cursor) == 2 * _location.size
+        if self.is_ordered:
+            cursor = cursor if is_in_log else LOG_START + _location.pack(*end)
+            after, until = cursor[: _location.size], cursor[_location.size :]
+            steps = islice(self._in_log(b"L" + after + b"\0", b"L" + until), limit)
+            return [
+                (place + until, segment, index, entry) for place, segment, index, entry in steps
+            ]
+        cursor = b"" if is_in_log else cursor
+        rows = islice(self.after(cursor[:16], int.from_bytes(cursor[16:], "big")), limit)
+        return [(row[0] + _u16.pack(row[1]), *row) for row in rows]
+
+    def following(self, place: bytes, limit: int) -> list[Step]:
+        """List the fragments after a place in the log, each with its own. It must be ordered."""
+        return list(islice(self._in_log(b"L" + place + b"\0", b"M"), limit))
+
+    def in_file(
+        self, volume: int, offset: int, limit: int
+    ) -> list[tuple[bytes, int, FragmentEntry]]:
+        """List the fragments of a log file from an offset on. The index must be ordered."""
+        start, end = b"L" + _location.pack(volume, offset), b"L" + _u32.pack(volume + 1)
+        return [row[1:] for row in islice(self._in_log(start, end), limit)]
+
     def write_times(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
         """Yield the segment and `written_ns` of the fragments from `start` up to `end`, if any."""
         for key, value in self._scan(b"F" + start, b"F" + end if end else b"G"):
@@ -167,47 +229,49 @@ class FragmentIndex:
 
     def holding(self, segments: Collection[bytes]) -> list[bytes]:
         """Return those of the segments that may have a fragment on this disk."""
-        return self._present(b"F", segments)
+        return self.pairs.present(b"F", [name for name in segments if self.may_hold(name)])
 
     def insert(self, segment: bytes, index: int, entry: FragmentEntry) -> None:
         """Index a fragment, marking any earlier record of it on this disk as dead."""
-        self.remove(segment, index, keep=(entry.volume, entry.offset))
-        value = _encode(entry)
+        old = self.get(segment, index)
+        was_read = old and old.written_ns != entry.written_ns and self.last_read_s(segment)
+        name, value = segment + _u16.pack(index), _encode(entry)
         with self._lock:
-            self._pending[b"F" + segment + _u16.pack(index)] = value
-            self._count(index, entry, 1)
-            self._count_space(segment, entry.span)
+            pending = self.pairs.pending
+            pending[b"F" + name] = value
+            if old is None:
+                self._store_blocks(self._presence.add(segment))
+            else:
+                self._unlist(segment, index, old, was_read=bool(was_read))
+            if self.keeps_order:
+                pending[_log_key(entry)] = name
+            self._count(segment, index, entry, 1)
             if self._tracked and _differs(segment, entry, self._tracked[0]):
-                self._pending[b"O" + segment + _u16.pack(index)] = b""
+                pending[b"O" + name] = b""
+        if old is not None and (old.volume, old.offset) != (entry.volume, entry.offset):
+            self.add_dead(old.volume, old.offset, old.span)
+        if crowded := self._presence.crowded(segment):
+            segments = [key[1:17] for key, _ in self._scan(b"F" + crowded[0], b"F" + crowded[1])]
+            with self._lock:
+                self._store_blocks(self._presence.split(crowded[0], segments))
 
-    def remove(
-        self, segment: bytes, index: int, *, keep: tuple[int, int] | None = None
-    ) -> FragmentEntry | None:
-        """Remove and return a fragment's index entry, marking its disk space for reclamation.
-
-        The log record is not marked as dead if it lies at `keep`.
-        """
+    def remove(self, segment: bytes, index: int) -> None:
+        """Remove a fragment's index entry, marking its disk space for reclamation."""
         entry = self.get(segment, index)
         if entry is None:
-            return None
-        was_read = self.last_read_s(segment)
+            return
+        was_read = bool(self.last_read_s(segment))
         with self._lock:
-            self._pending[b"F" + segment + _u16.pack(index)] = None
-            if was_read:
-                self._pending[b"H" + segment] = None
-            self._count(index, entry, -1)
-            self._count_space(segment, -entry.span)
-            if self._tracked and (self._tracked[1] or _differs(segment, entry, self._tracked[0])):
-                self._pending[b"O" + segment + _u16.pack(index)] = None
-        if keep != (entry.volume, entry.offset):
-            self.add_dead(entry.volume, entry.offset, entry.span)
-        return entry
+            self.pairs.pending[b"F" + segment + _u16.pack(index)] = None
+            self._store_blocks(self._presence.remove(segment))
+            self._unlist(segment, index, entry, was_read=was_read)
+        self.add_dead(entry.volume, entry.offset, entry.span)
 
     def add_dead(self, volume: int, offset: int, length: int) -> None:
         """Mark a fragment log record as deleted, so that its disk blocks are freed."""
         with self._lock:
             self.dead[volume, offset] = self.unpunched[volume, offset] = length
-            self._pending[b"P" + _location.pack(volume, offset)] = _u32.pack(length)
+            self.pairs.pending[b"P" + _location.pack(volume, offset)] = _u32.pack(length)
 
     def drop_dead(self, locations: Iterable[tuple[int, int]]) -> None:
         """Stop tracking deleted fragment log records whose disk blocks are durably freed."""
@@ -215,20 +279,32 @@ class FragmentIndex:
             for location in locations:
                 self.unpunched.pop(location, None)
                 if self.dead.pop(location, None) is not None:
-                    self._pending[b"P" + _location.pack(*location)] = None
+                    self.pairs.pending[b"P" + _location.pack(*location)] = None
 
     def drop_volume(self, volume: int) -> None:
         """Remove from the disk's index a fragment log file that holds no fragments any more."""
         with self._lock:
             self.volumes.pop(volume, None)
-            self._pending[b"V" + _u32.pack(volume)] = None
+            self.pairs.pending[b"V" + _u32.pack(volume)] = None
         self.drop_dead([location for location in list(self.dead) if location[0] == volume])
+
+    def count_space(self, segment: bytes, change: int) -> None:
+        """Add to the bytes of a segment's volume. Hold the lock of `pairs`."""
+        if not (volume := volume_of_segment(segment)):
+            return
+        self.space_changes += 1
+        if (total := self.space.get(volume, 0) + change) > 0:
+            self.space[volume] = total
+            self.pairs.pending[b"U" + _u16.pack(volume)] = _u64.pack(total)
+        else:
+            self.space.pop(volume, None)
+            self.pairs.pending[b"U" + _u16.pack(volume)] = None
 
     def count_corrupt(self, count: int = 1) -> None:
         """Count reads that failed their checksum."""
         with self._lock:
             self.corrupt_reads += count
-            self._pending[_CORRUPT] = _u64.pack(self.corrupt_reads)
+            self.pairs.pending[_CORRUPT] = _u64.pack(self.corrupt_reads)
 
     def count_lost(self, count: int) -> None:
         """Count records found damaged in a log."""
@@ -236,13 +312,13 @@ class FragmentIndex:
             return
         with self._lock:
             self.lost += count
-            self._pending[_LOST] = _u64.pack(self.lost)
+            self.pairs.pending[_LOST] = _u64.pack(self.lost)
 
     def note_loss(self, now_ms: int) -> None:
         """Record that fragments stored on this disk were lost and need to be rebuilt."""
         with self._lock:
             self.lost_ms = now_ms
-            self._pending[_LOST_MS] = _u64.pack(now_ms)
+            self.pairs.pending[_LOST_MS] = _u64.pack(now_ms)
 
     def last_read_s(self, segment: bytes) -> int:
         """Return the wall-clock time of a client's last recorded read of a segment, or 0."""
@@ -251,7 +327,7 @@ class FragmentIndex:
     def note_read(self, segment: bytes, now_s: int) -> None:
         """Record a client's read of a segment; it is durable after the next commit."""
         with self._lock:
-            self._pending[b"H" + segment] = _u64.pack(now_s)
+            self.pairs.pending[b"H" + segment] = _u64.pack(now_s)
 
     def scrub_progress(self) -> bytes | None:
         """Return the scrubber's saved progress, if any."""
@@ -260,7 +336,54 @@ class FragmentIndex:
     def save_scrub_progress(self, progress: bytes) -> None:
         """Save the scrubber's progress; it is durable after the next commit."""
         with self._lock:
-            self._pending[_SCRUB] = progress
+            self.pairs.pending[_SCRUB] = progress
+
+    def compared(self) -> bytes:
+        """Return the saved progress of the search for duplicates; it may be empty."""
+        return self._get(_COMPARED) or b""
+
+    def save_compared(self, progress: bytes) -> None:
+        """Save that progress; it is durable after the next commit."""
+        with self._lock:
+            self.pairs.pending[_COMPARED] = progress
+
+    # --- the filter and the log order ----------------------------------------------------------
+
+    @property
+    def keeps_order(self) -> bool:
+        """Whether the filter and the log order are stored, as far as they have been built."""
+        return self._version >= _ORDERED_VERSION
+
+    @property
+    def is_covered(self) -> bool:
+        """Whether the filter knows all fragments."""
+        return self._presence.known_to == END
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether all fragments can be listed in log order."""
+        return self.keeps_order and self.is_covered
+
+    def begin_order(self) -> None:
+        """Change to the format of feature level 9; `cover` then has to start again."""
+        with self._lock:
+            self._presence = Presence()
+            self._raise_version(_ORDERED_VERSION)
+
+    def cover(self, limit: int) -> None:
+        """Add about `limit` fragments to the filter, and to the log order if that is kept."""
+        segments: list[bytes] = []
+        order, known_to = {}, END
+        for key, value in self._scan(b"F" + self._presence.known_to, b"G"):
+            if len(segments) >= limit and key[1:17] != segments[-1]:
+                known_to = key[1:17]
+                break
+            segments.append(key[1:17])
+            order[b"L" + value[1 : 1 + _location.size]] = key[1:]
+        with self._lock:
+            self._store_blocks(self._presence.extend(segments, known_to))
+            if self.keeps_order:
+                self.pairs.pending.update({**order, _ORDERED: known_to})
 
     # --- fragments to re-encode ----------------------------------------------------------------
 
@@ -292,66 +415,20 @@ class FragmentIndex:
         rows = (_class.pack(n, p.data, p.parity) for n, p in encoding.classes.items())
         changes[_CLASSES] = b"".join(rows) or None
         with self._lock:
-            self._pending.update(changes)
+            self.pairs.pending.update(changes)
             self._tracked = encoding, resume
-
-    # --- dedupe --------------------------------------------------------------------------------
-
-    def find(self, key: bytes) -> ChunkRef | None:
-        """Look up a chunk in the dedupe index, by `cfs.core.ids.chunk_key`."""
-        value = self._get(b"D" + key)
-        if value is None:
-            return None
-        if value[0] != _VERSION:
-            raise _FORMAT.later(value[0])
-        return _decode_ref(value[1:])
-
-    def publish(self, refs: Iterable[ChunkRef]) -> None:
-        """Add chunks to the dedupe index; a chunk's newest entry wins."""
-        with self._lock:
-            for ref in refs:
-                key = chunk_key(ref.chunk_id, ref.key_version)
-                if volume_of_segment(ref.segment) and self._get(b"R" + ref.segment + key) is None:
-                    self._count_space(ref.segment, ENTRY_BYTES)
-                self._pending[b"D" + key] = b"\x01" + _encode_ref(ref)
-                self._pending[b"R" + ref.segment + key] = b""
-
-    def entries(self, after: bytes, limit: int) -> list[tuple[bytes, list[ChunkRef]]]:
-        """List the dedupe index entries by segment, starting after the data segment `after`."""
-        rows: list[tuple[bytes, list[ChunkRef]]] = []
-        for key, _ in self._scan(b"R" + after + b"\xff" * 33 if after else b"R", b"S"):
-            segment, ref = key[1:17], self.find(key[17:])
-            if not rows or rows[-1][0] != segment:
-                rows.append((segment, []))
-            if len(rows) > limit:
-                return rows[:limit]
-            if ref and ref.segment == segment:
-                rows[-1][1].append(ref)
-        return rows
-
-    def forget_all(self, segments: Collection[bytes]) -> None:
-        """Remove the dedupe entries that point to any of the segments."""
-        for segment in self._present(b"R", segments):
-            self.forget(segment)
-
-    def forget(self, segment: bytes) -> None:
-        """Remove the dedupe entries that point to a data segment."""
-        start = b"R" + segment
-        for key, _ in list(self._scan(start, prefix_end(start))):
-            ref = self.find(key[17:])
-            with self._lock:
-                if volume_of_segment(segment) and self._get(key) is not None:
-                    self._count_space(segment, -ENTRY_BYTES)
-                self._pending[key] = None
-                if ref is not None and ref.segment == segment:
-                    self._pending[b"D" + key[17:]] = None
 
     # --- the store -----------------------------------------------------------------------------
 
     @property
+    def damaged(self) -> bool:
+        """Whether the index must be rebuilt."""
+        return self.pairs.damaged
+
+    @property
     def pending(self) -> int:
         """The number of fragment index changes that are only in memory."""
-        return len(self._pending) + len(self._frozen)
+        return self.pairs.unstored
 
     def freeze(self, volume: int, offset: int) -> None:
         """Set aside the fragment index's pending changes, to be written by a checkpoint.
@@ -361,131 +438,87 @@ class FragmentIndex:
         with self._lock:
             if (volume, offset) != self.position:
                 self.position = volume, offset
-                self._pending[_POSITION] = _location.pack(volume, offset)
-            if self._frozen:  # an earlier commit failed: the newer values win
-                self._frozen.update(self._pending)
-            else:
-                self._frozen = self._pending
-            self._pending = SortedDict()
+                self.pairs.pending[_POSITION] = _location.pack(volume, offset)
+        self.pairs.freeze()
 
     def commit(self) -> None:
         """Durably write the fragment index changes that were set aside for a checkpoint. Blocks.
 
         They stay frozen on an error.
         """
-        with self._commit_lock:
-            frozen = self._frozen
-            if frozen:
-                try:
-                    self._store.write(frozen.items(), sync=True)
-                except lmdb.Error as error:
-                    raise self._damage(error) from error
-            with self._lock:
-                self._frozen = SortedDict()
-
-    def bytes_used(self) -> int:
-        """Return the bytes of disk space that the fragment index occupies."""
-        return self._store.bytes_used()
+        self.pairs.commit()
 
     def close(self) -> None:
         """Close the fragment index; uncommitted changes are replayed at the next open."""
-        self._store.close()
+        self.pairs.close()
 
-    def _get(self, key: bytes) -> bytes | None:
-        # A value moves pending -> frozen -> store, so this order never misses it.
-        for level in (self._pending, self._frozen):
-            if key in level:
-                value: bytes | None = level.get(key)
-                return value
-        try:
-            return self._store.get(key)
-        except (Corrupt, lmdb.Error) as error:
-            raise self._damage(error) from error
+    def _in_log(self, start: bytes, end: bytes) -> Iterator[Step]:
+        for key, name in self._scan(start, end):
+            value = self._get(b"F" + name)
+            if value is not None and _log_key(entry := _decode(value)) == key:
+                yield key[1:], name[:16], _u16.unpack_from(name, 16)[0], entry
+                continue
+            with self._lock:  # wait for the end of a change that may be half done
+                pass
+            if self._get(key) is not None:
+                raise self.pairs.damage(f"it lacks the entry of fragment {name.hex()}")
 
-    def _scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        with self._lock:
-            newer: dict[bytes, bytes | None] = {
-                key: level[key]
-                for level in (self._frozen, self._pending)
-                for key in level.irange(start, end, inclusive=(True, False))
-            }
-        keys = iter(sorted(newer))
-        next_key = next(keys, None)
-        try:
-            for key, value in self._store.scan(start, end):
-                while next_key is not None and next_key < key:
-                    if (changed := newer[next_key]) is not None:
-                        yield next_key, changed
-                    next_key = next(keys, None)
-                if key not in newer:
-                    yield key, value
-        except (Corrupt, lmdb.Error) as error:
-            raise self._damage(error) from error
-        while next_key is not None:
-            if (changed := newer[next_key]) is not None:
-                yield next_key, changed
-            next_key = next(keys, None)
+    def _unlist(self, segment: bytes, index: int, entry: FragmentEntry, *, was_read: bool) -> None:
+        """Drop everything that refers to an entry which has been removed or replaced."""
+        self._count(segment, index, entry, -1)
+        if self.keeps_order:
+            self.pairs.pending[_log_key(entry)] = None
+        if was_read:
+            self.pairs.pending[b"H" + segment] = None
+        if self._tracked and (self._tracked[1] or _differs(segment, entry, self._tracked[0])):
+            self.pairs.pending[b"O" + segment + _u16.pack(index)] = None
 
-    def _present(self, prefix: bytes, segments: Collection[bytes]) -> list[bytes]:
-        """Return the segments that have a key under a prefix, and perhaps some that just had one.
+    def _store_blocks(self, changes: Changes) -> None:
+        if self.keeps_order:
+            for start, block in changes.items():
+                self.pairs.pending[b"B" + start] = block
 
-        Every disk is told of every deleted segment. Each lookup skips to the next segment that this
-        disk knows, so a run of ids, as a large file has, costs only the disk's share of it.
-        """
-        if not segments:
-            return []
-        names = sorted(segments)
-        start, end = prefix + names[0], prefix_end(prefix + names[-1])
-        with self._lock:
-            levels = (self._pending, self._frozen)
-            found = {key[1:17] for level in levels for key in level.irange(start, end)}
-        at = 0
-        try:
-            while at < len(names) and (
-                row := next(self._store.scan(prefix + names[at], end), None)
-            ):
-                found.add(row[0][1:17])
-                at = bisect_right(names, row[0][1:17], at + 1)
-        except (Corrupt, lmdb.Error) as error:
-            raise self._damage(error) from error
-        return [name for name in names if name in found]
-
-    def _damage(self, error: Exception) -> IndexDamaged:
-        self.damaged = True
-        return IndexDamaged(f"the fragment index is damaged ({error}) and is being rebuilt")
+    def _raise_version(self, version: int) -> None:
+        if version > self._version:
+            self._version = version
+            self.pairs.pending[_FORMAT_KEY] = bytes([version])
 
     def _number(self, key: bytes) -> int:
         value = self._get(key)
         return 0 if value is None else int(_u64.unpack(value)[0])
 
-    def _count_space(self, segment: bytes, change: int) -> None:
-        if not (volume := volume_of_segment(segment)):
-            return
-        self.space_changes += 1
-        if (total := self.space.get(volume, 0) + change) > 0:
-            self.space[volume] = total
-            self._pending[b"U" + _u16.pack(volume)] = _u64.pack(total)
-        else:
-            self.space.pop(volume, None)
-            self._pending[b"U" + _u16.pack(volume)] = None
-
-    def _count(self, index: int, entry: FragmentEntry, sign: int) -> None:
+    def _count(self, segment: bytes, index: int, entry: FragmentEntry, sign: int) -> None:
+        self._recent.pop((segment, index), None)
+        self._recent.pop((segment, -1), None)
+        self.count_space(segment, sign * entry.span)
         use = self.volumes.get(entry.volume, Use()).plus(index, entry, sign)
         self.volumes[entry.volume] = use
+        (self.occupied.add if use.fragments else self.occupied.discard)(entry.volume)
         self.total = self.total.plus(index, entry, sign)
-        self._pending[b"V" + _u32.pack(entry.volume)] = _use.pack(*(msgspec.structs.astuple(use)))
+        self.pairs.pending[b"V" + _u32.pack(entry.volume)] = _use.pack(
+            *(msgspec.structs.astuple(use))
+        )
         if entry.stub:
             self.stubs += sign
             if index == 0:
                 self.tiered_segments += sign
                 self.tiered_bytes += sign * entry.segment_length
-            self._pending[_TIERED] = _tiered.pack(
+            self.pairs.pending[_TIERED] = _tiered.pack(
                 self.stubs, self.tiered_segments, self.tiered_bytes
             )
-            self._pending[_FORMAT_KEY] = bytes([_STUB_VERSION])
+            self._raise_version(_STUB_VERSION)
 
 
 _USE_FIELDS = ("fragments", "stored", "raw", "sealed")
+
+
+def too_new(version: int) -> Newer:
+    """Return the error for a value of the index that a later release has written."""
+    return _FORMAT.later(version)
+
+
+def _log_key(entry: FragmentEntry) -> bytes:
+    return b"L" + _location.pack(entry.volume, entry.offset)
 
 
 def _differs(segment: bytes, entry: FragmentEntry, encoding: Encoding) -> bool:
@@ -495,7 +528,7 @@ def _differs(segment: bytes, entry: FragmentEntry, encoding: Encoding) -> bool:
 def _encode(entry: FragmentEntry) -> bytes:
     return (
         _entry.pack(
-            _STUB_VERSION if entry.stub else _VERSION,
+            _STUB_VERSION if entry.stub else VALUE_VERSION,
             entry.volume,
             entry.offset,
             entry.payload_length,
@@ -512,7 +545,7 @@ def _encode(entry: FragmentEntry) -> bytes:
 
 
 def _decode(value: bytes) -> FragmentEntry:
-    if value[0] not in (_VERSION, _STUB_VERSION):
+    if value[0] not in (VALUE_VERSION, _STUB_VERSION):
         raise _FORMAT.later(value[0])
     (_, volume, offset, payload_length, data, parity, segment_length, raw, sealed, written_ns) = (
         _entry.unpack_from(value)

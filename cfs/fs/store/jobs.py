@@ -40,6 +40,8 @@ class Put(msgspec.Struct, kw_only=True):
     """Whether the payload is an encoded stub."""
     swap: bool = False
     """Whether to exchange a stored fragment with its stub or the reverse, and never to add one."""
+    relocates: FragmentEntry | None = None
+    """The entry of the same bytes that this write moves to the end of the log, if it is current."""
     error: CfsError | None = None
 
 
@@ -75,6 +77,15 @@ def swap_of(
     )
 
 
+def relocation_of(
+    segment: bytes, index: int, entry: FragmentEntry, payload: bytes | memoryview
+) -> Put:
+    """Return the write that moves an intact fragment or stub to the end of its disk's log."""
+    put = swap_of(segment, index, entry, payload, stub=bool(entry.stub))
+    put.relocates = entry
+    return put
+
+
 def record_of(put: Put, now_ns: int) -> Record:
     """Build the on-disk record header for a fragment write, computing its checksums."""
     return Record(
@@ -86,7 +97,7 @@ def record_of(put: Put, now_ns: int) -> Record:
         segment_length=put.segment_length,
         raw_bytes=put.raw_bytes,
         sealed_bytes=put.sealed_bytes,
-        written_ns=now_ns,
+        written_ns=put.relocates.written_ns if put.relocates else now_ns,
         payload_length=len(put.payload),
         block_crcs=put.image.block_crcs if put.image else checksum_blocks(put.payload),
     )

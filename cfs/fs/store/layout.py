@@ -1,13 +1,12 @@
-"""The directory layout of a storage disk, and opening its LMDB index.
+"""The directory layout of a storage disk, and opening its index.
 
 Decides the layout under a `--dir`: identity and volumes in the directory itself, the index in
-`index/`. The index may be deleted while the node is stopped: it is rebuilt.
+`index/` (`index_files`). The index may be deleted while the node is stopped: it is rebuilt.
 """
 
 from __future__ import annotations
 
 import errno
-import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -15,23 +14,33 @@ import lmdb
 import msgspec
 
 from cfs.core.errors import CfsError
-from cfs.core.kv import Store
+from cfs.core.kv import MemoryStore, Store
 from cfs.fs.disk.media import mount_point
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.store.index import FragmentIndex
+from cfs.fs.store.index_files import IndexFiles
 
 OpenStore = Callable[[bool], Store]
 """A function that opens a disk's fragment index database, emptying it first if passed True."""
+OpenDedupe = Callable[[bytes, bool], Store]
+"""The same for its dedupe entries; the first argument is the disk's id."""
+
+
+def in_memory(_disk_id: bytes, _fresh: bool) -> Store:  # noqa: FBT001 - the port
+    """Return a store for the dedupe entries of a disk that has no place for them."""
+    return MemoryStore()
 
 
 class DiskHandle(msgspec.Struct, frozen=True, kw_only=True):
-    """A disk's locked directory, its display name, and a function to open its index."""
+    """A disk's locked directory, its display name, and functions to open its index."""
 
     name: str
     directory: Directory
     open_store: OpenStore
+    open_dedupe: OpenDedupe = in_memory
+    files: IndexFiles | None = None
+    """The files behind these stores, unless the disk is simulated."""
 
 
 class DiskPath(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,27 +57,26 @@ class DiskPath(msgspec.Struct, frozen=True, kw_only=True):
     """A function that returns where the path's file system is mounted, or "". Raises OSError."""
 
 
-def path_of(path: Path) -> DiskPath:
+def path_of(path: Path, index_dir: Path | None = None) -> DiskPath:
     """Describe a storage disk's location by its directory, without accessing it."""
     return DiskPath(
         name=str(path),
         path=str(path.absolute()),
-        open=lambda make: lock_disk(path, make=make),
+        open=lambda make: lock_disk(path, make=make, index_dir=index_dir),
         mount_point=lambda: mount_point(path),
     )
 
 
-def lock_disk(path: Path, *, make: bool = True) -> DiskHandle:
+def lock_disk(path: Path, *, make: bool = True, index_dir: Path | None = None) -> DiskHandle:
     """Lock a disk directory, creating it if `make` is set. Raises Refused, OSError."""
-    index = path / "index"
-
-    def open_store(fresh: bool) -> Store:  # noqa: FBT001 - the port has one argument
-        if fresh:
-            shutil.rmtree(index, ignore_errors=True)
-        return LmdbStore(index)
-
-    directory = RealDirectory(path, make=make)
-    return DiskHandle(name=str(path), directory=directory, open_store=open_store)
+    files = IndexFiles(path / "index", index_dir)
+    return DiskHandle(
+        name=str(path),
+        directory=RealDirectory(path, make=make),
+        open_store=files.open_fragments,
+        open_dedupe=files.open_dedupe,
+        files=files,
+    )
 
 
 def open_index(open_store: OpenStore, *, fresh: bool = False) -> FragmentIndex:

@@ -53,7 +53,7 @@ class OpenFiles:
         """Lend a file if it is open. This neither opens nor closes one, so it never blocks."""
         held = self._take(number)
         try:
-            yield held and held.file
+            yield held.file if held else None
         finally:
             if held:
                 with self._lock:

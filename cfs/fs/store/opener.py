@@ -27,7 +27,7 @@ from cfs.fs.store.layout import DiskHandle, DiskPath
 from cfs.fs.store.ledger import DiskProbe, Ledger, OwnedDisk, Verdict, check_disks
 from cfs.net.log import LOG
 from cfs.net.ports import Entropy, Threads, WallClock
-from cfs.net.tasks import open_tasks
+from cfs.net.tasks import open_tasks, run_all
 
 
 class DiskOpener:
@@ -43,6 +43,7 @@ class DiskOpener:
         cluster_id: bytes,
         disks: Sequence[DiskHandle | DiskPath],
         threads: Threads,
+        disk_threads: Callable[[], Threads],
         clock: WallClock,
         entropy: Entropy,
         ledger: Ledger | None,
@@ -55,6 +56,7 @@ class DiskOpener:
         self._borrowed = {handle.name for handle in disks if isinstance(handle, DiskHandle)}
         """The disk directories that were passed in already locked, and that the caller unlocks."""
         self._threads, self._clock, self._entropy = threads, clock, entropy
+        self._disk_threads = disk_threads
         self._ledger = ledger
         self._served = served
         self._cluster_map = cluster_map
@@ -123,7 +125,7 @@ class DiskOpener:
             if disk is not None:
                 probes[path.path] = DiskProbe(path=path.path, disk_id=disk.disk_id.hex())
                 return
-            probes[path.path], handle = await self._threads.run(self._probe, path)
+            probes[path.path], handle = await self._disk_threads().run(self._probe, path)
             if handle is not None:
                 handles[path.path] = handle
 
@@ -134,7 +136,7 @@ class DiskOpener:
         self.failed = dict(verdict.refused)
 
         async def open_disk(path: DiskPath) -> None:
-            if await self._threads.run(self._open, path, handles.get(path.path)):
+            if await self._disk_threads().run(self._open, path, handles.get(path.path)):
                 self._unclaimed.append(self._disks[path.path])
 
         async with open_tasks() as nursery:
@@ -157,11 +159,10 @@ class DiskOpener:
 
     async def close(self) -> None:
         """Close the disks and unlock their directories."""
-        while self._disks:
-            await self._close(next(reversed(self._disks)))
+        await run_all(self._close, list(self._disks))
 
     async def _close(self, path: str) -> None:
-        await self._threads.run(self._disks.pop(path).close)
+        await self._disk_threads().run(self._disks.pop(path).close)
         self._unlock(self._paths[path], self._handles.pop(path))
 
     # --- blocking
@@ -212,6 +213,7 @@ class DiskOpener:
         return check_disks(self._ledger.read(), probes, served=self._served(), directory=directory)
 
     def _open(self, path: DiskPath, handle: DiskHandle | None) -> bool:
+        cluster_map = self._cluster_map()
         try:
             handle = handle or path.open(True)
             disk_id = identify(
@@ -226,6 +228,9 @@ class DiskOpener:
                 disk_id=disk_id,
                 directory=handle.directory,
                 open_store=handle.open_store,
+                open_dedupe=handle.open_dedupe,
+                files=handle.files,
+                level=levels.OLDEST if cluster_map is None else cluster_map.level,
                 clock=self._clock,
                 reserve_bytes=self._reserve_bytes,
             )

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable, Sequence
+from itertools import islice
 
 from cfs.core.errors import NoSpace, NotFound
 from cfs.core.ids import SegmentId
@@ -21,7 +22,7 @@ from cfs.core.segment.record import (
     checksum_blocks,
     encode_tombstones,
 )
-from cfs.fs.store.entry import FragmentEntry, Use
+from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.index import FragmentIndex
 from cfs.fs.store.jobs import Delete
 from cfs.fs.store.volume import Payload, VolumeLog
@@ -31,9 +32,6 @@ PUNCHES_MAX = 32
 
 Each hole of 2 MiB takes 0.15 to 3 ms (ext4, mounted with discard).
 """
-
-_NOTHING = Use()
-
 
 RESERVE_BYTES_MIN = 64 << 20
 RESERVE_SHARE = 100
@@ -120,7 +118,7 @@ def apply_tombstones(index: FragmentIndex, tombstones: Iterable[Tombstone]) -> N
 
 def punch_dead(log: VolumeLog, index: FragmentIndex, limit: int | None = None) -> None:
     """Punch holes over the deleted fragments that still occupy disk blocks. Raises OSError."""
-    for location, length in list(index.unpunched.items())[:limit]:
+    for location, length in list(islice(index.unpunched.items(), limit)):
         try:
             log.punch(*location, length)
         except NotFound:
@@ -139,11 +137,7 @@ def list_empty(log: VolumeLog, index: FragmentIndex) -> list[int]:
     """
     if index.unpunched:
         return []
-    return [
-        number
-        for number in log.numbers()
-        if number != log.active and not index.volumes.get(number, _NOTHING).fragments
-    ]
+    return log.numbers_except(index.occupied)
 
 
 def sync_volumes(log: VolumeLog, volumes: Iterable[int]) -> None:

@@ -17,8 +17,7 @@ from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Role
 from cfs.core.api.methods import ROOT_MAP, Method, ReplyT, RequestT
 from cfs.core.errors import Refused
-from cfs.fs.store.engine import Disk
-from cfs.net.ports import Threads
+from cfs.fs.store.committer import Committer
 
 CALL_TIMEOUT_S = 5.0
 
@@ -36,16 +35,14 @@ class Leader(Protocol):
 class Replacements:
     """Authorises other nodes' requests to overwrite local fragments."""
 
-    def __init__(
-        self, *, leader: Leader, cluster_map: Callable[[], ClusterMap], threads: Threads
-    ) -> None:
+    def __init__(self, *, leader: Leader, cluster_map: Callable[[], ClusterMap]) -> None:
         self._leader = leader
         self._cluster_map = cluster_map
-        self._threads = threads
 
-    async def check(self, disk: Disk, segment: bytes, index: int, requester: str) -> None:
+    async def check(self, committer: Committer, segment: bytes, index: int, requester: str) -> None:
         """Raise Refused unless the requesting storage node may overwrite this local fragment."""
-        entry, damage = await self._threads.run(disk.damage_of, segment, index)
+        disk = committer.disk
+        entry, damage = await committer.read(disk.damage_of, segment, index)
         if entry is None or damage:
             return
         cluster_map = self._cluster_map()

@@ -236,8 +236,8 @@ class Scrubber:
         limit = max(1, min(request.limit, 1000))
         chunks: dict[bytes, list[Chunk]] = {}
         for committer in self._committers():
-            index = committer.disk.index
-            for segment, refs in await committer.threads.run(index.entries, request.after, limit):
+            dedupe = committer.disk.dedupe
+            for segment, refs in await committer.call(dedupe.entries, request.after, limit):
                 chunks.setdefault(segment, []).extend(
                     Chunk(
                         chunk_id=r.chunk_id,

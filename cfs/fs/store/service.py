@@ -9,15 +9,16 @@ copies data before the map changes). A failed disk is fenced or left out and rep
 warnings, while the others keep serving. A hung disk is left out like a missing one, and a slow one
 takes new fragments only if no other can. Every caller is confined to its volumes (`confinement`).
 
-Requests that need no waiting are served inline. A read of up to `INLINE_BYTES_MAX` first tries the
-page cache (RWF_NOWAIT): 64 KiB take 14 us that way and 69 us through a thread. Longer reads would
-block the event loop.
+The event loop reads no index (`locator`). A read of up to `INLINE_BYTES_MAX`, of a fragment found
+recently, first tries the page cache (RWF_NOWAIT): 64 KiB take 14 us that way and 69 us
+through a thread. Longer reads would block the event loop.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from hashlib import blake2b
 from typing import Any
 
@@ -30,26 +31,18 @@ from cfs.core.api.incarnations import ID_BYTES, DiskMark
 from cfs.core.api.meta import Empty
 from cfs.core.api.methods import (
     STORE_DELETE,
-    STORE_FIND,
-    STORE_FORGET,
     STORE_GET,
     STORE_LIST,
-    STORE_PUBLISH,
     STORE_PUT,
     STORE_STAT,
 )
-from cfs.core.api.scrub import ForgetEntries
 from cfs.core.api.store import (
-    CHUNKS_MAX,
     DeleteSegments,
     DiskStat,
-    FindChunks,
-    FindChunksReply,
     FragmentInfo,
     GetFragment,
     ListFragments,
     ListFragmentsReply,
-    PublishChunks,
     PutFragment,
     StoreStat,
     Writer,
@@ -65,25 +58,21 @@ from cfs.core.errors import (
     Unavailable,
 )
 from cfs.core.ids import (
-    ALL_VOLUMES,
-    CHUNK_ID_BYTES,
     SEGMENT_ID_BYTES,
     SegmentId,
-    chunk_key,
     class_of_segment,
-    first_key_version,
     volume_of_segment,
 )
 from cfs.core.place import classes
 from cfs.core.segment.record import PAYLOAD_BYTES_MAX, aligned, record_length
 from cfs.fs.store.committer import Committer
-from cfs.fs.store.confinement import Writers, check_tenant_put, may_publish, reaches, scope_of
-from cfs.fs.store.engine import Disk
+from cfs.fs.store.confinement import Writers, check_tenant_put, reaches
+from cfs.fs.store.dedupe.service import DedupeService
 from cfs.fs.store.entry import FragmentEntry, recent_ns
-from cfs.fs.store.index import IndexDamaged
 from cfs.fs.store.jobs import Buffer, Delete, Put
 from cfs.fs.store.layout import DiskHandle, DiskPath
 from cfs.fs.store.ledger import Ledger
+from cfs.fs.store.locator import Located, held, locate, locate_now
 from cfs.fs.store.opener import DiskOpener
 from cfs.fs.store.record_image import RecordImage
 from cfs.fs.store.stats import stat_of
@@ -136,9 +125,6 @@ class StorageService:
             **handles(STORE_GET, self._get),
             **handles(STORE_DELETE, self._delete),
             **handles(STORE_LIST, self._list),
-            **handles(STORE_FIND, self._find),
-            **handles(STORE_PUBLISH, self._publish),
-            **handles(STORE_FORGET, self._forget),
             **handles(STORE_STAT, lambda _context, _request, _payload: self.stat()),
         }
         self._node_id = node_id
@@ -149,6 +135,7 @@ class StorageService:
             cluster_id=cluster_id,
             disks=disks,
             threads=threads,
+            disk_threads=self._disk_threads,
             clock=clock,
             entropy=entropy,
             ledger=ledger,
@@ -161,6 +148,7 @@ class StorageService:
         """A disk that is reported until its drain ends, or it would count as missing."""
         self._writers = Writers(is_writer or _is_no_writer)
         self.space = VolumeSpace(lambda: self._committers)
+        self.handlers.update(DedupeService(self.committers, self.space).handlers)
         self._draining_until = math.inf
         self.on_changed: Callable[[bytes], None] = lambda _segment: None
         """A callback for each segment that is written or deleted; set it before `run`."""
@@ -174,7 +162,7 @@ class StorageService:
         """A number that rises with the reads and writes of clients."""
         self.suspect: Callable[[bytes, int], object] = lambda *_: None
         """A callback for fragments that failed verification on a read."""
-        self.may_replace: Callable[[Disk, bytes, int, str], Awaitable[None]] = _refuse_replacement
+        self.may_replace: Callable[[Committer, bytes, int, str], Awaitable[None]] = _refuse
         """A callback that raises Refused unless another node may overwrite a local fragment.
 
         See `replacing`.
@@ -208,6 +196,13 @@ class StorageService:
             return answering
         raise Unavailable("no disk of this node answers")
 
+    @property
+    def has_all_disks(self) -> bool:
+        """Whether no disk is missing, hung or failed."""
+        return not self._opener.failed and all(
+            committer.disk.usable and not committer.is_hung for committer in self._committers
+        )
+
     def disks_for(self, segment: bytes) -> list[Committer]:
         """Return the usable disks of a segment's storage class, or all if the node has none."""
         usable = [c for c in self.committers() if c.disk.usable]
@@ -222,7 +217,7 @@ class StorageService:
         ] or usable
 
     def stat(self) -> StoreStat:
-        """Return the node's statistics, at the cost of a few system calls per disk."""
+        """Return the node's statistics, from memory."""
         stat = stat_of(self._committers, self._opener.failed.values())
         return msgspec.structs.replace(stat, disks=self._removed + stat.disks)
 
@@ -230,24 +225,31 @@ class StorageService:
         """Return the marks of each open disk; see `Disk.marks`."""
         return [committer.disk.marks() for committer in self._committers]
 
-    def location(self, segment: bytes, index: int) -> tuple[str, int, int] | None:
-        """Return the file, offset and length of a fragment's payload, or None if unavailable."""
-        try:
-            committer, _, entry = self._locate(GetFragment(segment=segment, index=index))
-            entry.require_local()
-        except CfsError:
-            return None
-        path = committer.disk.volume_path(entry.volume)
-        return None if path is None else (path, entry.payload_at, entry.payload_length)
+    async def location(self, segment: bytes, index: int) -> tuple[str, int, int] | None:
+        """Return the file, offset and length of a fragment's payload, or None if unavailable.
+
+        If the fragment changes, `on_changed` is called after this has returned.
+        """
+        with suppress(CfsError):
+            await locate(self.committers, segment, index)
+            if (located := locate_now(self.committers, segment, index)) and not located.entry.stub:
+                committer, _, entry = located
+                if (path := committer.disk.volume_path(entry.volume)) is not None:
+                    return path, entry.payload_at, entry.payload_length
+        return None
+
+    async def held(self, segment: bytes) -> list[Located]:
+        """List a segment's fragments on the disks that accept changes. Raises Unavailable."""
+        return await held(lambda: [c for c in self.committers() if c.disk.usable], segment)
 
     def note_read(self, segment: bytes) -> None:
         """Record that a client has read a local fragment, which keeps its segment on the disks."""
         self.just_read.add(segment)
         self.client_calls += 1
 
-    async def put_stub(self, request: PutFragment, stub: bytes) -> None:
-        """Store a stub that was copied from another node; it is queued without yielding."""
-        await self._put(None, request, stub, stub=True)
+    async def put_stub(self, request: PutFragment, stub: bytes, stored: Sequence[Located]) -> None:
+        """Store a stub from another node beside what is `held`; it is queued without yielding."""
+        await self._put(None, request, stub, stored)
 
     def mark_draining(self, source: Committer | None) -> None:
         """Keep new fragments off one disk for `DRAINING_S`, or off none."""
@@ -263,10 +265,12 @@ class StorageService:
             committer.leaving = committer is source
         self._committers = sorted(self._committers, key=_order)
 
-    def destination(self, source: Committer, put: Put, span: int) -> Committer:
+    def destination(
+        self, source: Committer, put: Put, span: int, stored: Sequence[Located]
+    ) -> Committer:
         """Choose the disk for a fragment that leaves `source`. Raises NoSpace."""
-        others = [c for c in self.committers() if c is not source]
-        return self._choose(others, put.segment, put.index, span, repair=False)
+        others = [each for each in stored if each.committer is not source]
+        return self._choose(put.segment, put.index, span, others, repair=False)
 
     async def remove_disk(self, disk_id: bytes) -> None:
         """Take an empty disk out of service without yielding, then close it permanently.
@@ -292,8 +296,7 @@ class StorageService:
         context: Context | None,
         request: PutFragment,
         payload: _Fragment,
-        *,
-        stub: bool = False,
+        stub_beside: Sequence[Located] | None = None,
     ) -> Coroutine[Any, Any, Empty]:
         if (
             len(request.segment) != SEGMENT_ID_BYTES
@@ -318,7 +321,7 @@ class StorageService:
             and not request.repair
         ):
             return self._put_in_volume(context, request, payload)
-        return self._queue(context, request, payload, stub=stub)
+        return self._queue(context, request, payload, stub_beside)
 
     async def _put_in_volume(
         self, context: Context, request: PutFragment, payload: _Fragment
@@ -328,11 +331,15 @@ class StorageService:
             await self._writers.check(context, request.segment)
         span = aligned(record_length(len(payload)))
         async with self.space.reserved(volume_of_segment(request.segment), span):
-            return await self._queue(context, request, payload, stub=False)
+            return await self._queue(context, request, payload)
 
-    def _queue(
-        self, context: Context | None, request: PutFragment, payload: _Fragment, *, stub: bool
-    ) -> Coroutine[Any, Any, Empty]:
+    async def _queue(
+        self,
+        context: Context | None,
+        request: PutFragment,
+        payload: _Fragment,
+        stub_beside: Sequence[Located] | None = None,
+    ) -> Empty:
         segment = SegmentId(request.segment)
         requester = "" if context is None or not request.replace else context.peer.name
         if requester and context is not None and context.peer.role != Role.STORAGE:
@@ -340,9 +347,8 @@ class StorageService:
         if not request.repair or request.epoch:
             self._check_placement(segment, request.epoch)
         span = aligned(record_length(len(payload)))
-        committer = self._choose(
-            self.committers(), segment, request.index, span, repair=request.repair
-        )
+        stored = await self.held(segment) if stub_beside is None else stub_beside
+        committer = self._choose(segment, request.index, span, stored, repair=request.repair)
         is_slow = bool(committer.latency.slow_ms)  # slow disks must not use up the others' queue
         queued = (c.queued_bytes for c in self._committers if bool(c.latency.slow_ms) == is_slow)
         if sum(queued) + len(payload) > QUEUE_BYTES_MAX:
@@ -362,9 +368,9 @@ class StorageService:
             payload=payload if isinstance(payload, bytes) else memoryview(payload),
             image=image,
             replace=request.replace,
-            stub=stub,
+            stub=stub_beside is not None,
         )
-        return self._stored(committer, put, request.epoch, requester)
+        return await self._stored(committer, put, request.epoch, requester)
 
     def _get(self, context: Context | None, request: GetFragment, _payload: Buffer) -> Any:
         _check_segment(request.segment)
@@ -373,7 +379,16 @@ class StorageService:
         if not reaches(context, request.segment):
             self.committers()
             raise self._missing(request)
-        committer, index, entry = self._locate(request)
+        if located := locate_now(self.committers, request.segment, request.index):
+            return self._get_at(context, request, located)
+        return self._locate_and_get(context, request)
+
+    async def _locate_and_get(self, context: Context | None, request: GetFragment) -> Any:
+        reply = self._get_at(context, request, await self._locate(request))
+        return reply if isinstance(reply, tuple) else await reply
+
+    def _get_at(self, context: Context | None, request: GetFragment, located: Located) -> Any:
+        committer, index, entry = located
         entry.require_local()
         if is_client(context) and not request.background:
             self.note_read(request.segment)
@@ -396,7 +411,7 @@ class StorageService:
             self.suspect(segment, index)
             raise
         except NotFound:  # a drain may have moved it meanwhile
-            at, _, _ = self._locate(GetFragment(segment=segment, index=index))
+            at, _, _ = await self._locate(GetFragment(segment=segment, index=index))
             entry, data = await at.read(at.disk.read, segment, index, offset, length)
         return self._info(segment, index, entry), data
 
@@ -423,7 +438,7 @@ class StorageService:
         recent = recent_ns(self._clock.time_ns(), request.age_min_s)
         rows: dict[tuple[bytes, int], FragmentEntry] = {}
         for committer in self.committers():
-            page = await committer.threads.run(
+            page = await committer.call(
                 committer.disk.after, request.after, request.after_index, limit, recent
             )
             rows.update({(segment, index): entry for segment, index, entry in page})
@@ -434,40 +449,6 @@ class StorageService:
             end=len(rows) < limit,
         )
 
-    def _find(self, context: Context, request: FindChunks, _payload: Buffer) -> FindChunksReply:
-        indexes = [c.disk.index for c in self.committers()]
-        if set(map(len, request.chunk_ids)) - {CHUNK_ID_BYTES}:
-            raise Malformed(f"a chunk id has {CHUNK_ID_BYTES} bytes")
-        _check_batch(context, len(request.chunk_ids))
-        if not 0 <= request.volume < ALL_VOLUMES or not scope_of(context).covers(request.volume):
-            return FindChunksReply(refs=(None,) * len(request.chunk_ids))
-        version = first_key_version(request.volume)
-        return FindChunksReply(
-            refs=tuple(
-                next((ref for index in indexes if (ref := index.find(key)) is not None), None)
-                for key in (chunk_key(chunk_id, version) for chunk_id in request.chunk_ids)
-            )
-        )
-
-    def _publish(self, context: Context, request: PublishChunks, _payload: Buffer) -> Empty:
-        usable = [c.disk for c in self.committers() if c.disk.usable and not c.draining]
-        if not usable:
-            return Empty()
-        _check_batch(context, len(request.refs))
-        if (scope := scope_of(context)).tenant and not self.space.has_room(scope.volume):
-            return Empty()
-        for ref in request.refs:
-            if not may_publish(context, ref):
-                continue
-            if not usable[ref.chunk_id[0] % len(usable)].checkpoint_due:  # best effort, bounded
-                usable[ref.chunk_id[0] % len(usable)].index.publish((ref,))
-        return Empty()
-
-    def _forget(self, _context: Context, request: ForgetEntries, _payload: Buffer) -> Empty:
-        for committer in self.committers():
-            committer.disk.index.forget_all(request.segments)
-        return Empty()
-
     # --- private -------------------------------------------------------------------------------
 
     async def _poll_disks(self, nursery: trio.Nursery) -> None:
@@ -477,17 +458,16 @@ class StorageService:
                 self.mark_draining(None)
             if self._opener.has_pending:
                 await self._open_disks(nursery)
-            await self._begin_openings(
-                [c.disk for c in self._committers if not c.is_hung]
-            )  # after an upgrade
+            await self._begin_openings(self._committers)  # after an upgrade
 
-    async def _begin_openings(self, disks: Sequence[Disk]) -> None:
+    async def _begin_openings(self, committers: Sequence[Committer]) -> None:
         cluster_map = self._cluster_map()
         if cluster_map is None or cluster_map.level < levels.INCARNATIONS:
             return
-        for disk in disks:
-            if disk.usable and not disk.history.has_begun:
-                await self._threads.run(disk.begin_opening, self._entropy.random_bytes(ID_BYTES))
+        for committer in committers:
+            if (disk := committer.disk).usable and not disk.history.has_begun:
+                with suppress(Unavailable):  # it hangs
+                    await committer.call(disk.begin_opening, self._entropy.random_bytes(ID_BYTES))
 
     def _note_change(self, segment: bytes) -> None:
         self.on_changed(segment)
@@ -496,8 +476,8 @@ class StorageService:
     async def _open_disks(self, nursery: trio.Nursery) -> None:
         """Open all available disks and start their committers."""
         disks = await self._opener.open()
-        await self._begin_openings(disks)
         opened = [Committer(disk, self._disk_threads(), self._note_change) for disk in disks]
+        await self._begin_openings(opened)
         self._committers = sorted([*self._committers, *opened], key=_order)
         for committer in opened:
             nursery.start_soon(committer.serve)
@@ -514,7 +494,7 @@ class StorageService:
     async def _stored(self, committer: Committer, put: Put, epoch: int, requester: str) -> Empty:
         """Store a fragment; `requester` names the node that asks to overwrite the existing one."""
         if requester:
-            await self.may_replace(committer.disk, put.segment, put.index, requester)
+            await self.may_replace(committer, put.segment, put.index, requester)
         if not put.repair or epoch:  # check again: a move may have fenced the group
             self._check_placement(put.segment, epoch)
         self.client_calls += not put.repair
@@ -550,14 +530,13 @@ class StorageService:
         return cluster_map
 
     def _choose(
-        self, among: list[Committer], segment: bytes, index: int, span: int, *, repair: bool
+        self, segment: bytes, index: int, span: int, stored: Sequence[Located], *, repair: bool
     ) -> Committer:
         """Choose the disk that has the fragment, else one with free space. Raises NoSpace."""
         best: Committer | None = None
         best_score = True, math.inf
-        for committer in among:
-            disk = committer.disk
-            if disk.usable and disk.find(segment, index) is not None:
+        for committer, number, _ in stored:
+            if number == index and committer.disk.usable:
                 return committer
         for committer in self.disks_for(segment):
             disk = committer.disk
@@ -584,17 +563,10 @@ class StorageService:
             return Unavailable("a disk of this node does not answer, and the others are full")
         return NoSpace("no disk of this node has free space above its reserve")
 
-    def _locate(self, request: GetFragment) -> tuple[Committer, int, FragmentEntry]:
-        damaged: IndexDamaged | None = None
-        for committer in self.committers():
-            try:
-                located = committer.disk.find(request.segment, request.index)
-            except IndexDamaged as error:
-                damaged = error
-                continue
-            if located is not None:
-                return committer, *located
-        raise damaged or self._missing(request)
+    async def _locate(self, request: GetFragment) -> Located:
+        if located := await locate(self.committers, request.segment, request.index):
+            return located
+        raise self._missing(request)
 
     def _missing(self, request: GetFragment) -> NotFound:
         return NotFound(
@@ -623,18 +595,12 @@ def _order(committer: Committer) -> tuple[bool, bool, bytes]:
     return not committer.draining, not committer.leaving, committer.disk.disk_id
 
 
-async def _refuse_replacement(_disk: Disk, segment: bytes, index: int, _by: str) -> None:
+async def _refuse(_committer: Committer, segment: bytes, index: int, _by: str) -> None:
     raise Refused(f"fragment {segment.hex()}.{index}: this node cannot authorise replacing it")
 
 
 async def _is_no_writer(_writer: Writer) -> bool:
     return False
-
-
-def _check_batch(context: Context | None, count: int) -> None:
-    """Refuse a tenant's request to the dedupe index that would hold up the event loop."""
-    if count > CHUNKS_MAX and scope_of(context).tenant:
-        raise Malformed(f"a request to the dedupe index names at most {CHUNKS_MAX} chunks")
 
 
 async def _try_delete(committer: Committer, delete: Delete) -> None:

@@ -18,7 +18,6 @@ from cfs.fs.store.committer import Committer
 from cfs.fs.store.drainer import STEP_FRAGMENTS_MAX, Drainer
 from cfs.fs.store.service import StorageService
 from cfs.net.periodic import run_periodically
-from cfs.net.ports import Threads
 from cfs.net.workers import Worker
 
 IDLE_S = 5.0
@@ -37,12 +36,10 @@ class DiskSorter:
         storage: StorageService,
         drainer: Drainer,
         cluster_map: Callable[[], ClusterMap],
-        threads: Threads,
     ) -> None:
         self._node_id = node_id
         self._storage, self._drainer = storage, drainer
         self._cluster_map = cluster_map
-        self._threads = threads
         self._sorted: object = None
         """The disks and labels with which the last pass left nothing to do."""
 
@@ -78,7 +75,7 @@ class DiskSorter:
         """Move the misplaced fragments off one disk; return False if a drain has interrupted."""
         storage, after, errors = self._storage, (b"", 0), list[str]()
         while source in storage.committers() and not any(c.draining for c in storage.committers()):
-            page = await self._threads.run(source.disk.after, *after, STEP_FRAGMENTS_MAX)
+            page = await source.call(source.disk.after, *after, STEP_FRAGMENTS_MAX)
             if not page and errors:
                 raise Unavailable(f"some data cannot leave {source.disk.name}: {errors[0]}")
             if not page:

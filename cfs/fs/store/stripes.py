@@ -22,6 +22,7 @@ from cfs.core.code import erasure
 from cfs.core.errors import CfsError, Corrupt, NotFound, Tiered
 from cfs.core.levels import Newer
 from cfs.core.segment import container
+from cfs.fs.store.dedupe.table import ID_BYTES
 from cfs.fs.store.peers import Peers, stub_among
 from cfs.net.log import LOG
 from cfs.net.ports import Threads
@@ -274,7 +275,8 @@ class StripeVerifier:
                     " segment does not hold it there"
                 )
                 result.findings.append(self._finding(stripe, "extent", chunk.at, "", detail))
-        if all(_as_row(chunk) in held for chunk in stripe.entries):
+        listed = held | {(row[0][:ID_BYTES], *row[1:]) for row in held}  # see `dedupe.table`
+        if all(_as_row(chunk) in listed for chunk in stripe.entries):
             return
         if repair:
             await self._peers.forget_entries(stripe.segment)

@@ -51,6 +51,7 @@ from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.jobs import Delete
+from cfs.fs.store.locator import locate
 from cfs.fs.store.peers import stub_among
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Calls, Threads
@@ -134,7 +135,7 @@ class Transfers:
         limit = min(PAGE_ROWS, request.limit // len(committers) + 1) if request.limit else PAGE_ROWS
         for committer in committers:
             try:
-                page, stop = await committer.threads.run(page_of, committer.disk, request, limit)
+                page, stop = await committer.call(page_of, committer.disk, request, limit)
             except (CfsError, OSError) as error:
                 is_unreadable = committer.disk.damaged or isinstance(error, OSError)
                 if not (committer.disk.fenced and is_unreadable):
@@ -218,7 +219,7 @@ class Transfers:
             disk = committer.disk
             if not disk.usable:
                 continue
-            if disk.find(wanted.segment, wanted.index) is None:
+            if not disk.may_hold(wanted.segment):
                 continue
             entry, damage = await committer.read(disk.damage_of, wanted.segment, wanted.index)
             if entry is not None and not damage:
@@ -296,13 +297,10 @@ class Transfers:
         return payload
 
     async def _read_local(self, segment: bytes, index: int) -> Buffer:
-        for committer in self._committers():
-            located = committer.disk.find(segment, index)
-            if located is not None:
-                length = located[1].payload_length
-                _, payload = await committer.read(committer.disk.read, segment, index, 0, length)
-                return payload
-        raise NotFound(f"fragment {segment.hex()}.{index} is not here")
+        if (located := await locate(self._committers, segment, index)) is None:
+            raise NotFound(f"fragment {segment.hex()}.{index} is not here")
+        committer, length = located.committer, located.entry.payload_length
+        return (await committer.read(committer.disk.read, segment, index, 0, length))[1]
 
     # --- fencing and dropping
 
@@ -324,9 +322,11 @@ class Transfers:
             disk = committer.disk
             if not disk.usable:
                 continue
-            held = [p for p in request.proofs if disk.find(p.segment, p.index) is not None]
-            same = [p for p in held if _matches_digest(disk, p)]
+            held = await committer.call(_compare, disk, request.proofs)
+            same = [proof for proof, matches in held if matches]
             kept += len(held) - len(same)
+            for proof in same:  # the map may have changed meanwhile
+                self._check_not_member(proof.segment)
             if same:
                 await committer.submit(
                     Delete(segments=(), fragments=tuple((p.segment, p.index) for p in same))
@@ -390,9 +390,10 @@ def digest_of(entry: FragmentEntry) -> bytes:
     return blake2b(form.encode() + block_crcs, digest_size=DIGEST_BYTES).digest()
 
 
-def _matches_digest(disk: Disk, proof: Proof) -> bool:
-    located = disk.find(proof.segment, proof.index)
-    return located is not None and digest_of(located[1]) == proof.digest
+def _compare(disk: Disk, proofs: Sequence[Proof]) -> list[tuple[Proof, bool]]:
+    """Return the proofs of a disk's fragments, each with whether its digest matches."""
+    entries = ((proof, disk.index.get(proof.segment, proof.index)) for proof in proofs)
+    return [(proof, digest_of(entry) == proof.digest) for proof, entry in entries if entry]
 
 
 def _name(wanted: Fetch) -> str:

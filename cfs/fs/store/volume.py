@@ -78,7 +78,7 @@ class VolumeLog:
         self.disk_id = disk_id
         self.broken = False
         self._directory = directory
-        self._volume_bytes_max = volume_bytes_max
+        self.volume_bytes_max = volume_bytes_max
         self._files = OpenFiles(self._open)
         self._allocated: dict[int, int] = {}
         """The disk space of each file when it was last measured."""
@@ -105,6 +105,10 @@ class VolumeLog:
         """List the numbers of the disk's fragment log files."""
         return sorted(self._numbers)
 
+    def numbers_except(self, occupied: set[int]) -> list[int]:
+        """List the files that are neither active nor among `occupied`."""
+        return sorted(self._numbers - occupied - {self.active})
+
     def __contains__(self, volume: int) -> bool:
         return volume in self._numbers
 
@@ -120,7 +124,7 @@ class VolumeLog:
         """
         assert not self.broken
         total = sum(record.span for record, _ in records)
-        if self.end and self.end + total > self._volume_bytes_max:
+        if self.end and self.end + total > self.volume_bytes_max:
             self._roll()
         offset = self.end
         locations = []

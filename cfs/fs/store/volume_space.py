@@ -46,16 +46,19 @@ class VolumeSpace:
         self._queued: Counter[int] = Counter()
         self._dequeued = trio.lowlevel.ParkingLot()
         self._stored: Mapping[int, int] = {}
-        self._versions: list[tuple[object, int]] = []
+        self._versions: list[object] = []
 
     def stored(self) -> Mapping[int, int]:
         """Return the bytes of each volume but the default; the same object until they change."""
-        indexes = [committer.disk.counts() for committer in self._committers()]
-        versions: list[tuple[object, int]] = [(index, index.space_changes) for index in indexes]
+        disks = [committer.disk for committer in self._committers()]
+        versions: list[object] = [
+            (d.counts(), d.counts().space_changes, d.dedupe.space) for d in disks
+        ]
         if versions != self._versions:
             total: Counter[int] = Counter()
-            for index in indexes:
-                total.update(index.space.copy())
+            for disk in disks:
+                total.update(disk.counts().space.copy())
+                total.update(disk.dedupe.space)
             self._stored, self._versions = total, versions
         return self._stored
 
@@ -64,7 +67,8 @@ class VolumeSpace:
         limit, elsewhere = self.totals.space_of(volume) if volume and self.totals else (0, 0)
         if not limit:
             return True
-        here = sum(c.disk.counts().space.get(volume, 0) for c in self._committers())
+        disks = (committer.disk for committer in self._committers())
+        here = sum(d.counts().space.get(volume, 0) + d.dedupe.space.get(volume, 0) for d in disks)
         used = elsewhere + here + self._queued[volume] + count
         return used <= limit + max(SLACK_BYTES_MIN, limit // SLACK_DIVISOR)
 

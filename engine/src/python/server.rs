@@ -59,18 +59,6 @@ impl Server {
         Ok(self.0.adopt(duplicate(socket)?.into())?)
     }
 
-    fn answer_lookups(&self, locate: &Bound<'_, PyAny>) -> PyResult<()> {
-        for lookup in self.0.locations.lookups.take() {
-            let index = if lookup.index == ANY { -1 } else { i32::from(lookup.index) };
-            let found: Option<(PathBuf, u64, u32)> =
-                locate.call1((lookup.segment, index))?.extract()?;
-            if let Some((volume, at, length)) = found {
-                self.0.locations.found(&lookup, &volume, at, length);
-            }
-        }
-        Ok(())
-    }
-
     fn lookups(&self) -> Vec<Lookup> {
         self.0.locations.lookups.take().into_iter().map(Lookup).collect()
     }

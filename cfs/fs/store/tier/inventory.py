@@ -1,4 +1,4 @@
-"""Lists a node's local fragments and stubs for the root leader. All methods block."""
+"""Lists a node's local fragments and stubs for the root leader, each disk in its own threads."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from collections.abc import Container, Iterable, Sequence
 from cfs.core.api.cluster import Profile
 from cfs.core.api.tier import Scan, TierRow, TierRows
 from cfs.core.times import past_ms
+from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import FragmentEntry
+from cfs.net.tasks import run_all
 
 PAGE_ROWS = 1000
 PAGE_SCANNED_MAX = 50_000
@@ -19,34 +21,38 @@ _LAST_INDEX = 0xFFFF
 class Inventory:
     """A node's disks at one time. `just_read` has the reads that are not in their indexes yet."""
 
-    def __init__(self, disks: Sequence[Disk], just_read: Container[bytes], now_s: int) -> None:
+    def __init__(self, disks: Sequence[Committer], just_read: Container[bytes], now_s: int) -> None:
         self._disks = disks
         self._just_read = just_read
         self._now_s = now_s
 
-    def scan(self, request: Scan) -> TierRows:
+    async def scan(self, request: Scan) -> TierRows:
         """Return the next page, which ends where the disk that got least far has stopped."""
-        pages = [self._page(disk, request) for disk in self._disks]
+        pages = [await c.call(self._page, c.disk, request) for c in self._disks]
         after = min((page.after for page in pages if page.after), default=b"")
         rows = (row for page in pages for row in page.rows if not after or row.segment <= after)
         return TierRows(rows=tuple(rows), after=after)
 
-    def locate(self, segments: Iterable[bytes]) -> TierRows:
+    async def locate(self, segments: Sequence[bytes]) -> TierRows:
         """Return everything that the disks hold of some segments."""
-        rows = (
+        pages = [await c.call(self._rows_of, c.disk, segments) for c in self._disks]
+        return TierRows(rows=tuple(row for page in pages for row in page))
+
+    async def save_reads(self, segments: Sequence[bytes]) -> None:
+        """Store the current time as that of the segments' last read."""
+        await run_all(lambda c: c.call(self._note_reads, c.disk, segments), self._disks)
+
+    def _rows_of(self, disk: Disk, segments: Iterable[bytes]) -> list[TierRow]:
+        return [
             self._row(disk, segment, index, entry)
             for segment in segments
-            for disk in self._disks
             for index, entry in disk.index.of_segment(segment)
-        )
-        return TierRows(rows=tuple(rows))
+        ]
 
-    def save_reads(self, segments: Iterable[bytes]) -> None:
-        """Store the current time as that of the segments' last read."""
+    def _note_reads(self, disk: Disk, segments: Iterable[bytes]) -> None:
         for segment in segments:
-            for disk in self._disks:
-                if not disk.checkpoint_due and disk.index.of_segment(segment):
-                    disk.index.note_read(segment, self._now_s)
+            if not disk.checkpoint_due and disk.index.of_segment(segment):
+                disk.index.note_read(segment, self._now_s)
 
     def _page(self, disk: Disk, request: Scan) -> TierRows:
         rows: list[TierRow] = []

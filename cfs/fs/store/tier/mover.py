@@ -10,7 +10,7 @@ Every mixture of fragments and stubs is readable, so a crash at any point needs 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 
 from cfs.core.api.meta import Empty
 from cfs.core.api.tier import Release, Restore, TierState, Transfer, Uploaded
@@ -19,8 +19,8 @@ from cfs.core.errors import CfsError, Corrupt, NotFound, Refused, Unavailable
 from cfs.core.levels import Newer
 from cfs.core.segment.stub import Stub
 from cfs.fs.store.committer import Committer
-from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.jobs import Buffer, swap_of
+from cfs.fs.store.locator import held
 from cfs.fs.store.peers import Peers, worst
 from cfs.fs.store.stripes import verified_table
 from cfs.fs.store.tier.link import Link
@@ -47,9 +47,10 @@ class Mover:
         self._objects = objects
         self._threads = threads
 
-    def stub_of(self, segment: bytes) -> Stub | None:
+    async def stub_of(self, segment: bytes) -> Stub | None:
         """Return one of this node's stubs of a segment, if it has any."""
-        return next((Stub.decode(e.stub) for _, _, e in self._held(segment) if e.stub), None)
+        stored = await held(self._committers, segment)
+        return next((Stub.decode(entry.stub) for _, _, entry in stored if entry.stub), None)
 
     async def upload(self, request: Transfer) -> Uploaded:
         """Make sure that the bucket has an intact copy of a segment. Raises NotFound, Corrupt."""
@@ -57,7 +58,7 @@ class Mover:
         try:
             data = await self._assemble(request)
         except CfsError:
-            stub = self.stub_of(request.segment)
+            stub = await self.stub_of(request.segment)
             if stub is None:
                 raise
             await self._objects.read_whole(request.segment, stub)  # an earlier eviction's object
@@ -69,7 +70,7 @@ class Mover:
     async def release(self, request: Release) -> Empty:
         """Replace this node's fragments of a segment with stubs that have the same checksums."""
         stub = Stub.decode(request.stub)
-        for committer, index, entry in list(self._held(request.segment)):
+        for committer, index, entry in await held(self._committers, request.segment):
             if not entry.stub and not committer.disk.fenced:
                 config = await self._link.require(request.revision)
                 # Nothing may run between this check and queueing the write: see `service._fence`.
@@ -86,7 +87,7 @@ class Mover:
     async def recall(self, request: Transfer) -> Empty:
         """Restore a segment's fragments. Raises NotFound or Corrupt if its data is lost."""
         config = await self._link.require(request.revision)
-        stub = self.stub_of(request.segment)
+        stub = await self.stub_of(request.segment)
         if stub is None:
             raise Unavailable(f"segment {request.segment.hex()} has just moved: trying again")
         try:
@@ -116,7 +117,7 @@ class Mover:
     async def restore(self, request: Restore, fragment: Buffer) -> Empty:
         """Replace a stub with its fragment. Raises NoSpace, or Refused for other bytes."""
         payload = memoryview(fragment)
-        for committer, index, entry in list(self._held(request.segment)):
+        for committer, index, entry in await held(self._committers, request.segment):
             if entry.stub and index == request.index and not committer.disk.fenced:
                 await committer.submit(swap_of(request.segment, index, entry, payload, stub=False))
         return Empty()
@@ -144,8 +145,3 @@ class Mover:
         if rows is None:
             raise Corrupt(f"{name} is damaged: run cfs admin scrub --deep")
         return data
-
-    def _held(self, segment: bytes) -> Iterator[tuple[Committer, int, FragmentEntry]]:
-        for committer in self._committers():
-            for index, entry in committer.disk.index.of_segment(segment):
-                yield committer, index, entry

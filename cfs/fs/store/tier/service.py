@@ -91,10 +91,7 @@ class TierService:
             **handles(STORE_TIER_DISOWN, lambda _c, request, _p: self._disown(request)),
             **handles(STORE_TIER_OBJECTS, lambda _c, request, _p: self._list(request)),
             **handles(STORE_TIER_DELETE, lambda _c, request, _p: self._delete(request)),
-            **handles(
-                STORE_TIER_SCAN,
-                lambda _c, request, _p: threads.run(self._inventory().scan, request),
-            ),
+            **handles(STORE_TIER_SCAN, lambda _c, request, _p: self._inventory().scan(request)),
             **handles(STORE_TIER_LOCATE, lambda _c, request, _p: self._locate(request)),
             **handles(STORE_TIER_UPLOAD, lambda _c, request, _p: mover.upload(request)),
             **handles(STORE_TIER_RELEASE, lambda _c, request, _p: mover.release(request)),
@@ -123,8 +120,9 @@ class TierService:
 
     async def adopt(self, header: PutFragment, stub: Stub) -> int:
         """Store a moved stub, or its data while the tier is being removed; return the bytes."""
+        stored = await self._storage.held(header.segment)
         if await self.accepts(stub):
-            await self._storage.put_stub(header, stub.encode())
+            await self._storage.put_stub(header, stub.encode(), stored)
             return len(stub.encode())
         data = await self.objects.read_whole(header.segment, stub)
         fragments = await self._threads.run(erasure.encode, data, stub.profile)
@@ -137,7 +135,7 @@ class TierService:
         segment, at, length = request.segment, request.at, request.length
         if len(segment) != SEGMENT_ID_BYTES:
             raise Malformed(f"a segment id has {SEGMENT_ID_BYTES} bytes")
-        stub = self._mover.stub_of(segment) if reaches(context, segment) else None
+        stub = await self._mover.stub_of(segment) if reaches(context, segment) else None
         if stub is None:
             raise BucketUnavailable(f"segment {segment.hex()} has just moved: try again")
         if not 0 <= at < at + length <= stub.segment_length:
@@ -162,7 +160,7 @@ class TierService:
     ) -> tier.Polled:
         await self._link.require(request.revision)
         if segments := self._storage.just_read.take():
-            await self._threads.run(self._inventory().save_reads, segments)
+            await self._inventory().save_reads(segments)
         return tier.Polled(
             hot=self._hot.take(REPORTED_MAX), unreadable=self._unreadable.take(REPORTED_MAX)
         )
@@ -194,8 +192,8 @@ class TierService:
         return await self.objects.delete(config, request.segments)
 
     async def _locate(self, request: tier.Locate) -> tier.TierRows:
-        return await self._threads.run(self._inventory().locate, request.segments)
+        return await self._inventory().locate(request.segments)
 
     def _inventory(self) -> Inventory:
-        disks = [c.disk for c in self._storage.committers() if not c.disk.fenced]
+        disks = [c for c in self._storage.committers() if not c.disk.fenced]
         return Inventory(disks, self._storage.just_read, self._clock.time_ns() // 1_000_000_000)

@@ -71,7 +71,9 @@ class Cluster:
         assert len(request.referenced) <= orphan_search.WINDOW_BLOCKS
         if node in self.silent:
             raise Unavailable("silent")
-        return orphans.find_orphans(self.disks[node], request, NOW_NS), b""
+        share = orphans.SCANNED_MAX // len(self.disks[node])
+        pages = [orphans.page_of(index, request, share) for index in self.disks[node]]
+        return orphans.find_orphans(pages, request, NOW_NS), b""
 
     async def find(self):
         await self.search.search()

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 from cfs.core.ids import SegmentId
 from cfs.core.kv import MemoryStore
+from cfs.core.levels import newest
 from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.jobs import Delete, Put
@@ -40,7 +41,11 @@ class CrashStore(MemoryStore):
 class Rig:
     """The directory, index store and clock of a test disk, which survive its crashes."""
 
-    def __init__(self, *, capacity: int = 1 << 30, reserve: int = 0, volume: int = 1 << 20) -> None:
+    def __init__(
+        self, *, capacity: int = 1 << 30, reserve: int = 0, volume: int = 1 << 20, level: int = 0
+    ) -> None:
+        self.level = level or newest()
+        self.dedupe_store = CrashStore()
         self.directory = MemoryDirectory(capacity=capacity)
         self.store = CrashStore()
         self.now_ns = 1_700_000_000_000_000_000
@@ -58,12 +63,19 @@ class Rig:
             self.store = CrashStore()
         return self.store
 
+    def open_dedupe(self, _disk_id: bytes, fresh: bool) -> CrashStore:  # noqa: FBT001
+        if fresh:
+            self.dedupe_store = CrashStore()
+        return self.dedupe_store
+
     def open(self) -> Disk:
         return Disk(
             name="d0",
             disk_id=DISK_ID,
             directory=self.directory,
             open_store=self.open_store,
+            open_dedupe=self.open_dedupe,
+            level=self.level,
             clock=self,
             reserve_bytes=self.reserve,
             volume_bytes_max=self.volume,
@@ -72,6 +84,7 @@ class Rig:
     def crash(self, seed: int | None = None) -> None:
         self.directory.crash(None if seed is None else random.Random(seed).randrange)
         self.store.crash()
+        self.dedupe_store.crash()
         self.store.error = None
 
 

@@ -53,7 +53,7 @@ class Node:
 
     def __init__(self, world, service, name):
         self.service, self.peers = service, Peers()
-        self.handlers = {**service.handlers, **Drainer(service, self.peers, world).handlers}
+        self.handlers = {**service.handlers, **Drainer(service, self.peers).handlers}
         self.source = next((c for c in service.committers() if c.disk.name.endswith(name)), None)
         self.last = DrainedDisk()
 

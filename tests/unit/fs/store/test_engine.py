@@ -7,10 +7,9 @@ import random
 
 import pytest
 
-from cfs.core.api.store import ChunkRef
 from cfs.core.errors import Corrupt, NoSpace, NotFound, Refused, Unavailable
+from cfs.fs.store.buffered import IndexDamaged
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.index import IndexDamaged
 
 from .rig import Rig, delete, listing, make_put, read, segment_of, store
 
@@ -434,34 +433,6 @@ def test_an_unreadable_block_is_a_corrupt_read():
     rig.directory.heal()
     assert read(disk, 1) == b"one"
     assert disk.counts().corrupt_reads == 1
-
-
-def test_dedupe_entries_die_with_their_segment():
-    rig = Rig()
-    disk = rig.open()
-
-    def ref(chunk: int, segment: int) -> ChunkRef:
-        return ChunkRef(
-            chunk_id=chunk.to_bytes(32, "big"),
-            segment=segment_of(segment),
-            data=2,
-            parity=1,
-            segment_length=9,
-            at=chunk,
-            stored=4,
-            raw=8,
-            key_version=1,
-        )
-
-    disk.index.publish([ref(1, 1), ref(2, 1), ref(3, 2)])
-    disk.checkpoint()
-    disk.index.publish([ref(2, 2), ref(4, 1)])
-    delete(disk, 1)
-    for _ in range(2):
-        refs = [disk.index.find(c.to_bytes(32, "big")) for c in range(1, 5)]
-        assert refs == [None, ref(2, 2), ref(3, 2), None]
-        disk.close()
-        disk = rig.open()
 
 
 def test_a_failure_at_any_call_loses_nothing_acknowledged():

@@ -113,9 +113,9 @@ def test_an_index_of_a_later_version_is_not_rebuilt() -> None:
     disk = rig.open()
     store(disk, make_put(1, noise(1)))
     disk.close()
-    rig.store.write([(index._FORMAT_KEY, b"\x03")], sync=True)
+    rig.store.write([(index._FORMAT_KEY, b"\x04")], sync=True)
     kept = dict(rig.store.durable)
-    with pytest.raises(Newer, match="fragment index has format version 3"):
+    with pytest.raises(Newer, match="fragment index has format version 4"):
         rig.open()
     assert rig.store.durable == kept
 

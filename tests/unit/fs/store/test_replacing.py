@@ -8,6 +8,7 @@ import trio
 from cfs.core.api import root
 from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused, Unavailable
+from cfs.fs.store.committer import Committer
 from cfs.fs.store.replacing import Replacements
 from tests.unit.fs.store.rig import Rig, make_put, segment_of, store
 
@@ -50,8 +51,8 @@ def judge(disk, repairer):
     The peer is storage1. Return the segments about which the leader was queried.
     """
     leader = Leader(repairer)
-    check = Replacements(leader=leader, cluster_map=Map, threads=Threads()).check
-    trio.run(check, disk, segment_of(1), 0, "storage1")
+    check = Replacements(leader=leader, cluster_map=Map).check
+    trio.run(check, Committer(disk, Threads()), segment_of(1), 0, "storage1")
     return leader.asked
 
 

@@ -34,9 +34,10 @@ from cfs.core.errors import (
     StaleEpoch,
     Unavailable,
 )
+from cfs.core.levels import newest
 from cfs.core.place.group import placement_group_of
 from cfs.fs.store.layout import DiskHandle, lock_disk
-from cfs.fs.store.orphans import find_orphans
+from cfs.fs.store.orphans import find_orphans, page_of
 from cfs.fs.store.peers import Peers
 from cfs.fs.store.service import StorageService
 
@@ -48,7 +49,9 @@ CLUSTER = b"cluster-id-16byt"
 class World:
     """The fake threads, clock, entropy and cluster map of a storage node."""
 
-    def __init__(self, *, real: bool = False, members: tuple[int, ...] = (1,)) -> None:
+    def __init__(
+        self, *, real: bool = False, members: tuple[int, ...] = (1,), level: int = 0
+    ) -> None:
         self.real = real
         self.random = random.Random(5)
         self.map: ClusterMap | None = ClusterMap(
@@ -62,6 +65,7 @@ class World:
             nodes=(),
             groups=(),
             placement=(members,) * 8,
+            level=level or newest(),
         )
 
     async def run(self, function: Callable[..., Any], *args: Any) -> Any:
@@ -90,7 +94,9 @@ class World:
 
 
 def memory_place(rig: Rig, name: str = "m0") -> DiskHandle:
-    return DiskHandle(name=name, directory=rig.directory, open_store=rig.open_store)
+    return DiskHandle(
+        name=name, directory=rig.directory, open_store=rig.open_store, open_dedupe=rig.open_dedupe
+    )
 
 
 def serve(service: StorageService, body: Callable[[Any], Awaitable[None]]) -> None:
@@ -321,8 +327,8 @@ def test_a_fragment_from_the_future_is_listed_and_can_be_an_orphan(ahead_s, age_
             == listed
         )
         request = FindOrphans(start=b"", end=b"", referenced={}, age_min_s=age_min_s)
-        indexes = [committer.disk.index for committer in service.committers()]
-        assert len(find_orphans(indexes, request, time.time_ns()).segments) == listed
+        pages = [page_of(committer.disk.index, request, 9) for committer in service.committers()]
+        assert len(find_orphans(pages, request, time.time_ns()).segments) == listed
 
     serve(service, body)
 
@@ -367,8 +373,9 @@ def test_a_directory_of_another_cluster_or_node_is_refused(tmp_path: Path):
 
 
 @pytest.mark.parametrize("damage", ["none", "missing", "cut", "garbage", "holes"])
-def test_real_files_survive_a_restart_with_any_index(tmp_path: Path, damage: str):
-    world = World(real=True)
+@pytest.mark.parametrize(("level", "name"), [(8, "data.mdb"), (9, "fragments.db")])
+def test_real_files_survive_a_restart_with_any_index(tmp_path: Path, damage: str, level, name):
+    world = World(real=True, level=level)
     payloads = {n: random.Random(n).randbytes(20_000 * n) for n in range(1, 30)}
 
     async def fill(call):
@@ -393,7 +400,7 @@ def test_real_files_survive_a_restart_with_any_index(tmp_path: Path, damage: str
 
     place = lock_disk(tmp_path)
     serve(world.service(place), fill)
-    file = tmp_path / "index" / "data.mdb"
+    file = tmp_path / "index" / name
     if damage == "missing":
         shutil.rmtree(tmp_path / "index")
     elif damage == "cut":

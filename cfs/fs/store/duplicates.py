@@ -1,0 +1,118 @@
+"""Drops the second copy of a fragment that is on two disks of one node.
+
+That happens when a fragment is rebuilt while its disk is unmounted or hung, and the disk returns.
+Each disk's log is followed, and every fragment is checked against the other disks' filters. This
+pauses while a disk is away, so that it later meets what was written meanwhile.
+
+A disk saves its position, followed by the ids of the disks that it was compared with. A disk that
+one of the others does not know is checked from its start.
+
+A copy is deleted only after the other has been read back, and never while fragments move between
+the disks: each of the two could otherwise delete the copy that the other relies on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import trio
+
+from cfs.fs.store.committer import Committer
+from cfs.fs.store.engine import Disk
+from cfs.fs.store.entry import FragmentEntry
+from cfs.fs.store.index import LOG_START
+from cfs.fs.store.jobs import Delete, is_same
+from cfs.fs.store.service import StorageService
+from cfs.net.log import LOG
+
+PAGE = 256
+_ID_BYTES = 16
+
+_Row = tuple[bytes, int, FragmentEntry]
+
+
+class Duplicates:
+    """The search for duplicates on one node. `moving` is held while fragments change disks."""
+
+    def __init__(self, storage: StorageService, moving: trio.Lock) -> None:
+        self._storage, self._moving = storage, moving
+        self._positions: dict[Committer, bytes] = {}
+
+    async def step(self) -> bool:
+        """Check a page of each disk; return whether more is waiting. Raises CfsError."""
+        committers = list(self._storage.committers())
+        if len(committers) < 2 or not self._is_quiet(committers):
+            return False
+        ids = [committer.disk.disk_id for committer in committers]
+        if self._positions.keys() != set(committers):
+            await self._load(committers)
+        has_more = False
+        for source in committers:
+            others = [committer for committer in committers if committer is not source]
+            position, count, suspects = await source.call(
+                _suspects, source.disk, self._positions[source], [c.disk for c in others]
+            )
+            if suspects:
+                async with self._moving:
+                    await self._drop(source, others, suspects)
+            if not self._is_quiet(committers):
+                return False
+            if count:
+                self._positions[source] = position
+                source.disk.index.save_compared(position + b"".join(ids))
+            has_more |= count == PAGE
+        return has_more
+
+    def _is_quiet(self, committers: Sequence[Committer]) -> bool:
+        return (
+            self._storage.has_all_disks
+            and set(committers) == set(self._storage.committers())
+            and all(c.disk.index.is_ordered and not (c.draining or c.leaving) for c in committers)
+        )
+
+    async def _load(self, committers: Sequence[Committer]) -> None:
+        saved = {c: await c.read(c.disk.index.compared) for c in committers}
+        known = [
+            {mark[at : at + _ID_BYTES] for at in range(len(LOG_START), len(mark), _ID_BYTES)}
+            for mark in saved.values()
+            if mark
+        ]
+        self._positions = {
+            committer: mark[: len(LOG_START)]
+            if mark and all(committer.disk.disk_id in ids for ids in known)
+            else LOG_START
+            for committer, mark in saved.items()
+        }
+        ids = b"".join(committer.disk.disk_id for committer in committers)
+        for committer, position in self._positions.items():
+            committer.disk.index.save_compared(position + ids)
+
+    async def _drop(self, source: Committer, others: list[Committer], rows: list[_Row]) -> None:
+        surplus: dict[tuple[bytes, int], _Row] = {}
+        for keeper in others:
+            if shared := [row for row in rows if keeper.disk.may_hold(row[0])]:
+                await keeper.submit(Delete(segments=()))  # a cancelled move's deletion ends first
+            for row in shared:
+                if row[:2] not in surplus and await self._keeps(keeper, source, *row):
+                    surplus[row[:2]] = row
+        if surplus and self._is_quiet([source, *others]):
+            with trio.CancelScope(shield=True):  # it must not outlast the lock
+                await source.submit(Delete(segments=(), moved=tuple(surplus.values())))
+            LOG.info("duplicates_dropped", disk=source.disk.name, fragments=len(surplus))
+
+    async def _keeps(
+        self, keeper: Committer, source: Committer, segment: bytes, index: int, entry: FragmentEntry
+    ) -> bool:
+        """Return whether a disk has an intact and equal copy, in no worse a place."""
+        suitable = self._storage.disks_for(segment)
+        if source in suitable and keeper not in suitable:
+            return False  # the sorter removes that one
+        copy, damage = await keeper.read(keeper.disk.damage_of, segment, index)
+        return bool(copy and not damage and copy.stub == entry.stub and is_same(copy, entry))
+
+
+def _suspects(disk: Disk, position: bytes, others: list[Disk]) -> tuple[bytes, int, list[_Row]]:
+    """Read a page; return its end, its length, and the fragments that other disks may have."""
+    page = disk.index.following(position, PAGE)
+    suspects = [row[1:] for row in page if any(other.may_hold(row[1]) for other in others)]
+    return page[-1][0] if page else position, len(page), suspects
