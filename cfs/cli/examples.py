@@ -409,14 +409,24 @@ cfs tier unpin /cfs/db
 cfs remount /cfs
 # Create a bucket that ann owns
 cfs s3 bucket create photos --user ann
+# Delete an empty bucket
+cfs s3 bucket delete photos
 # List mapped and public buckets
 cfs s3 bucket list
+# List every bucket with its owner, versioning and quota
+cfs s3 bucket list --all
 # Remove a bucket's mapping and public access
 cfs s3 bucket remove talks
 # Publish a directory for anonymous reading
 cfs s3 bucket set talks --path /cfs/home/ann/talks --public
 # Require an access key again
 cfs s3 bucket set talks --private
+# Keep every backup for 30 days, in at most 2 TiB
+cfs s3 bucket set backups --object-lock --retention compliance:30d --quota 2T
+# Set a policy, and remove the lifecycle rules
+cfs s3 bucket set photos --policy policy.json --lifecycle none
+# Show the settings and rules of a bucket
+cfs s3 bucket show photos
 # Print the certificates, to save as a client's CA bundle
 cfs s3 ca
 # Show the current default

@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 
 from cfs.core.api.gateways import EXPORTS_REFRESH_S
-from cfs.fs.gateway.s3.auth.access import REFRESH_S
+from cfs.fs.gateway.s3.auth.access import PROPAGATION_S
 
 MAP_S = 2.5
 """Time for clients to adopt a new cluster map and volume key, each polled every second."""
@@ -25,7 +25,7 @@ def wait_for_clients() -> None:
 
 def wait_for_gateways() -> None:
     """Sleep long enough for S3 gateways to have polled the access keys and bucket settings."""
-    time.sleep(REFRESH_S + ANSWER_S)
+    time.sleep(PROPAGATION_S)
 
 
 def wait_for_exports() -> None:

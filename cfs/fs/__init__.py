@@ -16,6 +16,7 @@ root        the root group's service: placement, repair, jobs and site replicati
 gateway     protocol servers on top of `Files`
 metrics     Prometheus metrics and alert rules
 node        assembly and configuration of processes
+local_s3    S3 operations inside a process, for the commands and the console
 csi         the Kubernetes driver
 upgrade     the root-owned agent that carries out canary upgrades
 recovery    metadata backups, and restores of both kinds of backup

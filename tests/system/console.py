@@ -10,7 +10,7 @@ from urllib.parse import urlencode, urlsplit
 
 from playwright.sync_api import sync_playwright
 
-from tests.system.cluster import cfs_json
+from tests.system.cluster import cfs, cfs_json, until
 
 WAIT_MS = 90_000
 CHROMIUM_FLAGS = (
@@ -46,7 +46,7 @@ class Api:
             with contextlib.closing(connection):
                 connection.request(method, target, body, headers)
                 response = connection.getresponse()
-                text = response.read().decode()
+                text = response.read().decode(errors="surrogateescape")
             if response.status != 503:
                 break
         return response.status, response.headers, text
@@ -57,10 +57,44 @@ class Api:
     def post(self, route, /, *, expect=200, **body):
         return self._json(expect, "POST", route, json.dumps(body))
 
+    def put(self, route, body, /, *, expect=200, **query):
+        query = urlencode(query, errors="surrogateescape")
+        return self._json(expect, "PUT", f"{route}?{query}", body)
+
     def _json(self, expect, method, route, body=None):
         status, _, text = self.send(method, f"/api/v1{route}", body)
         assert status == expect, (method, route, status, text)
         return json.loads(text)
+
+
+def admin(cluster, *words):
+    """Run a command with --json, and check the published fields of tokens and audit entries."""
+    arguments = (*words, "--dir", cluster.state / "admin")
+    checked = words[:2] == ("admin", "token") or words == ("admin", "audit")
+    return (cfs_json(*arguments) if checked else cfs(*arguments, "--json")).stdout
+
+
+def connect(cluster):
+    url = (cluster.state / "admin/console/url").read_text()
+    created = admin(cluster, "admin", "token", "create", "script", "--role", "administrator")
+    return Api(url, json.loads(created)["token"])
+
+
+def as_role(api, role, **options):
+    return Api(api.url, api.post("/tokens", name=f"a-{role}", role=role, **options)["secret"])
+
+
+def recorded(api, **fields):
+    """Wait for an audit entry with these fields, and return the newest."""
+
+    def matching():
+        return [e for e in api.get("/audit")["entries"] if fields.items() <= e.items()]
+
+    return until(matching, seconds=90, what=f"an audit entry with {fields}")[-1]
+
+
+def sign_in_with_key(api, key):
+    return Api(api.url, Api(api.url).post("/session/key", **key)["secret"])
 
 
 def sign_in_link(cluster, name, role):
@@ -81,11 +115,13 @@ def chromium():
 
 
 @contextlib.contextmanager
-def visit(browser, link, *, outage=False, **options):
+def visit(browser, link, *, outage=False, refusals=False, **options):
     """Open a page, and fail if it logs an error, opens an alert or gets a cookie.
 
     With `outage`, the cluster may fail to answer in time, which Chromium logs as status 503.
+    With `refusals`, the console may refuse requests.
     """
+    expected = ["status of 503"] * outage + ["status of 40"] * refusals
     logged = []
     with contextlib.closing(browser.new_context(**options)) as context:
         page = context.new_page()
@@ -97,7 +133,7 @@ def visit(browser, link, *, outage=False, **options):
             page.goto(link)
             yield page
         finally:
-            assert [line for line in logged if not (outage and "status of 503" in line)] == []
+            assert [line for line in logged if not any(text in line for text in expected)] == []
         assert context.cookies() == []
 
 

@@ -25,9 +25,11 @@ for (const kind of ["error", "unhandledrejection", "securitypolicyviolation"])
 class Window:
     """A WebDriver session. Any command fails while the page shows an alert."""
 
-    def __init__(self, port, program):
+    def __init__(self, port, program, downloads):
         self._port, self._session = port, "/session"
-        options = {"binary": program, "args": ["-headless"], "prefs": PREFERENCES}
+        saving = {"browser.download.folderList": 2, "browser.download.dir": str(downloads)}
+        preferences = PREFERENCES | (saving if downloads else {})
+        options = {"binary": program, "args": ["-headless"], "prefs": preferences}
         wanted = {"moz:firefoxOptions": options, "timeouts": {"implicit": WAIT_MS}}
         self._session += "/" + self.call("", capabilities={"alwaysMatch": wanted})["sessionId"]
 
@@ -52,12 +54,15 @@ class Window:
     def click(self, selector):
         self.call(f"/element/{self.find(selector)}/click")
 
+    def type(self, selector, text):
+        self.call(f"/element/{self.find(selector)}/value", text=text)
+
     def close(self):
         self.call("", "DELETE")
 
 
 @contextlib.contextmanager
-def firefox(link):
+def firefox(link, downloads=None):
     """Open a page in a browser that resolves no names, and fail if it raises an error later."""
     program, port = shutil.which("firefox-esr"), free_port()
     if not (program and GECKODRIVER.exists()):
@@ -66,7 +71,7 @@ def firefox(link):
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as driver:
         try:
             assert "Listening" in driver.stdout.readline()
-            with contextlib.closing(Window(port, program)) as window:
+            with contextlib.closing(Window(port, program, downloads)) as window:
                 window.call("/url", url=link)
                 window.evaluate(_COLLECT_ERRORS)
                 yield window

@@ -17,9 +17,21 @@ import pytest
 from cfs.cli.commands.up import free_port
 from cfs.fs.console.local_tokens import LocalTokens
 from cfs.fs.node import processes
-from tests.system.cluster import FULL, LENIENT, cfs, cfs_json, run, until
+from tests.system.cluster import FULL, LENIENT, cfs, run, until
 from tests.system.conftest import running
-from tests.system.console import Api, chromium, confirm, show, sign_in_link, visit
+from tests.system.console import (
+    Api,
+    admin,
+    as_role,
+    chromium,
+    confirm,
+    connect,
+    recorded,
+    show,
+    sign_in_link,
+    sign_in_with_key,
+    visit,
+)
 from tests.system.databases import check_databases, create_databases, delete_databases
 from tests.system.firefox import firefox
 
@@ -50,39 +62,22 @@ LEAST_ROLE = {
         "gateways/forget snapshots snapshots/restore trash/restore",
     },
     "administrator": {
-        "GET": "tokens audit audit.csv audit/verification",
+        "GET": "tokens audit audit.csv audit/verification buckets buckets/settings keys",
         "POST": "nodes/remove site/failover settings snapshots/delete trash/retention tokens "
-        "tokens/revoke upgrade/abort classes/assign volumes volumes/limits",
+        "tokens/revoke upgrade/abort classes/assign volumes volumes/limits buckets "
+        "buckets/settings buckets/public buckets/delete buckets/remove keys keys/remove",
     },
+    "user": {
+        "GET": "objects objects/buckets objects/versions objects/snapshots objects/trash "
+        "objects/content session/key",
+        "POST": "objects/delete objects/restore objects/link session/key/revoke",
+        "PUT": "objects/content",
+    },
+    "anybody": {"GET": "shared", "POST": "session/key"},
 }
 OPEN_VIEWS = ("overview", "nodes", "jobs", "sites", "gateways", "reduction", "classes", "volumes")
 VIEWS = (*OPEN_VIEWS, "usage", "contention", "snapshots", "trash", "audit", "tokens")
-
-
-def admin(cluster, *words):
-    """Run a command with --json, and check the published fields of tokens and audit entries."""
-    arguments = (*words, "--dir", cluster.state / "admin")
-    checked = words[:2] == ("admin", "token") or words == ("admin", "audit")
-    return (cfs_json(*arguments) if checked else cfs(*arguments, "--json")).stdout
-
-
-def connect(cluster):
-    url = (cluster.state / "admin/console/url").read_text()
-    created = admin(cluster, "admin", "token", "create", "script", "--role", "administrator")
-    return Api(url, json.loads(created)["token"])
-
-
-def as_role(api, role, **options):
-    return Api(api.url, api.post("/tokens", name=f"a-{role}", role=role, **options)["secret"])
-
-
-def recorded(api, **fields):
-    """Wait for an audit entry with these fields, and return the newest."""
-
-    def matching():
-        return [e for e in api.get("/audit")["entries"] if fields.items() <= e.items()]
-
-    return until(matching, seconds=90, what=f"an audit entry with {fields}")[-1]
+VIEWS += ("files", "buckets", "keys")
 
 
 @pytest.fixture(scope="module")
@@ -115,13 +110,17 @@ def test_every_route_with_every_role(api):
     paths = json.loads(Api(api.url).send("GET", "/openapi.json")[2])["paths"]
     assert {(m.upper(), p): o["x-role"] for p in paths for m, o in paths[p].items()} == least
     callers = {role: as_role(api, role) for role in ROLES}
+    callers["root's key"] = sign_in_with_key(api, api.post("/keys", user="root"))
+    admitted = {role: ROLES[at:] for at, role in enumerate(ROLES)}
+    admitted |= {"user": ("administrator", "root's key"), "anybody": callers}
+    callers["viewer"].get("/tokens", expect=403)
+    recorded(api, action="api_request", user="a-viewer", outcome="denied")
     for (method, path), needed in least.items():
         target = f"{path}?unknown=1"  # refused after the role check, so nothing changes
-        assert Api(api.url).send(method, target)[0] == 401
+        assert Api(api.url).send(method, target)[0] == (400 if needed == "anybody" else 401)
         for role, caller in callers.items():
-            allowed = ROLES.index(role) >= ROLES.index(needed)
+            allowed = role in admitted[needed]
             assert caller.send(method, target)[0] == (400 if allowed else 403), (role, path)
-    recorded(api, action="api_request", user="a-viewer", outcome="denied")
 
 
 def test_a_viewer_sees_no_file_names_or_secrets(cluster, api):

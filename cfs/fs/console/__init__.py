@@ -13,6 +13,8 @@ api/         the routes
 manual_site  serves the manual
 openapi      generates the OpenAPI description from the routes
 cluster      the connection to the cluster
+shared_gateway  the S3 gateway inside the console
+tickets      the signed sessions of S3 keys, and download links
 performance  recent throughput and latency
 trash_reader reads the part of the trash that a request needs
 static/      the page: plain ES modules, with no build step

@@ -6,6 +6,7 @@ import gc
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import chain
 from pathlib import Path
 
 import trio
@@ -16,6 +17,7 @@ from cfs.core.api.meta import Empty, Recall
 from cfs.core.api.methods import CLIENT_RECALL, ROOT_ADMIN, ROOT_STATUS
 from cfs.fs.client.files import Files
 from cfs.fs.console.performance import Sampler
+from cfs.fs.console.shared_gateway import SharedGateway
 from cfs.fs.membership.audit import AuditReporter
 from cfs.fs.node.client_node import connect
 from cfs.fs.node.process import Process
@@ -35,11 +37,13 @@ class Cluster:
 
     def __init__(self, directory: Path) -> None:
         self.process = Process(directory, handlers=handles(CLIENT_RECALL, self._recall))
+        self.process.file_clock = self.process.time.latest  # as in a gateway
+        self.s3 = SharedGateway(self.process, self._client)
         self.audit = AuditReporter(self.process.leader, self.process.view)
         self.sampler = Sampler(self.process)
         self._status: root.Status | None = None
         self._status_at = -math.inf
-        self._clients: list[Files] = []
+        self._clients: dict[int, list[Files]] = {}
         self._client_lock = trio.Lock()
 
     async def start(self, nursery: trio.Nursery) -> None:
@@ -49,6 +53,7 @@ class Cluster:
         nursery.start_soon(self.process.renew)
         nursery.start_soon(self.audit.run)
         nursery.start_soon(self.sampler.run)
+        self.s3.start(nursery)
 
     async def command(
         self, request: admin.Request[admin.A], actor: Actor, timeout_s: float = COMMAND_S
@@ -57,6 +62,10 @@ class Cluster:
         message = admin.pack(request, actor)
         reply = await self.process.leader.call(ROOT_ADMIN, message, timeout_s=timeout_s)
         return admin.unpack(request, reply)
+
+    def now_ms(self) -> int:
+        """Return the cluster's time."""
+        return self.process.time.time_ns() // 1_000_000
 
     async def status(self) -> root.Status:
         """Return the cluster status."""
@@ -72,23 +81,31 @@ class Cluster:
     async def files(self) -> AsyncIterator[Files]:
         """Open a file system client for one request; its changes are durable on exit.
 
-        Between requests the console has no session, so it never delays another client.
+        It has no session between requests, so it never delays another client.
         """
-        async with self._client_lock, open_tasks() as nursery:
-            self._clients.clear()
-            gc.collect()  # the previous client's reference cycles hold a descriptor and its caches
-            files = await connect(self.process, nursery, self._clients.append, delegate=False)
-            try:
-                yield files
-                await files.sync()
-            finally:
-                with trio.move_on_after(CLOSE_S):
-                    await files.close()
-                self._clients.clear()
-            nursery.cancel_scope.cancel()
+        async with self._client_lock, self._client() as files:
+            yield files
+
+    @asynccontextmanager
+    async def _client(self) -> AsyncIterator[Files]:
+        gc.collect()  # a previous client's reference cycles hold a descriptor and its caches
+        own: list[Files] = []
+        self._clients[id(own)] = own
+        try:
+            async with open_tasks() as nursery:
+                files = await connect(self.process, nursery, own.append, delegate=False)
+                try:
+                    yield files
+                    await files.sync()
+                finally:
+                    with trio.move_on_after(CLOSE_S):
+                        await files.close()
+                nursery.cancel_scope.cancel()
+        finally:
+            del self._clients[id(own)]
 
     async def _recall(self, context: object, request: Recall, payload: object) -> Empty:
-        for files in self._clients:
+        for files in chain.from_iterable(self._clients.values()):
             if files.client.session.id == request.session:
                 return await files.on_recall(context, request, payload)
         return Empty()

@@ -1,9 +1,10 @@
 """Checks, authorises and dispatches the console's HTTP requests.
 
-Only the page's own files, the manual and the OpenAPI description are public. Every route needs a
-bearer token, which the root leader checks each time, so a revocation is immediate. There are no
-cookies, so another site cannot make a browser act for its user. A request for an unknown host name
-is refused, which defeats DNS rebinding. No route returns the contents of a stored file.
+Only the page's own files, the manual, the OpenAPI description and the routes for `anybody` are
+public. The others need a bearer token: an API token, which the root leader checks each time, so a
+revocation is immediate, or the session of an S3 key. There are no cookies, so another site cannot
+make a browser act for its user. A request for an unknown host name is refused, which defeats DNS
+rebinding. A stored file is only ever sent as an attachment that a browser will not render.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from __future__ import annotations
 import errno
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
@@ -21,11 +23,23 @@ import msgspec
 
 from cfs.core.api import admin, audit
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, NotFound, Refused, Retryable
-from cfs.fs.console import manual_site, openapi
-from cfs.fs.console.api import access, classes, data, files, health, operations, volumes
+from cfs.fs.console import manual_site, openapi, tickets
+from cfs.fs.console.api import (
+    access,
+    buckets,
+    classes,
+    data,
+    files,
+    health,
+    key_sessions,
+    objects,
+    operations,
+    volumes,
+)
 from cfs.fs.console.cluster import QUICK_S, Cluster
 from cfs.fs.console.local_tokens import LocalTokens
-from cfs.fs.console.routing import Call, Explanation, Failure, Route
+from cfs.fs.console.routing import Call, Explanation, Failure, Route, UserCall, Visit
+from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.net.http.message import BadRequest, Request, Response
 from cfs.net.log import LOG
 
@@ -36,10 +50,14 @@ ROUTES = (
     *data.routes,
     *classes.routes,
     *volumes.routes,
+    *buckets.routes,
+    *objects.routes,
     *access.routes,
+    *key_sessions.routes,
 )
 STATIC = Path(__file__).with_name("static")
-BODY_MAX = 64 << 10
+BODY_MAX = 256 << 10
+"""The largest JSON body: a bucket policy of 64 KiB, escaped."""
 CHECK_S = 30.0
 """How long the check of a token waits for a root leader, except for the polled status."""
 JSON = "application/json"
@@ -60,6 +78,12 @@ _HEADERS = {
     "referrer-policy": "same-origin",
     "x-content-type-options": "nosniff",
 }
+_ATTACHMENT = {
+    **_HEADERS,
+    "content-security-policy": "sandbox; default-src 'none'; frame-ancestors 'none'",
+    "content-type": "application/octet-stream",
+}
+_S3_STATUSES = {403: 403, 404: 404, 405: 409, 409: 409, 412: 409, 416: 416, 500: 502, 503: 503}
 _NO_LEADER = (
     "no root leader answers, so the metadata quorum may be lost: start the metadata nodes that are "
     "down (cfs status names them)"
@@ -125,42 +149,64 @@ class Handler:
             reply = await route.run(call, arguments)
         if isinstance(reply, access.Session):
             reply = msgspec.structs.replace(reply, secret=self._tokens.wrap(reply.secret))
+        if isinstance(reply, Response):
+            reply.headers = {"content-disposition": "attachment", **reply.headers, **_ATTACHMENT}
+            return reply
         if isinstance(reply, str):
             return _response(200, "text/csv", reply.encode(), {"content-disposition": "attachment"})
         return _json(200, reply)
 
-    async def _authorise(self, route: Route, request: Request) -> Call:
-        scheme, _, secret = request.headers.get("authorization", "").partition(" ")
-        if scheme.lower() != "bearer" or not secret:
-            raise BadRequest(401, "a token is needed: send the header Authorization: Bearer TOKEN")
-        secret = self._tokens.unwrap(secret)
+    async def _authorise(self, route: Route, request: Request) -> Call | Visit:
+        cluster, tokens = self._cluster, self._tokens
         via = "console" if request.headers.get("sec-fetch-site") == "same-origin" else "api"
 
         def actor(user: str) -> audit.Actor:
             return audit.Actor(user=user, via=via, address=request.peer)
 
-        def deny(status: int, action: str, user: str, reason: str) -> BadRequest:
-            self._cluster.audit.report_limited(
-                audit.Action(name=action, outcome=audit.DENIED, actor=actor(user), detail=reason)
-            )
-            return BadRequest(status, f"{reason}; get another token with cfs console")
+        if route.role == "anybody":
+            return Visit(cluster=cluster, http=request, actor=actor(""), tokens=tokens)
+        scheme, _, secret = request.headers.get("authorization", "").partition(" ")
+        if scheme.lower() != "bearer" or not secret:
+            raise BadRequest(401, "a token is needed: send the header Authorization: Bearer TOKEN")
+        secret = tokens.unwrap(secret)
+        user_call = partial(UserCall, cluster=cluster, http=request, tokens=tokens, secret=secret)
+        needed = "administrator" if route.role == "user" else route.role
+        if secret.startswith(tickets.SESSION):
+            key = await key_sessions.key_of_session(cluster, secret)
+            if route.role != "user":
+                reason = f"{route.method} {route.path} needs the role {needed}, not an S3 key"
+                raise self._deny(403, "api_request", actor(key.user), reason)
+            return user_call(actor=actor(key.user), holder=key)
+        token = await self._check(route, secret, actor)
+        call = Call(cluster=cluster, token=token, secret=secret, actor=actor(token.name))
+        if not call.may(needed):
+            reason = f"{route.method} {route.path} needs the role {needed}, not {token.role}"
+            raise self._deny(403, "api_request", call.actor, reason)
+        return user_call(actor=call.actor, holder=token) if route.role == "user" else call
 
+    async def _check(
+        self, route: Route, secret: str, actor: Callable[[str], audit.Actor]
+    ) -> admin.ApiToken:
         try:
             check = admin.ApiTokenCheck(secret=secret)
             timeout_s = QUICK_S if route.run is health.get_status else CHECK_S
             token = await self._cluster.command(check, actor(""), timeout_s)
         except CfsError as error:
             if isinstance(error, Refused) and "user" in error.detail:
-                raise deny(401, audit.SIGN_IN, error.detail["user"], str(error)) from None
+                user = actor(error.detail["user"])
+                raise self._deny(401, audit.SIGN_IN, user, str(error)) from None
             LOG.warning("token_not_checked", error=str(error))
             raise BadRequest(503, _NO_LEADER) from None
         if token.link and route.run is not access.sign_in:
-            raise deny(401, audit.SIGN_IN, token.name, "a sign-in link is not an API token")
-        call = Call(cluster=self._cluster, token=token, secret=secret, actor=actor(token.name))
-        if not call.may(route.role):
-            reason = f"{route.method} {route.path} needs the role {route.role}, not {token.role}"
-            raise deny(403, "api_request", token.name, reason)
-        return call
+            reason = "a sign-in link is not an API token"
+            raise self._deny(401, audit.SIGN_IN, actor(token.name), reason)
+        return token
+
+    def _deny(self, status: int, action: str, actor: audit.Actor, reason: str) -> BadRequest:
+        self._cluster.audit.report_limited(
+            audit.Action(name=action, outcome=audit.DENIED, actor=actor, detail=reason)
+        )
+        return BadRequest(status, f"{reason}; get another token with cfs console")
 
 
 def refuse(status: int, reason: str, _request_id: str = "") -> Response:
@@ -187,6 +233,8 @@ def _convert(value: Any, kind: type, *, strict: bool) -> Any:
 def _status_of(error: CfsError) -> int:
     if isinstance(error, BadRequest):
         return error.status
+    if isinstance(error, S3Error):
+        return _S3_STATUSES.get(error.status, 400)
     if isinstance(error, DeadlineExceeded | Retryable) or error.errno == errno.ETIMEDOUT:
         return 503
     if isinstance(error, NotFound) or error.errno == errno.ENOENT:

@@ -2,24 +2,29 @@
 
 A route is `async def name(call: Call, request: SomeInput) -> SomeReply`. Its type hints validate
 the input and, with its docstring, generate the OpenAPI description. A query is a GET with its input
-in the query string. An action is a POST with a JSON body, and names its equivalent command.
+in the query string. An action is a POST with a JSON body, and names its equivalent command. An
+upload is a PUT with its input in the query string. Routes for a `user` take a `UserCall` instead of
+a `Call`, and those for `anybody` a `Visit`.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import Annotated, Any, TypeVar, get_type_hints
+from functools import partial
+from typing import Annotated, Any, Literal, TypeVar, get_type_hints
 
 import msgspec
-from msgspec.structs import replace
 
 from cfs.core.api import admin, audit
 from cfs.core.api.admin import API_ROLES, ApiRole
+from cfs.core.api.s3 import Key
 from cfs.core.errors import Refused
-from cfs.fs.console.cluster import COMMAND_S, QUICK_S, Cluster
+from cfs.fs.console.cluster import COMMAND_S, Cluster
+from cfs.fs.console.local_tokens import LocalTokens
 from cfs.fs.display.escaping import quoted
+from cfs.net.http.message import Request
 
 PREFIX = "/api/v1"
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]
@@ -30,7 +35,9 @@ FilePath = Annotated[
     ),
 ]
 VolumeName = Annotated[str, msgspec.Meta(pattern="^[a-z0-9][a-z0-9_-]*$", max_length=63)]
+BucketName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9._-]+$", max_length=255)]
 Number = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
+Audience = ApiRole | Literal["user", "anybody"]
 _Function = TypeVar("_Function", bound=Callable[..., Awaitable[Any]])
 
 
@@ -78,60 +85,73 @@ class Call:
             raise Refused(f"{rules.name} needs the role {rules.role}, not {self.token.role}")
         return await self.cluster.command(request, self.actor, timeout_s)
 
-    @asynccontextmanager
-    async def audited(self, name: str, request: Input) -> AsyncIterator[None]:
-        """Audit an action that the console carries out itself, as the leader audits a command."""
-        reporter, arguments = self.cluster.audit, admin.plain(request)
-        action = audit.Action(
-            name=name, outcome=audit.STARTED, actor=self.actor, arguments=audit.describe(arguments)
-        )
-        action = replace(action, request=await reporter.send(action, timeout_s=COMMAND_S))
-        try:
-            yield
-        except Exception as error:
-            await reporter.try_send(audit.failed(action, error, arguments), timeout_s=QUICK_S)
-            raise
-        await reporter.try_send(replace(action, outcome=audit.OK), timeout_s=QUICK_S)
+    def audited(self, name: str, request: Input) -> AbstractAsyncContextManager[None]:
+        """Audit an action that the console carries out itself."""
+        return self.cluster.audit.recording(self.actor, name, admin.plain(request))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Visit:
+    """A request to a route for `anybody`, which checks the credentials itself."""
+
+    cluster: Cluster
+    http: Request
+    actor: audit.Actor
+    tokens: LocalTokens
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UserCall(Visit):
+    """A request to a route for a `user`: the holder of an S3 key, or an administrator."""
+
+    holder: Key | admin.ApiToken
+    secret: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Route:
     """One operation of the admin API."""
 
+    method: str
     path: str
-    role: ApiRole
-    run: Callable[[Call, Any], Awaitable[Any]]
+    role: Audience
+    run: Callable[[Any, Any], Awaitable[Any]]
     request: type[Input]
     reply: type
-    """A struct, which is sent as JSON, or `str` for CSV."""
+    """A struct, which is sent as JSON, `str` for CSV, or `Response` for a file."""
     command: Callable[[Any], str] | None
-    """Returns the equivalent command of an action; None for a query."""
-
-    @property
-    def method(self) -> str:
-        """The HTTP method."""
-        return "GET" if self.command is None else "POST"
+    """Returns the equivalent command of an action; None for a query or an upload."""
 
 
 class Routes(list[Route]):
     """The routes of one module."""
 
-    def query(self, path: str, role: ApiRole) -> Callable[[_Function], _Function]:
+    def query(self, path: str, role: Audience) -> Callable[[_Function], _Function]:
         """Declare a route that changes nothing."""
-        return lambda run: self._add(path, role, None, run)
+        return partial(self._add, "GET", path, role, None)
 
     def action(
-        self, path: str, role: ApiRole, command: Callable[[Any], str]
+        self, path: str, role: Audience, command: Callable[[Any], str]
     ) -> Callable[[_Function], _Function]:
         """Declare a route that changes something."""
-        return lambda run: self._add(path, role, command, run)
+        return partial(self._add, "POST", path, role, command)
+
+    def upload(self, path: str, role: Audience) -> Callable[[_Function], _Function]:
+        """Declare a route that reads the request's body itself."""
+        return partial(self._add, "PUT", path, role, None)
 
     def _add(
-        self, path: str, role: ApiRole, command: Callable[[Any], str] | None, run: _Function
+        self,
+        method: str,
+        path: str,
+        role: Audience,
+        command: Callable[[Any], str] | None,
+        run: _Function,
     ) -> _Function:
         _, request, reply = get_type_hints(run).values()
         self.append(
             Route(
+                method=method,
                 path=PREFIX + path,
                 role=role,
                 run=run,
@@ -150,6 +170,12 @@ def shell(words: str, *arguments: object, path: str = "", **flags: bool) -> str:
         parts.append("--")
     parts += map(quoted, arguments)
     return " ".join([*parts, f'"$MOUNT"{quoted(path)}'] if path else parts)
+
+
+def options(**values: object) -> str:
+    """Build the options of a command line, without those whose value is empty."""
+    given = {name.replace("_", "-"): value for name, value in values.items() if value}
+    return "".join(f" --{name} {quoted(value)}" for name, value in given.items())
 
 
 def duration(seconds: int) -> str:

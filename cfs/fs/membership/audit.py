@@ -10,8 +10,12 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from cfs.core.api import audit
 from cfs.core.api.audit import AUDIT_LEVEL, Action
@@ -24,6 +28,9 @@ from cfs.net.log import LOG
 QUEUE_MAX = 1000
 DELIVERY_S = 3600.0
 """How long a queued report waits for a root leader."""
+START_S = 120.0
+"""How long an action waits for its first entry, without which it is not carried out."""
+OUTCOME_S = 6.0
 WINDOW_S = 3600.0
 PER_ACTION = 30
 """The limited reports of one action that are recorded individually in a window."""
@@ -74,6 +81,22 @@ class AuditReporter:
             await self.send(action, timeout_s=timeout_s)
         except CfsError:
             log_action("audit_not_stored", action)
+
+    @asynccontextmanager
+    async def recording(
+        self, actor: audit.Actor, name: str, arguments: Mapping[str, Any]
+    ) -> AsyncIterator[None]:
+        """Audit an action that this process carries out itself, as the leader audits a command."""
+        action = Action(
+            name=name, outcome=audit.STARTED, actor=actor, arguments=audit.describe(arguments)
+        )
+        action = replace(action, request=await self.send(action, timeout_s=START_S))
+        try:
+            yield
+        except Exception as error:
+            await self.try_send(audit.failed(action, error, arguments), timeout_s=OUTCOME_S)
+            raise
+        await self.try_send(replace(action, outcome=audit.OK), timeout_s=OUTCOME_S)
 
     def report(self, action: Action) -> None:
         """Queue an action for `run` to deliver."""

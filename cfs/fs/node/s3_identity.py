@@ -9,6 +9,8 @@ from typing import TypedDict
 
 from cfs.fs.node.configuration import ConfigurationError
 
+ID_MAX = (1 << 32) - 2
+
 
 class Identity(TypedDict):
     """The POSIX user and groups that an access key or bucket owner maps to."""
@@ -22,6 +24,9 @@ class Identity(TypedDict):
 def identity_of(user: str, group: str) -> Identity:
     """Look up a user's uid, gid and supplementary groups; the default is the caller."""
     user = user or str(os.geteuid())  # in a container, the caller may have no name
+    for text in (user, group):
+        if text.isdecimal() and (len(text) > 10 or int(text) > ID_MAX):
+            raise ConfigurationError(f"there is no id {text}: the largest is {ID_MAX}")
     try:
         entry = pwd.getpwuid(int(user)) if user.isdecimal() else pwd.getpwnam(user)
     except KeyError:

@@ -25,7 +25,17 @@ from cfs.core.ids import DEFAULT_VOLUME, ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.client.trash import NAME as TRASH_NAME
 from cfs.fs.client.trash import trash_ino
-from cfs.fs.console.routing import Call, FilePath, Input, Name, Routes, VolumeName, duration, shell
+from cfs.fs.console.routing import (
+    Call,
+    FilePath,
+    Input,
+    Name,
+    Routes,
+    UserCall,
+    VolumeName,
+    duration,
+    shell,
+)
 from cfs.fs.console.trash_reader import ENTRIES_MAX, read_latest
 from cfs.fs.display.accounts import user_names
 from cfs.fs.display.escaping import stored_path
@@ -262,7 +272,7 @@ async def restore_from_snapshot(call: Call, request: Rollback) -> admin.JobId:
     """Start a job that rolls a file or directory back to a snapshot."""
     names = _components(request.path)
     async with call.audited("snapshot_restore", request), call.cluster.files() as files:
-        _require_primary(call)
+        require_primary(call)
         source = await _in_snapshot(files, request.name, request.path)
         parent = await _walk(files, names[:-1])
         if parent is None or not stat.S_ISDIR(parent.mode):
@@ -288,7 +298,7 @@ async def list_trash(call: Call, request: TrashSearch) -> Trash:
 
     A deleted directory stands for everything below it, which the search also covers.
     """
-    _require_primary(call)
+    require_primary(call)
     keep_s = (await call.command(admin.TrashKeep())).keep_s
     top = path_of(request.volume).rstrip("/")
     text = request.search.removeprefix(top)
@@ -316,7 +326,7 @@ async def list_trash(call: Call, request: TrashSearch) -> Trash:
 async def undelete(call: Call, request: DeletedPath) -> Restored:
     """Restore a deleted file or tree. Nothing is overwritten."""
     async with call.audited("undelete", request), call.cluster.files() as files:
-        _require_primary(call)
+        require_primary(call)
         names = _components(request.path)
         if not names or request.path != "/" + os.fsdecode(b"/".join(names)):
             raise NotFound(f"{request.path} is not in the trash; use a path from its listing")
@@ -341,7 +351,8 @@ async def set_trash_retention(call: Call, request: Retention) -> admin.TrashRete
     return await call.command(admin.TrashKeep(keep_s=request.keep_s))
 
 
-def _require_primary(call: Call) -> None:
+def require_primary(call: Call | UserCall) -> None:
+    """Raise Refused at a secondary site."""
     if primary := call.cluster.process.view.map.follows:
         raise Refused(f"this site is a read-only secondary; use the console of {primary}")
 

@@ -3,6 +3,7 @@
 import { may, post } from "./api.js";
 import { h, visible } from "./dom.js";
 import { sentence } from "./format.js";
+import { icon } from "./widgets.js";
 
 const TOAST_MS = 6000;
 
@@ -37,21 +38,34 @@ export function inform(title, ...body) {
 export const field = (label, name, attributes = {}) =>
   h("label", label, h("input", { name, required: true, autocomplete: "off", ...attributes }));
 
-export const checkbox = (label, name) =>
-  h("label.check", h("input", { type: "checkbox", name }), label);
+export const checkbox = (label, name, checked = false) =>
+  h("label.check", h("input", { type: "checkbox", name, checked }), label);
+
+/** `choices` maps values to their labels. */
+export const select = (label, name, choices, chosen) =>
+  h("label", label, h("select", { name }, Object.entries(choices).map(([value, text]) =>
+    h("option", { value, selected: value === String(chosen) }, text))));
+
+export const textArea = (label, name, value) =>
+  h("label", label, Object.assign(h("textarea", { name, rows: 12, spellcheck: "false" }), { value }));
+
+/** A button, which shows only an icon if it has a `symbol`. */
+export const button = (label, onclick, { symbol, primary } = {}) =>
+  symbol ? h("button.plain", { type: "button", title: label, "aria-label": label, onclick }, icon(symbol))
+    : h(primary ? "button.primary" : "button", { type: "button", onclick }, label);
 
 /**
  * Returns the button of an action, or nothing if the user lacks `role`.
  *
  * `body` is the request, or a function from the values of `fields()` to it. `done` turns the reply
  * into a message. With `danger`, the focus starts on Cancel; `confirm` is a word to type first.
+ * `send` replaces the POST to `path`; an action without a `path` has no equivalent command.
  */
-export function action(label, { role = "operator", primary, ...details }) {
-  const onclick = () => ask(label, details);
-  return may(role) && h(primary ? "button.primary" : "button", { onclick }, label);
+export function action(label, { role = "operator", primary, symbol, submit = label, ...details }) {
+  return may(role) && button(label, () => ask(submit, details), { symbol, primary });
 }
 
-function ask(label, { title, text, path, body = {}, fields, danger, confirm, done }) {
+function ask(label, { title, text, path, body = {}, fields, danger, confirm, send, done }) {
   const [command, error] = [h("code"), h("p.error", { role: "alert" })];
   const submit = h(danger ? "button.danger" : "button.primary", label);
   const cancel = { type: "button", autofocus: danger && !confirm, onclick: () => dialog.close() };
@@ -63,7 +77,7 @@ function ask(label, { title, text, path, body = {}, fields, danger, confirm, don
   async function oninput() {
     const turn = ++latest;
     submit.disabled = busy || Boolean(confirm && values().confirm !== confirm);
-    if (!form.checkValidity()) return;
+    if (!path || !form.checkValidity()) return;
     const reply = await post(`${path}?explain=true`, request()).catch((failure) => failure);
     if (turn !== latest) return;
     command.textContent = reply.command ?? "";
@@ -75,9 +89,10 @@ function ask(label, { title, text, path, body = {}, fields, danger, confirm, don
     submit.disabled = busy = true;
     error.textContent = "";
     try {
-      const reply = await post(path, request());
+      const reply = await (send ? send(request()) : post(path, request()));
       dialog.close();
-      toast(done?.(reply) ?? "Done");
+      const message = done?.(reply) ?? "Done";
+      if (message) toast(message);
     } catch (failure) {
       error.textContent = visible(sentence(failure.message));
       if (!dialog.open) toast(`${label} failed: ${failure.message}`);
@@ -89,7 +104,7 @@ function ask(label, { title, text, path, body = {}, fields, danger, confirm, don
   const form = h("form", { oninput, onsubmit },
     h("p", text), fields?.(),
     confirm && field(`Type ${confirm} to confirm`, "confirm", { required: false }),
-    h("h3", "Equivalent command"), copyable(command), error,
+    path && [h("h3", "Equivalent command"), copyable(command)], error,
     h("footer", h("button", cancel, "Cancel"), submit));
   const dialog = open(title, form);
   oninput();

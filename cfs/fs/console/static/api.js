@@ -10,7 +10,12 @@ export const session = {
   },
 };
 
-export const may = (role) => ROLES.indexOf(session.current?.token.role) >= ROLES.indexOf(role);
+/** A session has a `token`, or else the `user` of an S3 key. An administrator is a user too. */
+export function may(role) {
+  if (session.current?.user) return role === "user";
+  const needed = role === "user" ? "administrator" : role;
+  return ROLES.indexOf(session.current?.token.role) >= ROLES.indexOf(needed);
+}
 
 /** Percent-encodes text in which lone surrogates stand for the raw bytes of a file name. */
 function encode(text) {
@@ -36,12 +41,34 @@ async function send(path, options, secret = session.current?.secret) {
   throw Object.assign(new Error(message), { status: response.status });
 }
 
-export function get(path, parameters = {}, timeoutMs = 180_000) {
-  const query = Object.entries(parameters)
+const query = (parameters) =>
+  Object.entries(parameters)
     .filter(([, value]) => value !== undefined)
-    .map(([name, value]) => `${name}=${encode(value)}`);
-  return send(`${path}?${query.join("&")}`, { signal: AbortSignal.timeout(timeoutMs) });
-}
+    .map(([name, value]) => `${name}=${encode(value)}`)
+    .join("&");
+
+export const get = (path, parameters = {}, timeoutMs = 180_000) =>
+  send(`${path}?${query(parameters)}`, { signal: AbortSignal.timeout(timeoutMs) });
+
+/** Sends a file, which the browser streams from its disk. Only XMLHttpRequest reports progress. */
+export const put = (path, parameters, file, { signal, onprogress } = {}) =>
+  new Promise((resolve, reject) => {
+    const request = new XMLHttpRequest();
+    const abort = () => request.abort();
+    request.open("PUT", `api/v1${path}?${query(parameters)}`);
+    request.setRequestHeader("authorization", `Bearer ${encode(session.current?.secret)}`);
+    request.responseType = "json";
+    request.upload.onprogress = ({ loaded }) => onprogress?.(loaded);
+    request.onloadend = () => {
+      signal?.removeEventListener("abort", abort);
+      const { status, response } = request;
+      if (status === 200) return resolve(response);
+      const message = response?.error ?? "the connection ended, or the file could not be read";
+      reject(Object.assign(new Error(message), { status }));
+    };
+    signal?.addEventListener("abort", abort);
+    request.send(file);
+  });
 
 export const post = (path, body = {}, secret = undefined) =>
   send(path, { method: "POST", body: JSON.stringify(body) }, secret);

@@ -2,18 +2,23 @@
 //
 // A view exports `title` and `render({status, data, parameters})`. It may export the `role` that it
 // needs, `load(parameters)`, which fetches `data`, and `everyS`, the interval for reloading that.
+// The user of an S3 key gets only the views for the role `user`, and no status.
 
-import { field, toast } from "./actions.js";
+import { button, field, toast } from "./actions.js";
 import { get, may, post, session } from "./api.js";
 import { h, update } from "./dom.js";
 import { clock, sentence } from "./format.js";
 import { currentLocation, link } from "./location.js";
+import * as tasks from "./tasks.js";
 import { banner, code, empty, failure, icon, note } from "./widgets.js";
 import * as audit from "./views/audit.js";
+import * as buckets from "./views/buckets.js";
 import * as classes from "./views/classes.js";
 import * as contention from "./views/contention.js";
+import * as files from "./views/files.js";
 import * as gateways from "./views/gateways.js";
 import * as jobs from "./views/jobs.js";
+import * as keys from "./views/keys.js";
 import * as nodes from "./views/nodes.js";
 import * as overview from "./views/overview.js";
 import * as reduction from "./views/reduction.js";
@@ -26,11 +31,13 @@ import * as volumes from "./views/volumes.js";
 
 const SECTIONS = {
   Cluster: { overview, nodes, jobs, sites, gateways },
+  Storage: { files, buckets, keys },
   Data: { volumes, usage, contention, reduction, classes, snapshots, trash },
   Access: { audit, tokens },
 };
 const VIEWS = new Map(Object.values(SECTIONS).flatMap(Object.entries));
 const POLL_MS = 1500;
+const USER_POLL_MS = 4000;
 const STATUS_TIMEOUT_MS = 8000;
 const RETRY_S = 10;
 
@@ -39,10 +46,11 @@ let page = {}; // name, view, parameters, data, error, loading, due
 let refusal = "";
 
 const allowed = (view) => may(view.role ?? "viewer");
+const isUser = () => Boolean(session.current?.user);
 
-async function signIn(secret) {
+async function signIn(request) {
   try {
-    session.set(await post("/session", {}, secret));
+    session.set(await request);
     [cluster, refusal] = [{}, ""];
     navigate();
     await loadStatus();
@@ -55,7 +63,9 @@ async function signIn(secret) {
 
 async function signOut() {
   // A token that was typed in may also be in use elsewhere, so it stays valid.
-  const revoked = session.current.from_link && post("/session/revoke");
+  const revoked = isUser() ? post("/session/key/revoke")
+    : session.current.from_link && post("/session/revoke");
+  history.replaceState(null, "", "#/"); // the next user must not see the name of this folder
   forgetSession("");
   try {
     await revoked;
@@ -66,6 +76,7 @@ async function signOut() {
 
 function forgetSession(reason) {
   session.set(null);
+  tasks.cancelAll();
   [cluster, page, refusal] = [{}, {}, reason];
   document.querySelector("dialog")?.close();
   draw();
@@ -75,10 +86,10 @@ function navigate() {
   if (location.hash.startsWith("#token=")) {
     const secret = location.hash.slice("#token=".length);
     history.replaceState(null, "", link("overview"));
-    return signIn(secret);
+    return signIn(post("/session", {}, secret));
   }
   const { view, parameters } = currentLocation();
-  const name = VIEWS.has(view) ? view : "overview";
+  const name = isUser() ? "files" : VIEWS.has(view) ? view : "overview";
   const wasInMain = document.activeElement.closest("main");
   page = { name, view: VIEWS.get(name), parameters };
   draw();
@@ -90,7 +101,7 @@ function navigate() {
 
 async function loadStatus() {
   const asked = session.current;
-  const result = await get("/status", {}, STATUS_TIMEOUT_MS).then(
+  const result = await get(isUser() ? "/session/key" : "/status", {}, STATUS_TIMEOUT_MS).then(
     (status) => ({ status, at: Date.now() }),
     (error) => ({ ...cluster, error }),
   );
@@ -120,7 +131,7 @@ async function poll() {
     if (!page.loading && !document.hidden && Date.now() >= page.due) loadPage();
     if (session.current && page.view) await loadStatus();
   } finally {
-    setTimeout(poll, POLL_MS);
+    setTimeout(poll, isUser() ? USER_POLL_MS : POLL_MS);
   }
 }
 
@@ -133,31 +144,40 @@ function toggleTheme() {
 
 function health() {
   if (cluster.error) return { tone: "critical", label: "Unreachable" };
+  if (isUser()) return { tone: "", label: "Files" };
   return cluster.status ? overview.healthOf(cluster.status) : { tone: "", label: "Connecting" };
 }
 
 function signInForm() {
-  const onsubmit = (event) => {
-    event.preventDefault();
-    signIn(event.target.elements.token.value.trim());
+  const form = (id, request, ...fields) => {
+    const onsubmit = (event) => {
+      event.preventDefault();
+      signIn(request(Object.fromEntries(new FormData(event.target))));
+    };
+    return h("form", { id, onsubmit }, fields);
   };
-  return h("main.entrance", h("form.card", { onsubmit },
+  const withKey = ({ access, secret }) => post("/session/key", { access: access.trim(), secret });
+  return h("main.entrance", h("div.card",
     h("img", { src: "icon.svg", alt: "" }), h("h1", "Sign in to CFS"),
-    note("Run ", code("cfs console"), " for a sign-in link, or enter a token."),
-    field("Token", "token", { type: "password", autofocus: true }),
-    h("p.error", { role: "alert" }, sentence(refusal)), h("button.primary", "Sign in")));
+    h("p.error", { role: "alert" }, sentence(refusal)),
+    form("with-key", withKey, note("Use your S3 key to reach your files."),
+      field("Access key", "access", { autofocus: true, autocomplete: "username", autocapitalize: "none" }),
+      field("Secret key", "secret", { type: "password", autocomplete: "current-password" }),
+      h("button.primary", "Sign in with the key")),
+    form("with-token", ({ token }) => post("/session", {}, token.trim()),
+      note("To manage the cluster, run ", code("cfs console"), " for a sign-in link, or enter a token."),
+      field("Token", "token", { type: "password" }), h("button", "Sign in with the token"))));
 }
 
 function sidebar() {
-  const { name, role } = session.current.token;
+  const { token, user } = session.current;
+  const { name, role = user.volume === "default" ? "S3 key" : `volume ${user.volume}` } = token ?? user;
   const item = ([id, view]) =>
     h("a", { href: link(id), "aria-current": id === page.name && "page" }, icon(id), view.title);
   const section = ([title, views]) => {
     const shown = Object.entries(views).filter(([, view]) => allowed(view));
     return shown.length > 0 && [h("p", title), shown.map(item)];
   };
-  const tool = (title, symbol, onclick) =>
-    h("button.plain", { title, "aria-label": title, onclick }, icon(symbol));
   return h("aside",
     h("button.skip", { onclick: () => document.querySelector("main").focus() }, "Skip to content"),
     h("div.brand", h("img", { src: "icon.svg", alt: "" }),
@@ -166,12 +186,14 @@ function sidebar() {
       h("p", "Help"),
       h("a", { href: "manual/", target: "_blank", rel: "noopener" }, icon("manual"), "Manual")),
     h("div.account", h("div", h("strong", name), note(role)),
-      tool("Switch theme", "theme", toggleTheme), tool("Sign out", "leave", signOut)));
+      button("Switch theme", toggleTheme, { symbol: "theme" }),
+      button("Sign out", signOut, { symbol: "leave" })));
 }
 
 function content() {
   const { view, data, error, parameters } = page;
-  if (!allowed(view)) return empty("tokens", `This view needs the role ${view.role}`);
+  const needed = view.role === "user" ? "administrator, or an S3 key" : view.role;
+  if (!allowed(view)) return empty("tokens", `This view needs the role ${needed}`);
   if (error && !(data && cluster.error) && !view.optionalData) return failure(error);
   if (!cluster.status || (view.load && !data && !view.optionalData)) {
     return h("div.loading", { "aria-busy": "true" }, "Loading…");
@@ -186,8 +208,10 @@ function mainArea() {
     cluster.at && ` This page shows its state at ${clock(cluster.at)}.`);
   return h("main", { tabindex: -1 },
     h("header", h("h1", page.view.title),
-      h("span.note", cluster.at && `Updated ${clock(cluster.at)}`),
-      h(`a.badge.health.${tone}`, { href: link("overview"), "aria-live": "polite" }, label)),
+      !isUser() && [
+        h("span.note", cluster.at && `Updated ${clock(cluster.at)}`),
+        h(`a.badge.health.${tone}`, { href: link("overview"), "aria-live": "polite" }, label),
+      ]),
     h("div.outage", { role: "alert" }, outage),
     h(outage ? "div.view.stale" : "div.view", { id: page.name }, content()));
 }
@@ -195,12 +219,13 @@ function mainArea() {
 function draw() {
   const signedIn = session.current && page.view;
   document.title = signedIn ? `${health().label} · ${cluster.status?.cluster ?? "CFS"}` : "CFS";
-  const parts = signedIn ? [sidebar(), mainArea()] : signInForm();
+  const parts = signedIn ? [sidebar(), mainArea(), tasks.panel()] : signInForm();
   update(document.getElementById("app"), h("div", { id: "app" }, parts));
 }
 
 document.documentElement.style.colorScheme = localStorage.getItem("theme") ?? "";
 addEventListener("hashchange", navigate);
 addEventListener("changed", loadPage);
+addEventListener("progressed", draw);
 navigate();
 poll();

@@ -2,7 +2,7 @@
 // page's content security policy forbids parsing them as HTML.
 
 const SVG_TAGS = new Set(["svg", "path", "rect", "title"]);
-const HANDLERS = ["onclick", "onsubmit", "oninput", "onclose"];
+const HANDLERS = ["onclick", "onsubmit", "oninput", "onchange", "onclose", "ondragover", "ondrop"];
 const INVISIBLE = /[\p{Cc}\p{Cs}\u2028\u2029\u202a-\u202e\u2066-\u2069]/gu;
 
 /** Escapes control characters and the raw bytes of a file name, as the `cfs` command does. */

@@ -20,6 +20,13 @@ const ICONS = {
   gateways: "M4 8h15l-4-4M20 16H5l4 4",
   audit: "M12 3l8 3v6c0 4-3 7-8 9c-5-2-8-5-8-9V6zM9 12l2 2 4-4",
   tokens: "M3 12a4 4 0 1 0 8 0a4 4 0 1 0-8 0M11 12h10v4M17 12v3",
+  files: "M3 6h6l2 2h10v11H3zM3 11h18",
+  buckets: "M4 7a8 3 0 1 0 16 0a8 3 0 1 0-16 0M4 7l2 12c2 2.6 10 2.6 12 0l2-12",
+  keys: "M11 9a5 5 0 1 0 10 0a5 5 0 1 0-10 0M12.5 12.5L4 21M7 18l2.5 2.5M16.5 8.5v.01",
+  download: "M12 4v11M8 11l4 4 4-4M5 19h14",
+  share: "M10 14l4-4M11 7l1-1a4 4 0 0 1 6 6l-1 1M13 17l-1 1a4 4 0 0 1-6-6l1-1",
+  versions: `${CIRCLE}M12 7v5l3 2`,
+  close: "M6 6l12 12M18 6L6 18",
   good: `${CIRCLE}M8 12l3 3 5-6`,
   warning: "M12 4l9 16H3zM12 10v4M12 17v.01",
   critical: `${CIRCLE}M12 7v6M12 16.5v.01`,
@@ -113,11 +120,28 @@ export function listing({ entries, truncated, user_names }, path, hrefOf, action
   ];
 }
 
-export function searchBox(view, parameters) {
+export function searchBox(view, parameters, label = "Search") {
   const onsubmit = (event) => {
     event.preventDefault();
-    location.hash = link(view, { ...parameters, search: event.target.elements.search.value });
+    location.hash = link(view, { ...parameters, from: "", search: event.target.elements.search.value });
   };
-  const input = { type: "search", name: "search", placeholder: "Search", "aria-label": "Search" };
+  const input = { type: "search", name: "search", placeholder: label, "aria-label": label };
   return h("form", { role: "search", onsubmit }, h("input", { ...input, value: parameters.search }));
+}
+
+/** Links to the other pages of a listing. The parameter `from` is where this page starts. */
+export const pager = (view, parameters, next) =>
+  (parameters.from || next) && h("footer.pager",
+    parameters.from && [
+      h("a.button", { href: link(view, { ...parameters, from: "" }) }, "First page"),
+      h("button", { onclick: () => history.back() }, "Back"),
+    ],
+    next && h("a.button", { href: link(view, { ...parameters, from: next }) }, "Next page"));
+
+/** Switches a view between the default volume and the others, if there are any. */
+export function volumePicker(view, volumes, chosen = "default") {
+  const names = ["default", ...volumes.filter((v) => v.state === "ready").map((v) => v.name)];
+  const onchange = ({ target }) => (location.hash = link(view, { volume: target.value }));
+  return names.length > 1 && h("select", { id: `volume-${chosen}`, "aria-label": "Volume", onchange },
+    names.map((name) => h("option", { value: name, selected: name === chosen }, `Volume ${name}`)));
 }

@@ -24,6 +24,8 @@ from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
 
 REFRESH_S = 5.0
+PROPAGATION_S = REFRESH_S + 1.0
+"""The time after which every gateway that reaches the cluster has polled a change."""
 REFRESH_MIN_S = 0.5
 """Minimum interval between reloads of the S3 access keys.
 
