@@ -106,7 +106,7 @@ class LogWriter:
         """Add a Raft replica's new entries and hard state to the next write-ahead log batch."""
         records = self._filling.records
         number, entries, cut = group.group, save.entries, save.truncate_from
-        if cut is not None and (not entries or cut < entries[0].index):
+        if cut is not None and not entries:
             records.append(Record(Kind.TRUNCATE, number, cut))
         records.append(Record(Kind.STATE, number, save.state))
         if entries:

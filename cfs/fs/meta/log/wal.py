@@ -205,15 +205,16 @@ class Wal:
         """Durably start a new write-ahead log file with `records`, and remove the older files.
 
         Returns False if an older segment must stay, because it has live entries that `records`
-        lacks.
+        lacks. All later ones then stay too, since their records may truncate its other entries.
         """
         self._segments_max = len(self._sizes) + 1
         try:
             self.commit(Prepared(records, None))
         finally:
             self._segments_max = SEGMENTS_MAX
-        live = {span.sequence for group in self._live.values() for span in group.spans}
-        for sequence in [s for s in self._sizes if s != self._sequence and s not in live]:
+        live = (span.sequence for group in self._live.values() for span in group.spans)
+        oldest = min(live, default=self._sequence)
+        for sequence in [s for s in self._sizes if s < oldest]:
             self._directory.remove(_name(sequence))
             del self._sizes[sequence]
         self._directory.sync()

@@ -91,12 +91,7 @@ def _extend(spans: list[Span], first: int, last: int, sequence: int) -> None:
 
 
 def _move(spans: list[Span], first: int, last: int, sequence: int) -> None:
-    """Record that a range of still needed Raft entries was copied to another log file."""
+    """Record that a whole span of Raft entries was copied to another log file."""
     before = [s for s in spans if s.last < first]
     after = [s for s in spans if s.first > last]
-    for span in spans:
-        if span.first <= last < span.last:
-            after.insert(0, Span(last + 1, span.last, span.sequence))
-        if span.first < first <= span.last:
-            before.append(Span(span.first, first - 1, span.sequence))
     spans[:] = [*before, Span(first, last, sequence), *after]
