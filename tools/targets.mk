@@ -1,4 +1,4 @@
-# Targets for packages, releases and CI; see docs/releasing.md and docs/ci.md.
+# Targets for packages, releases, CI and mutation tests; see docs/releasing.md and docs/ci.md.
 # TAG, TARGET and RELEASE_KEY may come from a workflow's input, so the shell expands them, not make.
 KEY ?= cosign.key
 # Only `make dist VERSION=1.4.0` sets it: the name is too common to take from the environment.
@@ -7,7 +7,7 @@ VERSION :=
 ARCHITECTURES :=
 release release-tools: ARCHITECTURES := amd64 arm64
 
-.PHONY: dist-tools release-tools actionlint seaweedfs minio firefox suites old-glibc dist lintian accepted release publish download verify ci
+.PHONY: dist-tools release-tools actionlint seaweedfs minio firefox suites old-glibc dist lintian accepted release publish download verify ci mutants
 
 dist-tools: setup docs
 	@sh packaging/packages.sh dist
@@ -78,3 +78,7 @@ verify:
 
 ci: packages
 	@$(PYTHON) -m tools.ci "$${TARGET:?name the target to measure}"
+
+# Mutation tests: see tests/README.md. They resume. Select areas with: make mutants AREAS="log leases"
+mutants: setup
+	$(BIN)/python -m tools.mutation $(AREAS)
