@@ -30,7 +30,7 @@ TICK_S, IDLE_TICKS_MAX, IDLE_CPU_S = 0.25, 6, 0.0005
 
 
 class Survey(msgspec.Struct):
-    """What a test costs without a mutant, and the mutants that it reaches."""
+    """The cost of a test without a mutant, and the mutants that it reaches."""
 
     cpu_s: float
     reached: set[int]

@@ -1,4 +1,4 @@
-"""What write-back has stored when a call returns, or when a later change takes effect."""
+"""The data that write-back has stored when a call returns, or a later change takes effect."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""What the write-ahead log and its writer report as durable survives an immediate power loss."""
+"""Records that the write-ahead log and its writer report as durable survive a power loss."""
 
 import errno
 import random
