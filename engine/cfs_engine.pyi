@@ -101,7 +101,7 @@ class Intake:
     """A run of writes that the engine is acknowledging."""
 
     def finish(self) -> tuple[_Totals, float]:
-        """Accept no more. Return the writes, and the `time.monotonic` of the last one."""
+        """Accept no more. Return the writes, and the `boot_time_s` of the last one."""
 
 @final
 class ReceivedPut:

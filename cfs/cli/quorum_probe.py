@@ -45,6 +45,7 @@ async def call_leader(
 async def _watch(process: Process) -> None:
     await trio.sleep(QUIET_S)
     while True:
+        await process.pool.wait_for_new_names()
         voters = next((g.voters for g in process.view.map.groups if g.group == ROOT_GROUP), ())
         offline, recovering = await _probe_voters(process, voters)
         if voters and 2 * len(offline) >= len(voters):

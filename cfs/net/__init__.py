@@ -12,6 +12,7 @@ workers       the status of the background workers of a process
 native        access to the optional native engine
 engine_events delivers the events and statistics of native threads
 silence       keepalive: when a silent peer is pinged and when it is disconnected
+congestion    recognises a slow link
 calls         pending outgoing calls
 accounts      per-member resource and rate limits of a server
 meter         counts the load of each volume on a server, and turns tenants away
@@ -24,6 +25,7 @@ rpc           the RPC server, and the names that roles import
 pool          connections by node id, opened on demand with back-off
 idle_timeout  calls that time out only on a lack of progress
 leaders       routes calls to the leader of a Raft group
+resolver      host names, with their last addresses as a fallback
 tls           the mutual TLS 1.3 transport
 smc           sockets that use RDMA where both ends can
 smc_diag      which of those sockets really use RDMA
@@ -43,5 +45,6 @@ histogram     latency histograms
 log           the logger, which does not import structlog
 usage         recent request statistics by method, client, user and directory
 pages         large buffers in huge pages
+boot_clock    the clock of leases, which counts suspends
 system        the real clock, entropy source and thread pool
 """

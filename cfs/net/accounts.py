@@ -52,7 +52,8 @@ class Bounds(NamedTuple):
     sessions: int = 256
     """The maximum number of sessions that one cluster member may open per shard leader.
 
-    Each mount or program has one, which lingers for a minute after the process is killed.
+    Each mount or program has one, which lingers for a minute after the process is killed. As many
+    silent sessions are kept besides.
     """
     volume_sessions: int = 4096
     """The same limit for all tenants of one volume together."""

@@ -22,10 +22,12 @@ CALLS_BYTES_MAX = 64 << 20
 
 
 class Call(msgspec.Struct, gc=False):
-    """A pending RPC call: its callback, method number, deadline and payload size."""
+    """A pending RPC call: its callback, method number, times and payload size."""
 
     on_reply: ReplyCallback
     method: int
+    began: float
+    timeout_s: float
     deadline: float
     size: int
 
@@ -88,8 +90,11 @@ class Calls:
         """Pass an error to the callback of an RPC already removed from the pending calls."""
         call.on_reply(outcome.Error(error))
 
-    def expire(self, now: float) -> list[tuple[int, Call]]:
-        """Remove and return the RPC calls whose deadline has passed."""
+    def expire(self, now: float, postpone: Callable[[Call], float]) -> list[tuple[int, Call]]:
+        """Remove and return the overdue RPC calls to which `postpone` gives no later deadline."""
+        for pending in self._calls.values():
+            if pending.deadline <= now:
+                pending.deadline = postpone(pending)
         late = [i for i, call in self._calls.items() if call.deadline <= now]
         return [(i, call) for i in late if (call := self.forget(i)) is not None]
 

@@ -7,6 +7,7 @@ errors reach the caller. A retry sends the same request, so a mutation keeps its
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -30,6 +31,8 @@ PAUSE_MAX_S = 0.25
 
 An election takes about a second.
 """
+TURNED_AWAY_S = 60.0
+"""How long a call without a deadline is repeated while the nodes refuse this process."""
 
 Call = Callable[[int, Method[Any, Any], Any, float], Awaitable[Any]]
 """An RPC function: takes node id, method, request and timeout, and returns the reply."""
@@ -96,6 +99,8 @@ class Leaders:
                     raise
                 except (Retryable, DeadlineExceeded) as error:
                     reason, refused = str(error), error.is_turned_away
+                    if refused and deadline == math.inf:
+                        deadline = trio.current_time() + TURNED_AWAY_S
                     outdated = outdated or error.is_outdated
                     if isinstance(error, DeadlineExceeded) and not BY_NAME[method].idempotent:
                         self.forget(group, node)

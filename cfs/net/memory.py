@@ -27,6 +27,8 @@ class Pipe:
         self.ended = False
         self.reset = False
         """Whether the connection was reset, losing undelivered data."""
+        self.is_abandoned = False
+        """Whether the end of the stream stands for a reset by its sender."""
         self.waiting = trio.lowlevel.ParkingLot()
 
     @property
@@ -111,6 +113,15 @@ class MemoryConnection:
             if not self.cut:
                 self._outbound.end()
                 self._inbound.end()
+
+    def reset(self) -> None:
+        """Close the connection so that the peer cannot take it for the end of this process."""
+        self._outbound.is_abandoned |= not self._closed
+        self.close()
+
+    def hung_up(self) -> bool:
+        """Return whether the peer has closed the connection, rather than anybody has reset it."""
+        return self._inbound.ended and not self._inbound.is_abandoned
 
 
 class MemoryListener:

@@ -7,6 +7,10 @@ Invariants: every call ends exactly once, by its reply, an error, its deadline, 
 the end of the connection. A handler's task is cancelled when its caller cancels, when the deadline
 passes, or when the connection ends. A frame that no correct peer sends, or that the peer's role may
 not send, closes the connection before the frame is decoded or memory is allocated for it.
+
+A call's timeout measures the lack of progress: it restarts while data moves on the connection,
+unless the peer has answered a much later call. Buffers and proxies hide from a sender whether its
+bytes arrive, so the receiver of a slow frame says so with unsolicited PONGs.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ from cfs.net.accounts import TENANT_BYTES_MAX, Account
 from cfs.net.calls import Call, Calls
 from cfs.net.certificates import Subject
 from cfs.net.clocks import SKEW_MS_MAX, describe_clocks, format_time
+from cfs.net.congestion import TIMEOUT_S_MIN, Congestion
 from cfs.net.counters import Counters
 from cfs.net.frame import Buffer, Header, Kind, Received, encode
 from cfs.net.handlers import DECODE_REPLY, Service
@@ -50,6 +55,12 @@ HELLO_LIMIT_S = 5.0
 HELLO_BYTES_MAX = 4096
 STALL_LIMIT_S = 10.0
 """How long a peer may leave RPC replies unread before it is disconnected."""
+SLOW_STALL_LIMIT_S = 60.0
+"""The same on a slow link, where the kernel takes more data only in large steps."""
+ROUND_TRIPS, DELAY_S_MAX = 3, 3.0
+"""Every timeout is longer by this many round trips, and by at most this time."""
+PROGRESS = 1
+"""The request number of a PONG that reports progress. Older releases take it for a plain one."""
 DEADLINE_S_MAX = 4_000_000
 """The longest deadline that a frame header can carry; longer ones are capped."""
 GATHER_CALLS = 4
@@ -77,6 +88,7 @@ class Peer:
         service: Service,
         counters: Counters,
         account: Account | None = None,
+        congestion: Congestion | None = None,
     ) -> None:
         self.role = connection.peer_role
         self.name = connection.peer_name
@@ -98,12 +110,19 @@ class Peer:
         """Why this side refused the peer's role or certificate; empty if it did not."""
         self.closed = trio.Event()
         self.hung_up_at = math.inf
-        """The trio time at which the other side closed or reset the connection, if it did."""
+        """The trio time at which the other side closed the connection; a reset does not count."""
         self.counters = counters
         self._connection = connection
         self._service = service
         self._outbox = Outbox(connection, self._send_failed)
-        self._receiver = Receiver(connection, self._admit)
+        self._receiver = Receiver(connection, self._admit, self._trickling)
+        self._congestion = congestion or Congestion()
+        self._round_trip_s = 0.0
+        """The shortest time that the hello or a call has taken."""
+        self._delivered_at = -math.inf
+        """When the peer last confirmed the arrival of a payload, or of a part of a frame."""
+        self._answered_began = -math.inf
+        """When the latest of the answered calls was sent."""
         self._calls = Calls()
         self._account = account or Account()
         self._serving = Serving(self, service, self._outbox, counters, self._account)
@@ -160,9 +179,9 @@ class Peer:
         taken effect), Refused when the peer may not be asked this, DeadlineExceeded, Malformed when
         the request exceeds a frame. Cancelling cancels the handler.
         """
-        deadline = trio.current_time() + timeout_s
         if self._outbox.full or not self._calls.may_send(len(payload)):
-            await self._wait_credit(len(payload), method, deadline)
+            await self._wait_credit(len(payload), method, timeout_s)
+        deadline = trio.current_time() + timeout_s
         wake = partial(trio.lowlevel.reschedule, trio.lowlevel.current_task())
         request_id = self.start_call(method, request, payload, wake, deadline)
 
@@ -211,7 +230,8 @@ class Peer:
         if self._error is not None:
             raise self._lost()
         self.watch_at(deadline if len(calls) else min(deadline, now + BUSY_SILENCE_S))
-        calls.begin(request_id, Call(on_reply, row.number, deadline, len(payload)), now)
+        call = Call(on_reply, row.number, now, deadline - now, deadline, len(payload))
+        calls.begin(request_id, call, now)
         return request_id
 
     def post(self, method: Method[RequestT, Any], request: RequestT, payload: Buffer = b"") -> None:
@@ -281,16 +301,43 @@ class Peer:
         skewed = bool(theirs) and abs(ours - theirs) >= SKEW_MS_MAX
         return Refused(text, reason="clock" if skewed else "lapsed")
 
-    async def _wait_credit(self, size: int, method: str, deadline: float) -> None:
-        with trio.move_on_at(deadline):
-            while self._error is None:
+    @property
+    def _moved_at(self) -> float:
+        """When data, as opposed to small messages, last moved in either direction."""
+        return max(self._receiver.data_at, self._outbox.last_progress, self._delivered_at)
+
+    @property
+    def _delay_s(self) -> float:
+        return min(ROUND_TRIPS * self._round_trip_s, DELAY_S_MAX)
+
+    def _idle_limit_s(self, timeout_s: float) -> float:
+        """Return how long a call with a timeout waits without progress on this link."""
+        is_slow = self._congestion.is_slow(trio.current_time())
+        return max(timeout_s, TIMEOUT_S_MIN if is_slow else 0.0) + self._delay_s
+
+    def _postpone(self, call: Call) -> float:
+        """Return the deadline of a call whose timeout has passed."""
+        limit_s = self._idle_limit_s(call.timeout_s)
+        is_overtaken = self._answered_began > call.began + limit_s / 2
+        return (call.began if is_overtaken else max(call.began, self._moved_at)) + limit_s
+
+    def _trickling(self) -> None:
+        self._congestion.note(trio.current_time())
+        self._outbox.push(encode(_PONG, request=PROGRESS, epoch=self._service.epoch()))
+
+    async def _wait_credit(self, size: int, method: str, timeout_s: float) -> None:
+        began = trio.current_time()
+        while True:
+            deadline = max(began, self._moved_at) + self._idle_limit_s(timeout_s)
+            if self._error is not None or (not self._outbox.full and self._calls.may_send(size)):
+                return
+            if trio.current_time() >= deadline:
+                break
+            with trio.move_on_at(deadline):
                 if self._outbox.full:
                     await self._outbox.wait_for_space()
-                elif not self._calls.may_send(size):
-                    await self._calls.wait_credit()
                 else:
-                    return
-            return
+                    await self._calls.wait_credit()
         raise DeadlineExceeded(
             f"{method} to {self.role} {self.name}: timed out waiting for space in the send queue"
         )
@@ -312,6 +359,7 @@ class Peer:
 
         Raises Refused, Malformed, Unavailable.
         """
+        began = trio.current_time()
         try:
             with trio.fail_after(HELLO_LIMIT_S):
                 epoch = self._service.epoch()
@@ -323,6 +371,7 @@ class Peer:
                 else:
                     await self._connection.send([encode(_HELLO, ours, epoch=epoch)])
                     self._greet(await self._receiver.next(), ours)
+            self._round_trip_s = trio.current_time() - began
         except trio.TooSlowError:
             error = Unavailable(f"{self.role} {self.name} sent no hello in time")
             self._end(error)
@@ -402,7 +451,7 @@ class Peer:
         self._end(error)
 
     def _note_hang_up(self) -> None:
-        if self._error is None:
+        if self._error is None and self._connection.hung_up():
             self.hung_up_at = trio.current_time()
 
     async def _stall(self) -> None:
@@ -412,13 +461,16 @@ class Peer:
         """
         if self._account.read_at > trio.current_time():
             await trio.sleep_until(self._account.read_at)
-        if not self._outbox.full:
-            return
-        with trio.move_on_after(STALL_LIMIT_S) as scope:
-            await self._outbox.wait_for_space()
-        if scope.cancelled_caught:
-            self.counters.add("connection_stalled")
-            self.close(f"the peer read nothing for {STALL_LIMIT_S:.0f} s")
+        began = trio.current_time()
+        limit_s = SLOW_STALL_LIMIT_S if self._congestion.is_slow(began) else STALL_LIMIT_S
+        while self._outbox.full:
+            deadline = max(began, self._outbox.last_progress) + limit_s
+            if trio.current_time() >= deadline:
+                self.counters.add("connection_stalled")
+                self.close(f"the peer read nothing for {limit_s:.0f} s")
+                return
+            with trio.move_on_at(deadline):
+                await self._outbox.wait_for_space()
 
     def _reject(self, error: CfsError) -> None:
         """Close the connection; count a protocol error or refusal and send it to the peer."""
@@ -452,29 +504,36 @@ class Peer:
 
     async def _watch(self) -> None:
         """Expire overdue calls and handlers, ping a silent peer, and disconnect a dead one."""
-        calls, receiver = self._calls, self._receiver
+        calls = self._calls
         while self._error is None:
-            heard = max(receiver.last_heard, self._outbox.last_progress)
-            next_poll = self._silence.next_poll(heard, calls.busy_since)
+            next_poll = self._silence.next_poll(*self._silent_since())
             due = min(next_poll, calls.earliest_deadline, self._serving.earliest_deadline)
             self._watch_scope = trio.CancelScope(deadline=due)
             with self._watch_scope as scope:
                 await trio.sleep_forever()
             now = trio.current_time()
             self._serving.expire(now)
-            for request_id, call in calls.expire(now):
+            for request_id, call in calls.expire(now, self._postpone):
                 self._outbox.push(encode(_CANCEL, request=request_id))
                 name = BY_NUMBER[call.method].name
                 calls.fail(call, DeadlineExceeded(f"{name}: {self.name} did not answer in time"))
-            heard = max(receiver.last_heard, self._outbox.last_progress)
-            match self._silence.judge(now, scope.deadline, heard, calls.busy_since):
+            match self._silence.judge(now, scope.deadline, *self._silent_since()):
                 case Verdict.PING:
                     self._outbox.push(encode(_PING, epoch=self._service.epoch()))
                 case Verdict.GIVE_UP:
                     self.counters.add("connection_silent")
+                    self._connection.reset()
                     self.close("no response to ping")
                 case Verdict.WAIT:
                     pass
+
+    def _silent_since(self) -> tuple[float, float | None]:
+        """Return `heard` and `busy_since` for `Silence`. A slow link counts as an idle one."""
+        heard = max(self._receiver.last_heard, self._outbox.last_progress) + self._delay_s
+        busy_since = self._calls.busy_since
+        if busy_since is None or self._congestion.is_slow(trio.current_time()):
+            return heard, None
+        return heard, busy_since + self._delay_s
 
     # --- frames ----------------------------------------------------------------------------------
 
@@ -535,8 +594,17 @@ class Peer:
             self._serving.cancel(header.request)
         elif kind == _PING:
             self._outbox.push(encode(_PONG, epoch=self._service.epoch()))
+        elif kind == _PONG and header.request == PROGRESS:
+            self._delivered_at = self._receiver.last_heard
+            self._congestion.note(self._delivered_at)
 
     def _accept(self, call: Call, message: Received, payload: Received) -> None:
+        heard = self._receiver.last_heard
+        if 0 <= heard - call.began < self._round_trip_s:
+            self._round_trip_s = heard - call.began
+        self._answered_began = max(self._answered_began, call.began)
+        if call.size:
+            self._delivered_at = heard
         try:
             reply = DECODE_REPLY[call.method](message)
         except UNREADABLE as error:

@@ -28,6 +28,7 @@ from cfs.core.errors import (
     TooSlow,
     Unavailable,
 )
+from cfs.net.congestion import Congestion
 from cfs.net.counters import Counters
 from cfs.net.frame import Buffer, Received
 from cfs.net.handlers import Handler, Service
@@ -116,6 +117,7 @@ class Pool:
     ) -> None:
         self.counters = counters or Counters()
         self.pacer = Pacer()
+        self.congestion = Congestion()
         self._transport = transport
         self._ready = getattr(transport, "ready", None)
         self._resolve = resolve
@@ -173,6 +175,11 @@ class Pool:
         """The time at which a payload, or part of a large frame, last arrived from any node."""
         peers = (link.peer for link in self._links.values() if link.peer is not None)
         return max((peer.data_at for peer in peers), default=-math.inf)
+
+    async def wait_for_new_names(self) -> None:
+        """Wait for the first lookups of host names, before which a timeout proves nothing."""
+        if (resolver := getattr(self._transport, "resolver", None)) is not None:
+            await resolver.wait_for_new_names()
 
     def close_old(self) -> None:
         """Disconnect peers that are revoked, or too old for the cluster feature level.
@@ -343,6 +350,9 @@ class Pool:
 
     async def _connected(self, node: int, bulk: bool, timeout_s: float) -> Peer:  # noqa: FBT001
         link = self._link(node, bulk)
+        if self.congestion.is_slow(trio.current_time()):
+            timeout_s = max(timeout_s, CONNECT_LIMIT_S_MAX)
+            link.limit_s = CONNECT_LIMIT_S_MAX
         had_failed = link.failed  # the attempt may succeed just as the grace period ends
         with trio.move_on_after(min(timeout_s, GRACE_S) if had_failed else timeout_s):
             self._start(node, bulk, link)
@@ -425,7 +435,7 @@ class Pool:
 
     async def _handshake(self, host: str, port: int, node: int | None) -> Peer:
         connection = await self._transport.connect(host, port)
-        peer = Peer(connection, self._service, self.counters)
+        peer = Peer(connection, self._service, self.counters, congestion=self.congestion)
         self._check(peer, host, port, node)
         await peer.greet()
         if peer.expired:

@@ -104,6 +104,14 @@ class Connection(Protocol):
         """Close the connection immediately; pending RPCs raise Unavailable."""
         ...
 
+    def reset(self) -> None:
+        """Close the connection so that the peer cannot take it for the end of this process."""
+        ...
+
+    def hung_up(self) -> bool:
+        """Return whether the peer has closed the connection, rather than anybody has reset it."""
+        ...
+
 
 class Listener(Protocol):
     """Accepts connections."""

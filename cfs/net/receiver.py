@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from cfs.core.errors import Malformed, Unavailable
+from cfs.net.congestion import NOTE_S
 from cfs.net.frame import HEADER_BYTES, Header, Received, parse_header
 
 if TYPE_CHECKING:
@@ -27,10 +28,15 @@ DIRECT_BYTES = 32 << 10
 class Receiver:
     """Reads the RPC frames of a connection in order.
 
-    `admit` may raise before a body is given any memory.
+    `admit` may raise before a body is given any memory. `trickling` is called every `NOTE_S` while
+    the bytes of one frame keep arriving.
     """
 
-    def __init__(self, connection: Connection, admit: Callable[[Header], None]) -> None:
+    def __init__(
+        self, connection: Connection, admit: Callable[[Header], None], trickling: Callable[[], None]
+    ) -> None:
+        self._trickling = trickling
+        self._note_at = 0.0
         self._connection = connection
         self._admit = admit
         self._view = memoryview(bytearray(BUFFER_BYTES))
@@ -112,6 +118,7 @@ class Receiver:
         self._admit(header)
         self._start += HEADER_BYTES
         self.data_at = self.last_heard  # the buffer may hold the whole frame already
+        self._note_at = trio.current_time() + NOTE_S
         self.large_bytes = header.message_bytes + header.payload_bytes
         message = await self._take(header.message_bytes)
         payload = await self._take(header.payload_bytes)
@@ -129,5 +136,8 @@ class Receiver:
             if received == 0:
                 raise Unavailable("the connection ended inside a frame")
             filled += received
-            self.data_at = self.last_heard = trio.current_time()
+            self.data_at = self.last_heard = now = trio.current_time()
+            if now >= self._note_at:
+                self._note_at = now + NOTE_S
+                self._trickling()
         return target

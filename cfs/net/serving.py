@@ -213,6 +213,7 @@ class Serving:
         try:
             result = await request.answer
             if self._outbox.full:
+                self._deadlines.pop(scope, None)  # the caller knows whether replies are arriving
                 await self._outbox.wait_for_space()
             self._reply(request.id, result)
         except CfsError as error:

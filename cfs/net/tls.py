@@ -27,6 +27,7 @@ import math
 import os
 import socket
 import ssl
+import struct
 import weakref
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -42,6 +43,7 @@ from cfs.net.counters import Counters
 from cfs.net.frame import Kind, encode
 from cfs.net.identity import Identity
 from cfs.net.ports import Connection, WallClock
+from cfs.net.resolver import Address, Resolver
 from cfs.net.system import SystemClock
 from cfs.net.tasks import open_tasks
 
@@ -70,6 +72,9 @@ DISTRUSTED_S = 30.0
 
 It polls every 2 s but may be busy.
 """
+_TCP_CLOSE_WAIT = b"\x08"
+_DISCARD = struct.pack("ii", 1, 0)
+"""The SO_LINGER with which a close sends a reset."""
 _ENROL = "enrol"
 _META = "meta"
 _CLIENTS = frozenset({"client", "gateway", "reader"})
@@ -239,6 +244,25 @@ class TlsConnection:
             trio.lowlevel.notify_closing(self._sock)
             smc.close(self._sock)
 
+    def reset(self) -> None:
+        """Close the connection without sending its queued data, and so that it is no `hung_up`."""
+        with contextlib.suppress(OSError):
+            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _DISCARD)
+        self.close()
+
+    def hung_up(self) -> bool:
+        """Return whether the peer's machine has closed the connection; a reset proves nothing.
+
+        The kernel is asked, because `ssl` reports both as the end of the stream. A reset that
+        answers data sent after the peer's FIN leaves EPIPE.
+        """
+        try:
+            state = self._sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)
+            error = self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        except OSError:
+            return False
+        return state == _TCP_CLOSE_WAIT or error == errno.EPIPE
+
     def _failure(self, error: Exception) -> CfsError:
         if isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or ""):
             return Refused(
@@ -336,7 +360,9 @@ class TlsTransport:
         *,
         clock: WallClock | None = None,
         standing: Callable[[Subject], ExpiredAccess] = lambda _subject: ExpiredAccess.REFUSED,
+        resolver: Resolver | None = None,
     ) -> None:
+        self.resolver = resolver or Resolver()
         self.counters = counters or Counters()
         self.clock = clock or SystemClock()
         self.rdma = False
@@ -389,7 +415,7 @@ class TlsTransport:
     async def connect(self, host: str, port: int) -> TlsConnection:
         """Open a mutually authenticated TLS connection. Raises Unavailable or Refused."""
         try:
-            sock = await _reach(await _resolve(host, port), self._protocol)
+            sock = await _reach(await self.resolver.resolve(host, port), self._protocol)
         except OSError as error:
             reason = errno.errorcode.get(error.errno or 0) or error.strerror or error
             raise Unavailable(f"{host}:{port}: {reason}") from None
@@ -403,7 +429,7 @@ class TlsTransport:
     async def listen(self, host: str, port: int) -> TlsListener:
         """Bind a TLS listener to an address. Raises Unavailable if the port is in use."""
         try:
-            family, address = (await _resolve(host, port))[0]
+            family, address = (await self.resolver.resolve(host, port))[0]
             sock = socket.socket(family, socket.SOCK_STREAM, self._protocol)
         except OSError as error:
             raise Unavailable(f"cannot listen on {host}:{port}: {error.strerror}") from None
@@ -532,23 +558,7 @@ async def _send_refusal(sock: ssl.SSLSocket, refusal: Refused) -> None:
                 await trio.lowlevel.wait_readable(sock)
 
 
-_Address = tuple[int, tuple[str, int]]
-"""An address family and a socket address."""
-
-
-async def _resolve(host: str, port: int) -> list[_Address]:
-    """Resolve a host to its addresses in order of preference; DNS runs in a thread."""
-    for family in (socket.AF_INET, socket.AF_INET6):
-        try:
-            socket.inet_pton(family, host)
-        except OSError:
-            continue
-        return [(family, (host, port))]
-    resolved = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    return [(family, cast("tuple[str, int]", address)) for family, *_, address in resolved]
-
-
-async def _reach(addresses: list[_Address], protocol: int = 0) -> socket.socket:
+async def _reach(addresses: list[Address], protocol: int = 0) -> socket.socket:
     """Connect to the address that answers first. Raises OSError: why the first one failed.
 
     Each next one is tried when the one before has failed, or not answered for `ATTEMPT_DELAY_S`.
@@ -556,7 +566,7 @@ async def _reach(addresses: list[_Address], protocol: int = 0) -> socket.socket:
     reached: list[socket.socket] = []
     failures: list[OSError] = []
 
-    async def attempt(address: _Address, failed: trio.Event) -> None:
+    async def attempt(address: Address, failed: trio.Event) -> None:
         try:
             reached.append(await _connected(*address, protocol))
         except OSError as error:

@@ -7,6 +7,7 @@
 mod buffer;
 mod chunk;
 mod cipher;
+mod clock;
 mod events;
 mod failpoint;
 mod fuse;
@@ -18,6 +19,7 @@ mod net;
 mod pool;
 mod python;
 mod read;
+mod send_queue;
 mod serve;
 mod standby;
 mod write;

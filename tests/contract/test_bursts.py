@@ -24,6 +24,7 @@ from cfs.fs.client.recovery_log import Event
 from cfs.fs.gateway.fuse.kernel.message import HEADER, WRITE_OUT, success_reply
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.net import hello
+from cfs.net.boot_clock import boot_time_s
 from cfs.net.certificates import Authority, make_request, member_uri, new_key
 from cfs.net.identity import Identity
 from cfs.net.rpc import Server
@@ -205,7 +206,7 @@ def test_nothing_is_reported_durable_without_the_whole_quorum(follower, timeout_
 @pytest.mark.parametrize(
     ("requests", "grant"),
     [
-        ([write(0, b"a")], {"lease_until_s": time.monotonic()}),
+        ([write(0, b"a")], {"lease_until_s": boot_time_s()}),
         ([write(0, b"a")], {"duration_s": 0}),
         ([write(0, b"a", fh=FH + 1)], {}),
         ([write(0, b"a", flags=1)], {}),

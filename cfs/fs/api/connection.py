@@ -23,6 +23,7 @@ import trio
 from cfs.fs.api.asynchronous import AsyncClient, connect_async
 from cfs.fs.api.calls import Call, not_connected
 from cfs.fs.api.streams import close_all
+from cfs.net.boot_clock import BootClock
 from cfs.net.system import WORKER_NAME
 from cfs.net.tasks import open_tasks
 
@@ -108,7 +109,7 @@ class ClientThread:
 
     def _run(self, directory: Path) -> None:
         try:
-            trio.run(self._serve, directory)
+            trio.run(self._serve, directory, clock=BootClock())
         except BaseException as error:  # noqa: BLE001 - raised again on the caller's thread
             self._failure = error
             if not self._connected.done():

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import math
 import os
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -30,6 +29,7 @@ from cfs.fs.client.buffers.journal import Journal
 from cfs.fs.client.contents import Contents
 from cfs.fs.client.handles import Handle
 from cfs.net import hello
+from cfs.net.boot_clock import boot_time_s
 from cfs.net.certificates import member_uri
 from cfs.net.log import LOG
 from cfs.net.tasks import try_start
@@ -72,7 +72,7 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
     record_bytes_max: int
     now_ns: int
     lease_until_s: float
-    """No request is accepted from this time on, as given by `time.monotonic`."""
+    """No request is accepted from this time on, as given by `boot_time_s`."""
     duration_s: float = DURATION_S
     idle_s: float = IDLE_S
     timeout_s: float = TIMEOUT_S
@@ -161,7 +161,7 @@ class Bursts:
 
     def _grant(self, fh: int, handle: Handle, journal: Journal) -> Grant:
         client, file = self._client, handle.file
-        now_s = time.monotonic()  # first, so that a pause between the two clocks shortens the grant
+        now_s = boot_time_s()  # first, so that a pause between the two clocks shortens the grant
         return Grant(
             journal=msgspec.msgpack.encode(journal.name),
             number=journal.durable_count,

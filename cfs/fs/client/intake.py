@@ -14,12 +14,12 @@ safe because no other request of the mount is in progress, and because of two ru
 
 from __future__ import annotations
 
-import time
 from typing import NamedTuple
 
 from cfs.core.meta.files import SIZE_MAX
 from cfs.fs.client.contents import Contents
 from cfs.fs.client.handles import Handle
+from cfs.net.boot_clock import boot_time_s
 
 DURATION_S = 0.1
 """How long an intake accepts writes, far below the age at which dirty data is flushed."""
@@ -33,7 +33,7 @@ class Grant(NamedTuple):
     start: int
     stop: int
     until_s: float
-    """No write is accepted from this time on, as given by `time.monotonic`."""
+    """No write is accepted from this time on, as given by `boot_time_s`."""
     idle_s: float
 
 
@@ -56,7 +56,7 @@ class Intakes:
             return None
         file.written_by(handle.program)
         client.recovery_log.dirtied(file.ino)
-        now_s = time.monotonic()  # first, so that a pause between the two clocks shortens the grant
+        now_s = boot_time_s()  # first, so that a pause between the two clocks shortens the grant
         shards = (file.inode.shard, *client.programs.lock_shards.get(handle.program, ()))
         left_s = min(DURATION_S, *map(client.session.trust_left_s, shards))
         return Grant(start, start + count, now_s + left_s, IDLE_S)
@@ -65,7 +65,7 @@ class Intakes:
         """Make the next `count` bytes of the receive buffer dirty data, written at `last_s`."""
         client, file, buffer = self._client, handle.file, self._client.receive_buffer
         data = buffer.keep(count) or bytes(buffer.rest[:count])
-        written_ns = client.clock.time_ns() - round((time.monotonic() - last_s) * 1e9)
+        written_ns = client.clock.time_ns() - round((boot_time_s() - last_s) * 1e9)
         client.writeback.wrote(file, file.write(start, data, max(written_ns, file.written_ns)))
         client.writeback.native_bytes += count
 

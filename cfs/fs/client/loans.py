@@ -38,7 +38,7 @@ class Tables(Protocol):
     """The engine's extent tables, by inode. The simulator has its own implementation."""
 
     def now(self) -> float:
-        """Return the time in seconds on the engine's monotonic clock."""
+        """Return the time in seconds on the engine's clock, which counts suspends."""
         ...
 
     def renew(self, ino: int, until: float) -> None:

@@ -22,6 +22,7 @@ from cfs.core.place import classes
 from cfs.fs.data.nodes import SERVING
 from cfs.net import engine_events
 from cfs.net.certificates import member_uri
+from cfs.net.congestion import Congestion
 from cfs.net.log import LOG
 from cfs.net.pacer import Pacer
 from cfs.net.periodic import REPEAT_LOG_S
@@ -48,7 +49,12 @@ class _Fetch:
 class NativeReader:
     """One client's reader in the engine; `run` must be running while it is used."""
 
-    def __init__(self, trust: cfs_engine.Trust, cipher: Callable[[], ChunkCipher]) -> None:
+    def __init__(
+        self,
+        trust: cfs_engine.Trust,
+        cipher: Callable[[], ChunkCipher],
+        congestion: Congestion | None = None,
+    ) -> None:
         import cfs_engine  # noqa: PLC0415 - optional
 
         self.engine = cfs_engine.Reader(trust)
@@ -59,6 +65,9 @@ class NativeReader:
         self.trust = trust
         self.cipher = cipher
         self._keys: dict[int, cfs_engine.VolumeKey] = {}
+        self._congestion = congestion or Congestion()
+        self._map: ClusterMap | None = None
+        self._is_slow = False
         self._tickets = itertools.count()
         self._fetches: dict[int, _Fetch] = {}
         self._logged_at = -math.inf
@@ -66,13 +75,17 @@ class NativeReader:
     async def run(self) -> None:
         """Deliver the engine's results and statistics until cancelled."""
         try:
-            await engine_events.follow(self.engine, self._complete, self.collect)
+            await engine_events.follow(self.engine, self._complete, self._tick)
         finally:
             self.engine.set_map([], [])  # closes the connections
 
     def set_map(self, cluster_map: ClusterMap) -> None:
-        """Update the engine's storage nodes and placement groups."""
-        nodes = serving_nodes(cluster_map)
+        """Update the engine's storage nodes and placement groups.
+
+        On a slow link it gets no node, because its many connections would starve each other.
+        """
+        self._map = cluster_map
+        nodes = [] if self._is_slow else serving_nodes(cluster_map)
         if cluster_map.classes:
             self.engine.set_map(nodes, cluster_map.placement, classes.numbers(cluster_map))
         else:
@@ -122,6 +135,12 @@ class NativeReader:
             LOG.info("engine_fallback", reason=report.first_error)
         for callback in self.on_report:
             callback(report)
+
+    def _tick(self) -> None:
+        self.collect()
+        if self._map is not None and self._congestion.is_slow(trio.current_time()) != self._is_slow:
+            self._is_slow = not self._is_slow
+            self.set_map(self._map)
 
     def _complete(self) -> None:
         for ticket, plains in self.engine.completions():

@@ -56,6 +56,7 @@ from cfs.net.tasks import open_tasks
 REPLICATE_BYTES_MAX = 64 << 10
 """Segments up to this size are replicated: one small write per node, no erasure coding."""
 PUT_TIMEOUT_S = 5.0
+"""How long a fragment write may be without progress; see `cfs.net.peer`."""
 FAILURE_GRACE_S = 0.2
 """After one fragment write fails, how long the others may take to finish or fail."""
 TRIALS = 32

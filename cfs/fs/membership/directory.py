@@ -9,6 +9,7 @@
     map                       the last known cluster map: one version byte, then msgpack; later
                               versions end with the CRC-32C of all preceding bytes
     moves                     address changes that the map does not show yet; see `moves`
+    resolved                  the last addresses of host names, a cache; see `cfs.net.resolver`
     master.key                metadata nodes: 32 bytes that wrap the root group's secrets, 0600
     master.next               the new master key during a rotation; see `root.cluster.keys.master`
     session.key               after a rotation: 32 bytes from which session numbers derive, 0600

@@ -34,6 +34,7 @@ from cfs.net.counters import Counters
 from cfs.net.identity import Identity
 from cfs.net.log import LOG
 from cfs.net.ports import Threads, WallClock
+from cfs.net.resolver import Resolver
 from cfs.net.tls import ExpiredAccess, TlsTransport
 
 Addresses = tuple[tuple[str, int], ...]
@@ -59,7 +60,11 @@ class MemberTransport(TlsTransport):
         threads: Threads,
     ) -> None:
         super().__init__(
-            node_directory.identity(), counters, clock=clock, standing=self._access_of_expired
+            node_directory.identity(),
+            counters,
+            clock=clock,
+            standing=self._access_of_expired,
+            resolver=Resolver(node_directory.path / "resolved"),
         )
         self._node_directory = node_directory
         self._threads = threads
@@ -152,7 +157,7 @@ class MemberTransport(TlsTransport):
         """
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key))
-        plain = TlsTransport(identity, self.counters, clock=self.clock)
+        plain = TlsTransport(identity, self.counters, clock=self.clock, resolver=self.resolver)
         reply = await call_by_address(
             plain, addresses, ROOT_RENEW, request, timeout_s=timeout_s, needless=needless
         )
@@ -165,7 +170,7 @@ class MemberTransport(TlsTransport):
         """
         key = new_key()
         request = root.RenewCertificate(csr=make_request(key), interim=True)
-        plain = TlsTransport(self.identity, self.counters, clock=self.clock)
+        plain = TlsTransport(self.identity, self.counters, clock=self.clock, resolver=self.resolver)
         reply = await call_any_address(plain, addresses, ROOT_RENEW, request)
         return Identity(key, reply.certificate, reply.ca_bundle)
 

@@ -38,6 +38,7 @@ from cfs.fs.node.stopping import wait_for_mounts
 from cfs.fs.node.unapplied import edited_domain, keys_of_other_roles
 from cfs.net import native
 from cfs.net.accounts import BOUNDS
+from cfs.net.boot_clock import BootClock
 from cfs.net.counters import Counters
 from cfs.net.handlers import Handler
 from cfs.net.log import LOG
@@ -325,7 +326,7 @@ def run_until_signal(
 
     LOG.info("process_start", role=name, directory=str(directory), version=VERSION)
     try:
-        trio.run(supervise, strict_exception_groups=True)
+        trio.run(supervise, clock=BootClock(), strict_exception_groups=True)
     except BaseException as error:
         reason = str(cause_of(error) or repr(error))
         LOG.critical("process_failed", role=name, error=reason)

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use pyo3::prelude::{FromPyObject, IntoPyObject, pyclass};
 use pyo3::pybacked::PyBackedBytes;
 use rustix::event::{PollFd, PollFlags};
-use rustix::time::{ClockId, clock_gettime};
 
 use super::link::Link;
 use super::record;
 use super::request::{Operation, Request};
 use crate::chunk::Keys;
+use crate::clock::boot_time_s;
 use crate::net::stream::poll;
 use crate::pool::contain;
 
@@ -122,7 +122,7 @@ impl Burst<'_> {
     fn serve(&mut self, message: &[u8]) -> io::Result<bool> {
         let began = Instant::now();
         let Some(request) = Request::decode(message) else { return Ok(false) };
-        if request.fh != self.grant.fh || monotonic_s() >= self.grant.lease_until_s {
+        if request.fh != self.grant.fh || boot_time_s() >= self.grant.lease_until_s {
             return Ok(false);
         }
         match request.operation {
@@ -209,10 +209,4 @@ impl Burst<'_> {
             result => result,
         }
     }
-}
-
-/// The clock of Python's `time.monotonic`.
-fn monotonic_s() -> f64 {
-    let now = clock_gettime(ClockId::Monotonic);
-    now.tv_sec as f64 + now.tv_nsec as f64 / 1e9
 }

@@ -1,7 +1,9 @@
 //! A mutually authenticated TLS 1.3 connection whose calls block until a deadline.
 //!
+//! With `set_idle_limit`, a call goes on beyond its deadline for as long as bytes move.
 //! After any error the stream's position is unknown, and it must be dropped.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, ErrorKind, IoSlice, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -9,17 +11,31 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
+use rustix::net::sockopt::set_socket_linger;
 use rustls::{ClientConnection, Connection, ServerConnection};
 
 use super::smc;
 use super::trust::{Policy, Side, Trust, refused};
+use crate::send_queue::unacknowledged;
 
 /// rustls reads 4 KiB at a time, which would cost a system call each.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 /// How long a connection may be used after the peer's certificate has expired.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The longest idle limit, and that of a server, whose clients may be behind any link.
+const IDLE_LIMIT_MAX: Duration = Duration::from_secs(15);
+/// How often a waiting stream checks whether its send queue shrinks.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the name server may take if the name was resolved before; see `cfs.net.resolver`.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(100);
+const NAMES_MAX: usize = 4096;
+
+/// The last addresses of each host name and port.
+static RESOLVED: Mutex<BTreeMap<(String, u16), Vec<SocketAddr>>> = Mutex::new(BTreeMap::new());
 
 /// A node's address, and the URI that its certificate must carry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,6 +53,11 @@ pub struct Stream {
     peer: String,
     /// Nothing was received since the last `send`, so a read would most likely find no data.
     awaits_peer: bool,
+    idle_limit: Duration,
+    /// When bytes were last received, accepted by the kernel or acknowledged by the peer.
+    moved_at: Instant,
+    /// The size of the send queue at the last check, unless bytes were added since.
+    queued: Option<i32>,
 }
 
 impl Stream {
@@ -72,7 +93,14 @@ impl Stream {
         let mut config = trust.policy().server.clone();
         config.alpn_protocols.extend(alpns.iter().map(|alpn| alpn.to_vec()));
         let tls = ServerConnection::new(Arc::new(config)).map_err(io::Error::other)?;
-        Self::handshake(trust, socket, tls.into(), deadline)
+        let mut stream = Self::handshake(trust, socket, tls.into(), deadline)?;
+        stream.set_idle_limit(IDLE_LIMIT_MAX);
+        Ok(stream)
+    }
+
+    /// Let no call time out within this time after the last progress.
+    pub fn set_idle_limit(&mut self, idle_limit: Duration) {
+        self.idle_limit = idle_limit.min(IDLE_LIMIT_MAX);
     }
 
     /// The peer's member URI, `cfs://<cluster>/<role>/<name>`.
@@ -169,6 +197,9 @@ impl Stream {
             verified: None,
             peer: String::new(),
             awaits_peer: false,
+            idle_limit: Duration::ZERO,
+            moved_at: Instant::now(),
+            queued: None,
         };
         stream.flush(deadline)?;
         while stream.tls.is_handshaking() {
@@ -181,8 +212,9 @@ impl Stream {
 
     fn flush(&mut self, deadline: Instant) -> io::Result<()> {
         while self.tls.wants_write() {
-            if let Err(error) = self.tls.write_tls(self.socket.get_mut()) {
-                self.wait_after(error, PollFlags::OUT, deadline)?;
+            match self.tls.write_tls(self.socket.get_mut()) {
+                Ok(_) => (self.moved_at, self.queued) = (Instant::now(), None),
+                Err(error) => self.wait_after(error, PollFlags::OUT, deadline)?,
             }
         }
         Ok(())
@@ -192,20 +224,46 @@ impl Stream {
     fn pull(&mut self, deadline: Instant) -> io::Result<()> {
         if std::mem::take(&mut self.awaits_peer) && self.socket.buffer().is_empty() {
             let timeout = deadline.saturating_duration_since(Instant::now());
-            poll(&mut [PollFd::new(self, PollFlags::IN)], timeout)?;
+            poll(&mut [PollFd::new(self, PollFlags::IN)], timeout.min(SAMPLE_INTERVAL))?;
         }
         match self.tls.read_tls(&mut self.socket) {
             Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
-            Ok(_) => self.tls.process_new_packets().map(drop).map_err(io::Error::other),
+            Ok(_) => {
+                self.moved_at = Instant::now();
+                self.tls.process_new_packets().map(drop).map_err(io::Error::other)
+            }
             Err(error) => self.wait_after(error, PollFlags::IN, deadline),
         }
     }
 
-    fn wait_after(&self, error: io::Error, ready: PollFlags, deadline: Instant) -> io::Result<()> {
+    fn wait_after(
+        &mut self,
+        error: io::Error,
+        ready: PollFlags,
+        deadline: Instant,
+    ) -> io::Result<()> {
         if error.kind() != ErrorKind::WouldBlock {
             return Err(error);
         }
-        poll(&mut [PollFd::new(self, ready)], time_left(deadline)?)
+        let is_sending = !self.idle_limit.is_zero() && self.sample_send_queue();
+        let Ok(left) = time_left(deadline.max(self.moved_at + self.idle_limit)) else {
+            // Python sends the data again, so the kernel must not deliver its copy.
+            let _ = set_socket_linger(self.socket.get_ref(), is_sending.then_some(Duration::ZERO));
+            return Err(ErrorKind::TimedOut.into());
+        };
+        let timeout = if is_sending { left.min(SAMPLE_INTERVAL) } else { left };
+        poll(&mut [PollFd::new(self, ready)], timeout)
+    }
+
+    /// Count a shrinking send queue as progress. Return whether it may still hold bytes.
+    fn sample_send_queue(&mut self) -> bool {
+        if self.queued != Some(0) && self.moved_at.elapsed() >= SAMPLE_INTERVAL {
+            let before = self.queued.replace(unacknowledged(self.socket.get_ref()).unwrap_or(0));
+            if self.queued < before {
+                self.moved_at = Instant::now();
+            }
+        }
+        self.queued != Some(0)
     }
 }
 
@@ -248,8 +306,21 @@ fn resolve(endpoint: &Endpoint, deadline: Instant) -> io::Result<Vec<SocketAddr>
     }
     let (sender, receiver) = mpsc::channel();
     let name = (endpoint.host.clone(), endpoint.port);
+    let known = RESOLVED.lock().get(&name).cloned();
+    let timeout = if known.is_some() { LOOKUP_TIMEOUT } else { time_left(deadline)? };
     thread::Builder::new()
         .name("cfs-resolve".into())
-        .spawn(move || drop(sender.send(name.to_socket_addrs().map(Iterator::collect))))?;
-    receiver.recv_timeout(time_left(deadline)?).map_err(|_| ErrorKind::TimedOut)?
+        .spawn(move || drop(sender.send(look_up(name))))?;
+    let answer = receiver.recv_timeout(timeout).unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
+    answer.or_else(|error| known.ok_or(error))
+}
+
+fn look_up(name: (String, u16)) -> io::Result<Vec<SocketAddr>> {
+    let addresses: Vec<_> = name.to_socket_addrs()?.collect();
+    let mut resolved = RESOLVED.lock();
+    if resolved.len() >= NAMES_MAX {
+        resolved.clear();
+    }
+    resolved.insert(name, addresses.clone());
+    Ok(addresses)
 }

@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
@@ -30,14 +30,13 @@ const CHUNK: u8 = 1;
 #[pyclass(frozen, module = "cfs_engine")]
 pub struct Reader {
     inner: Arc<read::Reader>,
-    origin: Instant,
 }
 
 #[pymethods]
 impl Reader {
     #[new]
     fn new(trust: &Trust) -> PyResult<Self> {
-        Ok(Self { inner: Arc::new(read::Reader::new(trust.0.clone())?), origin: Instant::now() })
+        Ok(Self { inner: Arc::new(read::Reader::new(trust.0.clone())?) })
     }
 
     fn fileno(&self) -> RawFd {
@@ -85,13 +84,12 @@ impl Reader {
     }
 
     fn now(&self) -> f64 {
-        self.origin.elapsed().as_secs_f64()
+        crate::clock::boot_time_s()
     }
 
     fn renew(&self, ino: u64, until: f64) -> PyResult<()> {
-        let expiry =
-            Duration::try_from_secs_f64(until).ok().and_then(|d| self.origin.checked_add(d));
-        self.inner.tables.renew(ino, expiry.ok_or_else(|| PyValueError::new_err("invalid time"))?);
+        Duration::try_from_secs_f64(until).map_err(|_| PyValueError::new_err("invalid time"))?;
+        self.inner.tables.renew(ino, until);
         Ok(())
     }
 

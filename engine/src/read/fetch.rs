@@ -19,7 +19,7 @@ use crate::net::nodes::{Node, Nodes};
 use crate::net::protocol::{ABSENT, ANY, FOUND, LENGTH_MAX, Request, SegmentId};
 use crate::net::stream::Stream;
 
-/// The time for a connection or a reply, equal to `HEDGE_S` in `cfs.fs.data.fragments`.
+/// The time for a connection, or without progress, equal to `HEDGE_S` in `cfs.fs.data.fragments`.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The largest gap between two chunks that is read to save a request.
 const GAP_BYTES_MAX: usize = 4 << 10;
@@ -189,6 +189,7 @@ impl Fetcher {
             Some(stream) => stream,
             None => self.nodes.connect(node, Instant::now() + TIMEOUT)?,
         };
+        stream.set_idle_limit(TIMEOUT);
         let mut message = Vec::new();
         gets.iter().for_each(|get| get.request.encode(&mut message));
         stream.send(&[&message], Instant::now() + TIMEOUT)?;

@@ -8,19 +8,20 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::Instant;
 
 use parking_lot::{Mutex, RwLock};
 
 use super::extent::Extent;
 use super::readahead::Window;
+use crate::clock::boot_time_s;
 
 /// Extents in all tables: about 16 GiB of file data, in 64 MiB of memory.
 const EXTENTS_MAX: usize = 1 << 18;
 
 #[derive(Default)]
 pub struct Table {
-    expiry: RwLock<Option<Instant>>,
+    /// A time of `boot_time_s`.
+    expiry: RwLock<Option<f64>>,
     /// Disjoint extents by file offset.
     extents: RwLock<BTreeMap<u64, Extent>>,
     pub window: Mutex<Window>,
@@ -30,7 +31,7 @@ impl Table {
     /// Run `reply` unless the table has expired or was withdrawn. It must not block.
     pub fn while_valid<T>(&self, reply: impl FnOnce() -> T) -> Option<T> {
         let expiry = self.expiry.read();
-        expiry.is_some_and(|at| Instant::now() < at).then(reply)
+        expiry.is_some_and(|at| boot_time_s() < at).then(reply)
     }
 
     /// Return the untrimmed extents of a range, or `None` if they leave a gap.
@@ -66,7 +67,7 @@ impl Tables {
     }
 
     /// Set the time at which a file's table expires, creating the table if necessary.
-    pub fn renew(&self, ino: u64, expiry: Instant) -> Arc<Table> {
+    pub fn renew(&self, ino: u64, expiry: f64) -> Arc<Table> {
         let create = || self.by_inode.write().entry(ino).or_default().clone();
         let table = self.get(ino).unwrap_or_else(create);
         *table.expiry.write() = Some(expiry);
@@ -130,16 +131,14 @@ fn overlapping(map: &BTreeMap<u64, Extent>, range: &Range<u64>) -> Vec<Extent> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn hole(offset: u64, length: u64) -> Extent {
         Extent { offset, length, skip: 0, chunk: None }
     }
 
-    fn later() -> Instant {
-        Instant::now() + Duration::from_secs(3600)
+    fn later() -> f64 {
+        boot_time_s() + 3600.0
     }
 
     #[test]
@@ -150,7 +149,7 @@ mod tests {
         tables.withdraw(1);
         tables.renew(1, later());
         assert!(in_flight.while_valid(|| ()).is_none());
-        assert!(tables.renew(1, Instant::now()).while_valid(|| ()).is_none());
+        assert!(tables.renew(1, boot_time_s()).while_valid(|| ()).is_none());
     }
 
     #[test]

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
-use rustix::time::{ClockId, clock_gettime};
 
 use crate::buffer::Lent;
+use crate::clock::boot_time_s;
 use crate::failpoint;
 use crate::fuse::{DATA_BYTES_MAX, HEAD_BYTES};
 use crate::latency::Served;
@@ -27,7 +27,7 @@ pub struct Grant {
     /// The head of a WRITE that Python has accepted. The others must be like it.
     pub model: [u8; HEAD_BYTES],
     pub range: Range<u64>,
-    /// No write is accepted from this time on, as given by `time.monotonic`.
+    /// No write is accepted from this time on, as given by `boot_time_s`.
     pub until_s: f64,
     pub idle: Duration,
 }
@@ -49,7 +49,7 @@ impl Grant {
 #[derive(Default)]
 pub struct Taken {
     pub served: Served,
-    /// The time of the last write, as given by `time.monotonic`.
+    /// The time of the last write, as given by `boot_time_s`.
     pub last_s: f64,
 }
 
@@ -110,7 +110,7 @@ impl Intake {
             return Ok(Step::Ended);
         }
         let head = &head[..count.min(head.len())];
-        let (began, now_s, size) = (Instant::now(), monotonic_s(), count - head.len());
+        let (began, now_s, size) = (Instant::now(), boot_time_s(), count - head.len());
         let reply = contain(|| {
             failpoint::INTAKE.pass();
             Ok(grant.reply(head, size, at).filter(|_| now_s < grant.until_s))
@@ -122,9 +122,4 @@ impl Intake {
         taken.last_s = now_s;
         device.write_all(&reply).map(|()| Step::Answered)
     }
-}
-
-fn monotonic_s() -> f64 {
-    let now = clock_gettime(ClockId::Monotonic);
-    now.tv_sec as f64 + now.tv_nsec as f64 / 1e9
 }

@@ -23,10 +23,8 @@ use segment::Segment;
 
 /// The bytes of each fragment that are encoded and sent at once.
 const STRIPE_BYTES: usize = 128 << 10;
-/// The time for a connection, a stripe or the replies. A silent node delays the fallback this long.
+/// The time for a connection, or without progress. A silent node delays the fallback this long.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time for a whole segment, equal to `PUT_TIMEOUT_S` in `cfs.fs.data.sender`.
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The node and the encoded `PutFragment` of one fragment.
 pub type Destination = (Arc<Node>, Vec<u8>);
@@ -43,12 +41,16 @@ impl Writer {
     /// Store a segment as `data` fragments and their parity. Each `Ok` is a durable fragment.
     pub fn store(&self, segment: &Segment, data: u8, to: &[Destination]) -> Vec<io::Result<()>> {
         failpoint::SEND.pass();
-        let end = Instant::now() + TIMEOUT;
-        let deadline = || end.min(Instant::now() + STEP_TIMEOUT);
+        let began = Instant::now();
+        let deadline = || Instant::now() + STEP_TIMEOUT;
+        // A slow link also pauses for longer, and more has been sent that would be lost.
+        let idle_limit = || STEP_TIMEOUT.max(began.elapsed());
         let length = segment.length.div_ceil(data.into());
         let mut streams: Vec<_> = to.iter().map(|to| self.begin(to, length, deadline())).collect();
         encode(segment, data, to.len() as u8, |index, stripe| {
-            if let Ok(Err(error)) = streams[index].as_mut().map(|s| s.send(&[stripe], deadline())) {
+            let Ok(stream) = &mut streams[index] else { return };
+            stream.set_idle_limit(idle_limit());
+            if let Err(error) = stream.send(&[stripe], deadline()) {
                 streams[index] = Err(error);
             }
         });
