@@ -215,6 +215,8 @@ cfs admin settings
 cfs admin top --watch
 # List the files that clients compete for
 cfs admin top --contended
+# List the clients that are asleep or offline, and what they hold
+cfs admin sessions
 # Check that the cluster really uses RDMA
 cfs admin links
 # Raise the feature level after upgrading every machine

@@ -74,6 +74,8 @@ ATTACHMENTS = 8
 """The feature level for `root.attach`, and for the access modes in the record of a claim."""
 CLASSES = 7
 """The feature level for disk classes and storage classes."""
+SILENT_SESSIONS = 9
+"""From this level, a silent client keeps its session, and loses its locks one file at a time."""
 STALLS = 6
 """From this level, a silent client loses only the leases that others need, and keeps its locks."""
 WRITE_GRACE = 8

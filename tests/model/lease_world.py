@@ -4,12 +4,12 @@ The machines make every decision about the inode. This module stands in for the 
 the network, the Raft log, the latch, and the sessions' trust and reassertion.
 
 Any message may be delivered next, so a lost one is one that is never chosen, and a turn is a recall
-that is chosen late. A sender that stops waiting is a *fault*, as are stalls, leader changes and the
-upgrade to numbered grants. Time appears in one assumption: a leader revokes leases only after their
-client has stopped trusting them.
+that is chosen late. A sender that stops waiting is a *fault*, as are stalls, long silences, leader
+changes and the upgrade to numbered grants. Time appears in one assumption: a leader revokes leases
+only after their client has stopped trusting them.
 
 In every state, each trusted lease must be on record and cover nothing stale, and some step must be
-possible while a request is unanswered.
+possible while a request is unanswered. No WRITE lease may be revoked without a rival.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ READ, WRITE, OPEN = int(Lease.READ), int(Lease.WRITE), int(Lease.OPEN)
 CLOSED = sys.maxsize
 SERVED, LAPSED, UNASSERTED, ABSENT = "served", "lapsed", "unasserted", "absent"
 """The state of a session at the leader. It has stopped waiting for an absent one."""
+PARKED = "parked"
+"""The state of a session for which no later leader waits either."""
 REQUESTS = "read change acquire evict drop hand_back idle"
 FAULTS = "timeout stall election upgrade"
 
@@ -184,9 +186,18 @@ def _check(world: World, *, is_stuck: bool) -> str:
         is_recorded = session in theirs.readers or world.sessions[session].status == UNASSERTED
         if world.writer != session and (mine.is_writable or not is_recorded):
             return f"client {session} trusts a lease that is not on record"
+    for entry in world.log:
+        is_loss = entry.kind == "revoke" and entry.modes & WRITE and entry.session == world.writer
+        if is_loss and not _has_rival(world, entry.session):
+            return f"client {entry.session} loses its WRITE lease without a rival"
     if is_stuck and (world.network or world.changes or theirs.changing or theirs.recalled):
         return "a request is never answered"
     return ""
+
+
+def _has_rival(world: World, session: int) -> bool:
+    requests = (*world.network, *(change.request for change in world.changes))
+    return any(m.session != session and m.kind in {"read", "change", "acquire"} for m in requests)
 
 
 def _path(parents: dict[World, World | None], world: World, allowed: frozenset[str]) -> list[str]:
@@ -208,6 +219,9 @@ def _progress(world: World) -> Steps:
     for change in world.changes:
         yield from _change_continues(world, change)
     yield from _recalls_begin(world)
+    for session in _unanswered_recalls(world):
+        if world.sessions[session].status == PARKED:  # its grace period is over
+            yield ("revocation of", session), _revoke(_disown_recall(world, session), session)
     if world.log:
         yield ("apply", world.log[0]), _apply(replace(world, log=world.log[1:]), world.log[0])
 
@@ -230,6 +244,8 @@ def _choices(world: World, allowed: frozenset[str]) -> Steps:
                 yield ("copy of", message), spent.send(replace(message, is_awaited=False))
         if "stall" in allowed:
             yield from _stalls(spent)
+        if "silence" in allowed:
+            yield from _silences(spent)
         if "election" in allowed:
             yield ("election",), _election(spent)
         if "upgrade" in allowed and not world.is_numbered:
@@ -444,7 +460,8 @@ def _recalls_begin(world: World) -> Steps:
             holders = theirs.conflicts(change.request.session, writer, changes=is_pending)
             wanted.update((s, False) for s in holders)
     for session, downgrades in sorted(wanted):
-        if session not in theirs.recalled and world.sessions[session].status in {SERVED, LAPSED}:
+        status = world.sessions[session].status
+        if session not in theirs.recalled and status in {SERVED, LAPSED, PARKED}:
             recalling = LeaderLease(*world.lease)
             recalling.begin_recall(session)
             modes = WRITE if session == writer else READ
@@ -493,9 +510,11 @@ def _on_drop(world: World, request: Message) -> Iterator[World]:
 def _on_reassert(world: World, request: Message) -> Iterator[World]:
     theirs, session = LeaderLease(*world.lease), request.session
     known = world.sessions[session]
-    if any(entry.kind == "revoke" and entry.session == session for entry in world.log):
+    if any(e.kind in {"revoke", "park"} and e.session == session for e in world.log):
         return
-    if known.status in {UNASSERTED, ABSENT} and not rules.is_fresh((request.terms_ago,), (0,)):
+    if known.status in {UNASSERTED, ABSENT, PARKED} and not rules.is_fresh(
+        (request.terms_ago,), (0,)
+    ):
         yield world
         return
     is_informed = request.revocations == known.revocations
@@ -526,6 +545,10 @@ def _apply(world: World, entry: Message) -> World:
         if entry.kind == "hand back":
             return world.send(Message("handed back", session))
         return world if entry.number else world.send(Message("released", session))
+    if entry.kind == "park":
+        theirs.drop(session)
+        count = world.sessions[session].revocations + 1
+        return world.session(session, status=PARKED, revocations=count, generation=0).leader(theirs)
     if world.writer == session and (entry.kind == "return" or entry.modes & WRITE):
         world = replace(world, holder=None)
     if entry.kind == "revoke":
@@ -588,13 +611,33 @@ def _stalls(world: World) -> Steps:
     """Yield the worlds in which the leader revokes READ, or WRITE too, from a silent client."""
     absent = [n for n, known in enumerate(world.sessions) if known.status == UNASSERTED]
     for session in {*_unanswered_recalls(world), *absent}:
-        after = _disown_recall(world, session).client(session, is_trusted=False)
-        network = (replace(m, renews=False) if m.session == session else m for m in after.network)
-        after = replace(after, network=tuple(sorted(network)))
-        if session not in absent:
-            after = after.session(session, status=LAPSED)
-        for modes in (READ, READ | WRITE) if world.writer == session else (READ,):
-            yield ("stall of", session, modes), after.propose(Message("revoke", session, 0, modes))
+        after = _distrust(_disown_recall(world, session), session)
+        yield ("stall of", session, READ), after.propose(Message("revoke", session, 0, READ))
+        if world.writer == session:
+            yield ("stall of", session), _revoke(after, session)
+
+
+def _silences(world: World) -> Steps:
+    """Yield the worlds in which the leader parks a session, whether or not it has a rival."""
+    for session, known in enumerate(world.sessions):
+        if known.status != PARKED and session not in LeaderLease(*world.lease).recalled:
+            yield (
+                ("silence of", session),
+                _distrust(world, session).propose(Message("park", session)),
+            )
+
+
+def _distrust(world: World, session: int) -> World:
+    """Stop serving a session, and wait until its client no longer trusts its leases."""
+    network = (replace(m, renews=False) if m.session == session else m for m in world.network)
+    world = replace(world, network=tuple(sorted(network))).client(session, is_trusted=False)
+    is_served = world.sessions[session].status == SERVED
+    return world.session(session, status=LAPSED) if is_served else world
+
+
+def _revoke(world: World, session: int) -> World:
+    modes = LeaderLease(*world.lease).forfeited(session)
+    return world.propose(Message("revoke", session, 0, modes))
 
 
 def _election(world: World) -> World:
@@ -602,7 +645,8 @@ def _election(world: World) -> World:
     repeated = [change.request for change in world.changes]
     repeated += [entry for entry in world.log if entry.kind in {"release", "hand back"}]
     for session in range(len(world.clients)):
-        world = _disown_recall(world, session).session(session, status=UNASSERTED, generation=0)
+        status = PARKED if world.sessions[session].status == PARKED else UNASSERTED
+        world = _disown_recall(world, session).session(session, status=status, generation=0)
     delayed = (
         replace(m, terms_ago=m.terms_ago + 1) if m.kind == "reassert" and not m.is_awaited else m
         for m in world.network

@@ -49,7 +49,9 @@ IDLE = Bounds((WRITE, 0), 3, 0, "idle acquire")
 IDLE_FAULTS = Bounds((WRITE, 0), 2, 1, "idle change election stall")
 COPIES = Bounds((0,), 2, 3, "read copy election")
 FORGOTTEN = Bounds((0, 0), 2, 0, "read acquire forget")
+SILENCES = Bounds((BOTH, 0), 1, 1, "read acquire silence")
 SMALL = (
+    SILENCES,
     FORGOTTEN,
     COPIES,
     IDLE,
@@ -64,6 +66,7 @@ SMALL = (
     ELECTIONS,
 )
 LARGE = (
+    Bounds((BOTH, 0), 1, 2, "read acquire silence election"),
     Bounds((BOTH, 0), 2, 1),
     Bounds((BOTH, 0), 2, 1, is_numbered=False),
     Bounds((READ, READ), 2, 1),
@@ -194,3 +197,10 @@ def test_a_mistake_in_the_machines_is_found(name: str, monkeypatch: pytest.Monke
         monkeypatch.setattr(ClientLease, "released", _released_once)
     with pytest.raises(Violation, match="trusts a"):
         bounds.explore()
+
+
+@pytest.mark.slow
+def test_a_loss_without_a_rival_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LeaderLease, "forfeited", lambda *_: BOTH)
+    with pytest.raises(Violation, match="without a rival"):
+        Bounds((BOTH,), 0, 2, "election stall").explore()

@@ -52,7 +52,7 @@ from cfs.fs.data.fetcher import Fetcher
 from cfs.fs.data.sender import Sender
 from cfs.fs.disk.memory import MemoryFile
 from cfs.fs.meta.journal import replayer
-from cfs.fs.meta.leases import leases
+from cfs.fs.meta.leases import leases, revocations
 from cfs.fs.meta.leases.entry_history import EntryHistory
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.log.log_writer import LogWriter
@@ -574,6 +574,18 @@ def locks_never_conflict() -> None:
 )
 def locks_kept() -> None:
     Session.trusted = lambda self, shard: True  # type: ignore[method-assign]
+
+
+@bug(
+    "the loss of one lock ends a session",
+    "client_stall",
+    length_s=6.0,
+    lock=9,
+    holds=0.4,
+    lock_grace_s=0.0,
+)
+def lock_ends_session() -> None:
+    revocations.LOST_LOCKS_MAX = 0
 
 
 @bug("a client is not told of a revocation", "client_stall", length_s=6.0, readers=5)

@@ -4,7 +4,7 @@ The history excuses a client's unsynced changes once the client reports a loss, 
 check a loss on a healthy cluster would excuse itself. The chain of explanation is strict:
 
 * A client loses acknowledged changes, or gets EIO or ESTALE, only after its session has expired or
-  leases were revoked. It loses locks only with its session.
+  leases were revoked. It loses locks only with its session, or on a file that a leader has named.
 * These happen, and an operation fails without a response, only after a fault was injected.
   The actions of an operator are not faults.
 """
@@ -12,6 +12,7 @@ check a loss on a healthy cluster would excuse itself. The chain of explanation 
 from __future__ import annotations
 
 import errno
+import re
 from typing import Any
 
 from cfs.core.errors import CfsError, FsError
@@ -44,6 +45,8 @@ class Explanations:
         """The client processes that have lost a session."""
         self._revoked: set[Any] = set()
         """The client processes that have lost leases, with or without their session."""
+        self._unlocked: set[str] = set()
+        """The inodes on which a leader has revoked locks."""
         trace.listener = self._logged
 
     def has_expired(self) -> bool:
@@ -67,8 +70,12 @@ class Explanations:
         if event in {"session_expired", "leases_revoked"}:
             self._revoked.add(CURRENT.get())
             self._require(f"{event} {fields}", explained=self._injected())
+        elif event == "locks_revoke":
+            self._unlocked.add(_ino(fields))
         elif event == "locks_lost":
-            self._require(f"{event} {fields}", explained=CURRENT.get() in self._expired)
+            is_revoked = _ino(fields) in self._unlocked and self.has_expired()
+            is_expired = CURRENT.get() in self._expired
+            self._require(f"{event} {fields}", explained=is_revoked or is_expired)
         elif event in LOSSES:
             self.needs_expiry(f"{event} {fields}")
 
@@ -80,3 +87,9 @@ class Explanations:
         process = CURRENT.get()
         if not explained and process.up:  # a killed process may fail in any way
             self.violations.append(f"no fault explains this at {process.name}: {what}")
+
+
+def _ino(fields: str) -> str:
+    found = re.search(r"\bino\W+(\d+)", fields)
+    assert found is not None, fields
+    return found[1]

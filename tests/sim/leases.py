@@ -2,13 +2,20 @@
 
 WRITE must be in the shard's state. READ must be in its leader's table, unless WRITE covers it or
 the leader still waits for the session to reassert its leases.
+
+From level 9 a loss without a rival is a violation too. A leader may revoke a lock only on a file
+that another client has tried to lock, and may not expire the session of a running client.
 """
 
 from __future__ import annotations
 
+import math
+from collections import defaultdict
+from functools import partial
 from typing import Any
 
-from cfs.core.meta import read
+from cfs.core import levels
+from cfs.core.meta import commands, read
 from tests.sim.engine import CURRENT, before_each_step
 
 
@@ -23,6 +30,8 @@ class LeaseWatch:
         """The machine, process and leader of each shard's latest term."""
         self._writers: dict[int, tuple[int, dict[int, int | None]]] = {}
         """For each shard, a log index and the holders of WRITE that were looked up at it."""
+        self._lockers: defaultdict[int, set[int]] = defaultdict(set)
+        """The sessions that have tried to lock each inode."""
         before_each_step(self._step)
 
     def add(self, machine: Any, files: Any) -> None:
@@ -37,10 +46,36 @@ class LeaseWatch:
             for shard, (leader, _) in machine.node.service._shard_leaders.items():
                 if shard not in self._leaders or leader.term > self._leaders[shard][2].term:
                     self._leaders[shard] = machine, machine.life, leader
+                    revocations = leader.revocations
+                    revocations._propose = partial(self._propose, leader, revocations._propose)
         elif machine in self._clients:
             life, client = self._clients[machine]
             if life.alive and not client.session._stopped:
                 self._check(machine, client)
+
+    async def _propose(self, leader: Any, propose: Any, *batch: Any) -> Any:
+        for command in batch if leader.level >= levels.SILENT_SESSIONS else ():
+            if self._lacks_rival(leader, command):
+                self._cluster.watch.violate(f"a loss without a rival: {command}")
+            self._cluster.trace.counts[f"proposed {type(command).__name__}"] += 1
+        return await propose(*batch)
+
+    def _lacks_rival(self, leader: Any, command: Any) -> bool:
+        match command:
+            case commands.RevokeLeases(session=session):
+                return not all(leader.recalls.running(session, ino) for ino in command.inos)
+            case commands.RevokeLocks(session=session):
+                return not self._lockers[command.ino] - {session}
+            case commands.ExpireSession(session=session):
+                entry = leader.table.sessions.get(session)
+                if entry is not None and entry.peer.hung_up_at < math.inf:
+                    return False
+                return any(
+                    life.alive and client.session.id == session and not client.session._stopped
+                    for life, client in self._clients.values()
+                    if client.limits.serves_programs
+                )
+        return False
 
     def _check(self, machine: Any, client: Any) -> None:
         now, session = machine.monotonic.read(self._cluster.clock.now), client.session.id
@@ -53,6 +88,8 @@ class LeaseWatch:
         }
         self._cluster.trace.counts["steps with leases checked"] += 1
         for ino, inode in client.inodes.items():
+            if inode.locks:
+                self._lockers[ino].add(session)
             leader = leaders.get(inode.shard)
             if leader is None or not inode.modes or inode.local_only:
                 continue

@@ -131,6 +131,9 @@ class SimPorts:
         del counters
         return SimTransport(self._machine.network, self._machine)
 
+    async def watch_suspends(self, resumed: Any) -> None:
+        """Do nothing: a simulated machine only freezes, and its clock goes on meanwhile."""
+
     def log_directory(self) -> Any:
         return ProcessDirectory(self._machine.disk, self._life)
 

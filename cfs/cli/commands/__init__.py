@@ -49,6 +49,7 @@ scrub             admin scrub, fsck, findings
 serve             serve meta, storage, gateway
 serve_csi         serve csi
 serve_csi_node    serve csi-node, csi-mounts
+sessions          admin sessions
 shards            admin shards
 site              site, failover, failback
 smb               smb

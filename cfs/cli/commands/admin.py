@@ -25,6 +25,7 @@ from cfs.cli.commands import (
     restore,
     review,
     scrub,
+    sessions,
     shards,
     top,
     upgrade,
@@ -68,6 +69,7 @@ app.command("audit")(audit)
 app.add_typer(token_app, name="token")
 app.command("events")(events.events)
 app.command("top")(top.top)
+app.command("sessions")(sessions.sessions)
 app.command("links")(links.links)
 app.add_typer(index.app)
 app.add_typer(cost.app)

@@ -295,6 +295,8 @@ def _serve(
     serve_mount = _load_binding(binding, directory, link, meter if metrics else None)
     taken: list[InheritedMount] = []
 
+    no_limit = math.inf if binding == "kernel" else None  # pyfuse3 cannot release a killed caller
+
     async def adopt(node: ClientNode) -> ClientState:
         taken.append(await _inherit(directory, link, node.files.client.recovery_log))
         return taken[0].state.files
@@ -321,6 +323,7 @@ def _serve(
             functools.partial(adopt, node) if inherits else None,
             exclusive=view.exclusive,
             wait_s=keeper.OUTAGE_S if link.is_revival else startup.wait_s,
+            call_s=configuration.client.timeout_s or no_limit,
         )
         files.client.session.predecessor = last_session.succeed(directory, files.client.session.id)
         if taken:

@@ -28,6 +28,8 @@ from cfs.core.levels import Since
 OFFSET_MAX = (1 << 63) - 1
 BLANKET = 0xCF_0000_0002
 """The owner of blanket locks. The kernel's ids are 64-bit hashes and do not collide with it."""
+SILENT_SESSION_S = 7 * 86_400.0
+"""The default time for which a silent client keeps what no other client wants."""
 LOCK_GRACE_S = 45.0
 """The default time for which a silent client keeps locks that others want.
 

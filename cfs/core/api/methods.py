@@ -46,6 +46,7 @@ from cfs.core.api import (
     rollout,
     root,
     scrub,
+    session,
     site,
     smb,
     snapshots,
@@ -292,6 +293,8 @@ META_HOLDERS = _row(
     32, "meta.holders", insight.GetHolders, insight.GetHoldersReply, _metas | _admins
 )
 META_CONTENDED = _row(228, "meta.contended", insight.GetContended, insight.Contended, _metas)
+META_SILENT = _row(345, "meta.silent", session.GetSilentSessions, session.SilentSessions, _metas)
+META_END_SESSION = _row(346, "meta.end_session", session.EndSession, _E, _metas)
 META_JOURNAL = _row(35, "meta.journal", journal.JournalRecord, journal.RecordKept, _writers, _OWN)
 
 # between meta nodes

@@ -13,7 +13,7 @@ from cfs.core.api.audit import Actor
 from cfs.core.api.cluster import ClusterMap, MapDelta
 from cfs.core.api.gateways import AddressStatus, Exports, GatewayStatus
 from cfs.core.api.incarnations import IncarnationReport, Stamp
-from cfs.core.api.locking import LOCK_GRACE_S
+from cfs.core.api.locking import LOCK_GRACE_S, SILENT_SESSION_S
 from cfs.core.api.s3 import Access
 from cfs.core.api.smb import Table as SmbTable
 from cfs.core.api.store import StoreStat
@@ -283,6 +283,8 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     runs_at: str = ""
     """If the caller is a copy and must end, the address at which its node runs."""
     stamp: Stamp | None = None
+    silent_session_s: float = SILENT_SESSION_S
+    """The cluster setting, which shard leaders apply."""
 
 
 class NodeStatus(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -73,6 +73,8 @@ class OpenSessionReply(msgspec.Struct, frozen=True, array_like=True, kw_only=Tru
     """
     generation: int = 0
     """The highest `Renew.generation` that the leader has had from the session."""
+    lost_locks: tuple[int, ...] = ()
+    """With other `revocations`, the files on which the session has lost all its locks."""
 
 
 class LossReport(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -109,6 +111,11 @@ class Renew(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Rises when the client abandons a renewal. A leader ignores `drop` after a higher one."""
     predecessor: int = 0
     """An earlier session of this member whose process has ended, and needs no grace period."""
+    unpinned: tuple[int, ...] | None = None
+    """The open files that only a lease protects, or None if any leased file may be open.
+
+    A leader keeps them if the client falls silent.
+    """
 
 
 class RenewReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -160,6 +167,37 @@ class Recall(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The write-leased files on which the leader records a READ lease when it gets the reply."""
     closing: int = 0
     """Instead of `leases`, a file whose completed closes must have released their locks."""
+
+
+class SilentSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A session that a shard has not heard from, with the numbers of inodes that it holds there."""
+
+    session: int
+    name: str
+    silent_s: float
+    changing: int
+    locked: int
+    opened: int
+
+
+class GetSilentSessions(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Ask a shard's leader for its silent sessions."""
+
+    shard: int
+
+
+class SilentSessions(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A shard's silent sessions, the longest silent first; `omitted` more did not fit."""
+
+    sessions: tuple[SilentSession, ...]
+    omitted: int = 0
+
+
+class EndSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Expire a session in a shard. Raises NotFound, or Refused if it is not silent."""
+
+    shard: int
+    session: int
 
 
 class Empty(msgspec.Struct, frozen=True, array_like=True):

@@ -127,6 +127,10 @@ class LeaderLease(msgspec.Struct, gc=False):
         """Note that a recall was abandoned, or that its outcome is in the log."""
         self.recalled = _without(self.recalled, session)
 
+    def forfeited(self, session: int) -> int:
+        """Return the modes that a silent session may lose: WRITE only if another needs it."""
+        return _READ | _WRITE if session in self.recalled else _READ
+
     def is_recalled(self, session: int) -> bool:
         """Return whether a session's `Acquire` must wait, so that a recall cannot end its lease."""
         return session in self.recalled

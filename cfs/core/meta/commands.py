@@ -11,6 +11,9 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     ForgetSession      Done            delete an expired session that no retry can need
     DropLeases         Done            drop recalled WRITE leases
     RevokeLeases       Done            take leases from a silent session, which stays open
+    RevokeLocks        Done            take its locks on one file too
+    ParkSession        Done            record a long silence, so that no leader waits for a session
+    ResumeSession      Done            record that the session's client is back
     Replay             Done            apply a client's journalled writes to their file
     Refuse             Refused         record a refusal as an operation's reply
     Reclaim            Reclaimed       delete part of an orphan
@@ -289,6 +292,34 @@ class RevokeLeases(msgspec.Struct, frozen=True, array_like=True, kw_only=True, t
     inos: tuple[int, ...]
 
 
+class RevokeLocks(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="revoke_locks"):
+    """Like `RevokeLeases` for one file, and take the session's locks on that file too."""
+
+    LEVEL: ClassVar[int] = 9
+
+    session: int
+    ino: int
+
+
+class ParkSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="park"):
+    """Take all READ leases from a session that has long been silent, and store its pins."""
+
+    LEVEL: ClassVar[int] = 9
+
+    session: int
+    since_ns: int
+    pins: tuple[int, ...]
+
+
+class ResumeSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="resume"):
+    """Undo `ParkSession`, and forget the lost locks if the client knows all `revocations`."""
+
+    LEVEL: ClassVar[int] = 9
+
+    session: int
+    revocations: int
+
+
 class Replay(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="replay"):
     """Apply the writes recorded in an fsync journal, if it is still open, and close it.
 
@@ -480,6 +511,9 @@ Command: TypeAlias = (
     | ForgetSession
     | DropLeases
     | RevokeLeases
+    | RevokeLocks
+    | ParkSession
+    | ResumeSession
     | Replay
     | Refuse
     | Reclaim

@@ -139,11 +139,17 @@ def set_range(
     return (*below, Range(start, end, kind, pid), *above)
 
 
-def drop_session(draft: Draft, session: int) -> None:
-    """Release every lock of a client session."""
+def locked_by(kv: Reader, session: int) -> set[int]:
+    """Return the files on which a client session has locks."""
+    prefix = b"K" + keys.u64(session)
+    return {keys.number_at(key, 9) for key, _ in kv.scan(prefix, prefix_end(prefix))}
+
+
+def drop_session(draft: Draft, session: int, only: int | None = None) -> None:
+    """Release every lock of a client session, or `only` those on one inode."""
     if not draft.state.file_locks:
         return
-    prefix = b"K" + keys.u64(session)
+    prefix = b"K" + keys.u64(session) + (b"" if only is None else keys.u64(only))
     for key, _ in list(draft.scan(prefix, prefix_end(prefix))):
         ino, owner = keys.number_at(key, 9), keys.number_at(key, 18)
         draft.delete(keys.file_lock(ino, session, owner, flock=bool(key[17])))

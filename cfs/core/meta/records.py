@@ -209,6 +209,12 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """The first and the end of each range of reserved inode numbers; see `reservations`."""
     no_grace: Annotated[bool, levels.Since(levels.WRITE_GRACE)] = False
     """Whether the client loses its WRITE leases after one lease term of silence."""
+    silent_since_ns: Annotated[int, levels.Since(levels.SILENT_SESSIONS)] = 0
+    """When the client of a parked session was last heard, or 0; see `ParkSession`."""
+    pins: Annotated[tuple[int, ...], levels.Since(levels.SILENT_SESSIONS)] = ()
+    """The inodes that the client of a parked session may have open."""
+    lost_locks: Annotated[tuple[int, ...], levels.Since(levels.SILENT_SESSIONS)] = ()
+    """The files whose locks were revoked, until the client has acknowledged that."""
 
 
 class Holder(msgspec.Struct, frozen=True, array_like=True):

@@ -52,8 +52,11 @@ from cfs.core.meta.commands import (
     ExpireSession,
     ForgetSession,
     OpenSession,
+    ParkSession,
     Refuse,
+    ResumeSession,
     RevokeLeases,
+    RevokeLocks,
 )
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.operations import OPERATIONS
@@ -185,6 +188,39 @@ def revoke_leases(draft: Draft, command: RevokeLeases) -> Done:
     return drop_leases(draft, command)
 
 
+def revoke_locks(draft: Draft, command: RevokeLocks) -> Done:
+    """Revoke a session's locks and WRITE lease on a file, and keep that for its client to learn."""
+    session = find(draft, command.session)
+    if session is not None and session.open:
+        lost = tuple(sorted({*session.lost_locks, command.ino}))
+        _store(draft, command.session, replace(session, lost_locks=lost))
+        file_locks.drop_session(draft, command.session, command.ino)
+    return revoke_leases(draft, RevokeLeases(session=command.session, inos=(command.ino,)))
+
+
+def park(draft: Draft, command: ParkSession) -> Done:
+    """Record a session's silence and pins. It counts as a revocation of its READ leases."""
+    session = find(draft, command.session)
+    if session is not None and session.open:
+        parked = replace(session, silent_since_ns=command.since_ns, pins=command.pins)
+        _store(draft, command.session, parked)
+    return revoke_leases(draft, RevokeLeases(session=command.session, inos=()))
+
+
+def resume(draft: Draft, command: ResumeSession) -> Done:
+    """Record that a session's client has returned, and which revocations it knows."""
+    session = find(draft, command.session)
+    if session is not None:
+        lost = () if command.revocations == session.revocations else session.lost_locks
+        resumed = replace(session, silent_since_ns=0, pins=(), lost_locks=lost)
+        _store(draft, command.session, resumed)
+    return Done()
+
+
+def _store(draft: Draft, session_id: int, session: Session) -> None:
+    draft.put(keys.session(session_id), SESSION.encode(session, draft.state.epoch))
+
+
 def open_session(draft: Draft, command: OpenSession) -> Opened:
     """Open a new session, reopen an expired one, or report the leases of an open one."""
     session = find(draft, command.session)
@@ -208,7 +244,7 @@ def expire(draft: Draft, command: ExpireSession) -> Done:
     for ino in leases.held_by(draft, command.session):
         leases.revoke(draft, command.session, ino)
     file_locks.drop_session(draft, command.session)
-    after = replace(session, open=False)
+    after = replace(session, open=False, silent_since_ns=0, pins=(), lost_locks=())
     draft.put(keys.session(command.session), SESSION.encode(after, draft.state.epoch))
     return Done()
 

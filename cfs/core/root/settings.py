@@ -18,7 +18,7 @@ from typing import Annotated
 import msgspec
 
 from cfs.core import levels
-from cfs.core.api.locking import LOCK_GRACE_S
+from cfs.core.api.locking import LOCK_GRACE_S, SILENT_SESSION_S
 from cfs.core.errors import NotFound, Refused
 from cfs.core.kv import Reader, Writer
 from cfs.core.levels import Since
@@ -190,6 +190,17 @@ class SettingsRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
         ),
         Since(7),
     ] = 0
+    silent_session_s: Annotated[
+        float,
+        Setting(
+            Unit.SECONDS,
+            60,
+            90 * 86_400,
+            "seconds a silent client keeps the locks and open files that no other client wants",
+            "See [silent sessions](coherence.md#silent-sessions).",
+        ),
+        Since(levels.SILENT_SESSIONS),
+    ] = SILENT_SESSION_S
 
 
 records.add_kind(SettingsRecord)

@@ -51,7 +51,7 @@ class Claim:
         Raises EBUSY naming the conflicting client.
         """
         client = self._client
-        deadline = client.deadline()
+        deadline = trio.current_time() + client.limits.timeout_s
         kind = LockKind.WRITE if self._exclusive else LockKind.READ
         lane = await client.session.data_lane(self._shard, deadline)
         op = Lock(ino=ROOT_INO, owner=OWNER, kind=int(kind), start=OFFSET_MAX, end=OFFSET_MAX)

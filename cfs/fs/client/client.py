@@ -13,6 +13,7 @@ import errno
 import functools
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import islice
 from typing import Any
 
 import trio
@@ -56,6 +57,7 @@ from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
 from cfs.fs.client.programs import Programs
 from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.client.recovery_log import Event, RecoveryLog
+from cfs.fs.client.shards.lane import PendingOp
 from cfs.fs.client.shards.router import Router, new_session
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S, Session
 from cfs.fs.client.volume_rates import VolumeRates
@@ -68,6 +70,8 @@ from cfs.net.tasks import try_start
 
 CACHE_TRIM_S = 1.0
 """Interval between checks for cache entries to evict."""
+UNPINNED_MAX = 1024
+"""The most open files that a renewal lists; with more, all leased files count as open."""
 
 
 class NoKernel:
@@ -236,7 +240,8 @@ class Client:
         """Obtain a session id unless one is given, and start the background tasks."""
         self.nursery = nursery
         if session is None:
-            session = await new_session(self.router, self.name, deadline=self.deadline())
+            deadline = trio.current_time() + self.limits.timeout_s
+            session = await new_session(self.router, self.name, deadline=deadline)
         await self.session.start(nursery, session)
         self.locks.start(nursery)
         self.writeback.start(nursery)
@@ -321,7 +326,7 @@ class Client:
 
     def deadline(self) -> float:
         """Return the trio deadline for an operation that starts now."""
-        return trio.current_time() + self.limits.timeout_s
+        return trio.current_time() + self.limits.call_s
 
     async def commit(self, ino: int) -> None:
         """Commit a file's dirty data, so that the next operation is ordered after it."""
@@ -349,6 +354,16 @@ class Client:
             elif not file.pinned:
                 self.nursery.start_soon(self._pin_again, ino)
 
+    def unpinned(self) -> tuple[int, ...] | None:
+        """Return the open files that only a lease protects, or None if they are many."""
+        inos = (file.ino for file in self.ownership.files if file.opens and not file.pinned)
+        found = tuple(islice(inos, UNPINNED_MAX + 1))
+        return found if len(found) <= UNPINNED_MAX else None
+
+    async def woke_up(self) -> None:
+        """Distrust all caches after a suspend, which the kernel has not counted against its own."""
+        await self.kernel.drop_attributes(self.session.distrust())
+
     def is_open(self, ino: int) -> bool:
         """Return whether the inode is open on this client."""
         file = self.inodes.file(ino)
@@ -367,9 +382,37 @@ class Client:
             if self.is_open(ino):
                 self.nursery.start_soon(self._pin_again, ino)
         gone = set(inos)
-        self.session.data_lane_of(shard).cancel(
-            lambda op: self._needs_lost_lease(op) if _resizes(op) and op.ino in gone else None
+
+        def refusal(waiting: PendingOp) -> FsError | None:
+            is_unsafe = _resizes(waiting.op) and waiting.op.ino in gone
+            return (
+                self._needs_lost_lease(waiting)
+                if is_unsafe and not self._is_checked(waiting)
+                else None
+            )
+
+        self.session.data_lane_of(shard).cancel(refusal)
+
+    def _is_checked(self, waiting: PendingOp) -> bool:
+        """Return whether a change relies on no lock, and the shard refuses it if outdated."""
+        return (
+            self.router.level() >= levels.SILENT_SESSIONS
+            and waiting.op.ino in (waiting.versions or ())
+            and waiting.program not in self.programs.lock_shards
+            and not self.locks.has_state(waiting.op.ino)
         )
+
+    def locks_revoked(self, shard: int, inos: Collection[int]) -> None:
+        """Drop the locks on some files, and the pending operations that relied on them."""
+        self.locks.revoked(inos)
+        gone = set(inos)
+
+        def refusal(waiting: PendingOp) -> FsError | None:
+            op = waiting.op
+            relied = isinstance(op, meta.Commit) or getattr(op, "ino", 0) in gone
+            return self._needs_lost_lease(waiting) if relied else None
+
+        self.session.data_lane_of(shard).cancel(refusal)
 
     def revoked(self, shard: int, unanswered: Sequence[Any]) -> None:
         """Drop the state cached under a shard's READ leases, which a leader has revoked.
@@ -396,13 +439,14 @@ class Client:
         for callback in self.on_expired:
             callback(shard)
 
-    def _needs_lost_lease(self, op: Any) -> FsError | None:
+    def _needs_lost_lease(self, waiting: PendingOp) -> FsError | None:
         """Return the error for a pending operation that is safe only under a lease that is lost.
 
         The shard itself refuses a commit without the lease. It would accept a truncation, which
         could destroy what another client has written since, the report of a lost local lock,
         and data that was written under a lost lock to a file whose creation is still queued.
         """
+        op = waiting.op
         if _resizes(op) and not self.inodes[op.ino].local_only:
             return FsError(errno.EIO, f"inode {op.ino}: the WRITE lease was lost while resizing")
         file = self.inodes.file(op.ino) if isinstance(op, meta.Commit) else None

@@ -544,12 +544,23 @@ class Contents:
                 await client.ownership.acquire(file, deadline)
                 acquisitions += 1
             elif not client.buffer.admits(count, file):
-                with trio.move_on_at(deadline):
-                    await client.buffer.wait()
+                deadline = await self._wait_for_memory(file, count, deadline)
             elif not client.quotas.admits(file, _end(file, at, count)):
                 await client.quotas.reserve(file, _end(file, at, count), deadline)
             else:
                 await self._prepare_upload(file, count)
+
+    async def _wait_for_memory(self, file: File, count: int, deadline: float) -> float:
+        """Wait for dirty data to be stored, and return the write's deadline. Raises ENOSPC."""
+        client = self.client
+        with trio.move_on_at(min(deadline, trio.current_time() + client.limits.timeout_s)):
+            await client.buffer.wait()
+            return client.deadline()  # slow is not stuck
+        if trio.current_time() < deadline and not await client.space.check(
+            count, file.storage_class
+        ):
+            raise FsError(errno.ENOSPC)
+        return deadline
 
     async def _prepare_upload(self, file: File, count: int) -> None:
         client = self.client

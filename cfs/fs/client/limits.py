@@ -14,6 +14,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
     timeout_s: float = 60.0
     """An operation is retried this long, then fails with ETIMEDOUT: longer than any failover."""
+    wait_s: float | None = None
+    """Replaces `timeout_s` for the calls of programs, which on a mount wait without a limit."""
     attempt_s: float = 4.0
     """Timeout of one call to one node, which detects a dead node that sends no reset."""
     batch_ops: int = 128
@@ -111,6 +113,11 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """Age at which the cached free-space statistics are refreshed."""
     space_margin: int = 32 * MIB
     """Safety margin on the cluster's free space, for other clients' writes since the last query."""
+
+    @property
+    def call_s(self) -> float:
+        """How long a call waits for a cluster that does not answer, or for another client."""
+        return self.timeout_s if self.wait_s is None else self.wait_s
 
     def flushes_of(self, size: int) -> int:
         """Return how many files of a given size may be flushed concurrently.

@@ -402,10 +402,10 @@ class Locking:
             r.kind > op.kind and r.start <= op.end and op.start <= r.end for r in record.ranges
         )
         try:
-            expiries = -1
-            while expiries != locks.expiries[shard]:
-                # Repeat if the session expired meanwhile: the lock may have been lost with it.
-                expiries = locks.expiries[shard]
+            losses = -1
+            while losses != locks.losses:
+                # Repeat if locks were lost meanwhile: this one may be among them.
+                losses = locks.losses
                 with trio.CancelScope(shield=downgrades):
                     locks.report(op.ino, lane)
                     await lane.result(lane.enqueue(op), deadline=deadline)

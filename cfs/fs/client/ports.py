@@ -144,6 +144,14 @@ class Holder(MutationObserver, Protocol):
         """
         ...
 
+    def locks_revoked(self, shard: int, inos: Collection[int]) -> None:
+        """Drop the locks on files for which other clients have asked."""
+        ...
+
+    def unpinned(self) -> tuple[int, ...] | None:
+        """Return `meta.Renew.unpinned`."""
+        ...
+
     def expired(self, shard: int) -> None:
         """Drop all state cached from a metadata shard after the client's session there expired.
 

@@ -126,6 +126,7 @@ class HeartbeatSender:
                 self._learn_time(request, reply, trio.current_time() - sent_at)
                 self._view.avoid_leaders = frozenset(reply.avoid_leaders)
                 self._view.lock_grace_s = reply.lock_grace_s
+                self._view.silent_session_s = reply.silent_session_s
                 self._on_reply()
             except (CfsError, OSError) as error:
                 self._on_failure(error)

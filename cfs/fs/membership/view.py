@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Node
-from cfs.core.api.locking import LOCK_GRACE_S
+from cfs.core.api.locking import LOCK_GRACE_S, SILENT_SESSION_S
 from cfs.core.api.methods import ROOT_MAP
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.fs.membership import moves, reach
@@ -71,8 +71,8 @@ class ClusterView:
         self._reach = reach.ReachabilityProbe(node_id)
         self.time = TrustedClock(clock or SystemClock())
         """The cluster's time, as last reported."""
-        self.lock_grace_s = LOCK_GRACE_S
-        """The cluster setting, as last reported."""
+        self.lock_grace_s, self.silent_session_s = LOCK_GRACE_S, SILENT_SESSION_S
+        """The cluster settings, as last reported."""
         self.avoid_leaders: frozenset[int] = frozenset()
         """The nodes that should not lead a Raft group, as last reported."""
         self.root_leader: int | None = None

@@ -23,7 +23,7 @@ from cfs.core.api.entry_checks import CheckEntries, OutdatedEntries
 from cfs.core.api.gateways import GetReceipt, Receipt
 from cfs.core.api.insight import GetContended, GetHolders
 from cfs.core.api.layout import Layouts, LayoutsReply
-from cfs.core.api.locking import LOCK_GRACE_S, LockGraph, LockGraphReply
+from cfs.core.api.locking import LOCK_GRACE_S, SILENT_SESSION_S, LockGraph, LockGraphReply
 from cfs.core.api.methods import (
     META_ACCESSED,
     META_CHANGED,
@@ -31,6 +31,7 @@ from cfs.core.api.methods import (
     META_COLLECT,
     META_COMPARE_ENTRIES,
     META_CONTENDED,
+    META_END_SESSION,
     META_ENTRY_CHANGES,
     META_FEED,
     META_FIND_TRASH,
@@ -55,6 +56,7 @@ from cfs.core.api.methods import (
     META_RECORDS,
     META_RENEW,
     META_SESSION,
+    META_SILENT,
     META_SNAPSHOT,
     META_SORTED_NAMES,
     META_STATFS,
@@ -64,6 +66,7 @@ from cfs.core.api.methods import (
 )
 from cfs.core.api.quota import GetLimits
 from cfs.core.api.reports import GetChanges
+from cfs.core.api.session import EndSession, GetSilentSessions
 from cfs.core.api.snapshots import (
     ChangedEntries,
     CompareEntries,
@@ -144,6 +147,7 @@ class MetaService:
         expiry_clock: WallClock | None = None,
         level: Callable[[], int] = lambda: levels.OLDEST,
         lock_grace_s: Callable[[], float] = lambda: LOCK_GRACE_S,
+        silent_session_s: Callable[[], float] = lambda: SILENT_SESSION_S,
         belongs: Belongs = lambda _session, _peer: True,
         is_full: Callable[[Group], bool] = lambda _group: False,
         admit: Callable[[Group], Awaitable[None]] | None = None,
@@ -167,7 +171,7 @@ class MetaService:
         self._mutations = Mutations(self.transactions, is_full, shard_count)
         self._shard_count = shard_count
         self._level = level
-        self._lock_grace_s = lock_grace_s
+        self._lock_grace_s, self._silent_session_s = lock_grace_s, silent_session_s
         self._belongs = belongs
         self._workers = (
             _while_primary(reap),
@@ -204,6 +208,8 @@ class MetaService:
             **handles(META_INTERNAL, self._internal),
             **handles(META_HOLDERS, self._holders),
             **handles(META_CONTENDED, self._contended),
+            **handles(META_SILENT, self._silent),
+            **handles(META_END_SESSION, self._end_session),
             **handles(META_SNAPSHOT, self._snapshot),
             **handles(META_CHANGED, self._changed),
             **handles(META_NAMES, self._names),
@@ -275,6 +281,7 @@ class MetaService:
                 belongs=self._belongs,
                 level=self._level,
                 lock_grace_s=self._lock_grace_s,
+                silent_session_s=self._silent_session_s,
             )
             self._shard_leaders[shard] = (leader, scope)
             nursery.start_soon(self._serve_term, leader, scope)
@@ -464,9 +471,12 @@ class MetaService:
             reply: meta.GetLockReply = await found if hasattr(found, "__await__") else found
             return reply
 
-        async def after_closes() -> meta.GetLockReply:
+        async def find_live() -> meta.GetLockReply:
             reply = await find()
-            if reply.holder is not None:
+            is_asked = reply.holder is not None and not request.others  # by a program
+            if is_asked and await leader.locks.revoke_dead_conflicts(request.session, request):
+                reply = await find()
+            if reply.holder is not None and request.awaits_closes:
                 await await_closes(request, leader.locks, leader.table)
                 if leader.locks.first_conflict(request) != msgspec.structs.replace(
                     reply.holder, name=""
@@ -474,7 +484,7 @@ class MetaService:
                     return await find()
             return reply
 
-        return after_closes() if request.awaits_closes else leader.serve_read(now)
+        return find_live()
 
     async def _lockwait(
         self, context: Context, request: meta.LockWait, _payload: Any
@@ -518,13 +528,7 @@ class MetaService:
                 entry[0].end_session(request.session, context.peer, request.answered.get(shard, 0))
                 continue
             drop = [h for h in request.drop if shard_of(Ino(h.ino)) == shard]
-            if not entry[0].renew(
-                request.session,
-                context.peer,
-                drop,
-                restarts=request.restarts,
-                generation=request.generation,
-            ):
+            if not entry[0].renew(request, context.peer, drop):
                 unknown.append(shard)
             elif request.predecessor:
                 state, name = entry[0].group.state, context.peer.name
@@ -545,6 +549,17 @@ class MetaService:
         leader = self.shard_leader(request.shard)
         await leader.group.read_barrier()
         return contended(leader, request.limit)
+
+    async def _silent(self, _context: Context, request: GetSilentSessions, _payload: Any) -> Any:
+        leader = self.shard_leader(request.shard)
+        await leader.group.read_barrier()
+        return leader.silences.report()
+
+    async def _end_session(self, _context: Context, request: EndSession, _payload: Any) -> Any:
+        leader = self.shard_leader(request.shard)
+        await leader.group.read_barrier()
+        await leader.silences.end(request.session)
+        return meta.Empty()
 
     async def _changed(self, context: Context, request: GetChanged, _payload: Any) -> Any:
         state = await self._settled_state(request.shard)

@@ -50,6 +50,7 @@ from cfs.fs.node.volume_keys import VolumeKeys
 from cfs.net.handlers import handles
 from cfs.net.log import LOG
 from cfs.net.ports import Calls
+from cfs.net.tasks import run_all
 
 PROBE_S = 10.0
 """How long one attempt to reach the cluster leader may take: several elections."""
@@ -86,8 +87,12 @@ class ClientNode:
     async def start(
         self, nursery: trio.Nursery, adopt: Callable[[], Awaitable[ClientState]] | None = None,
         *, exclusive: bool = False, wait_s: float = 0.0, serves_programs: bool = True,
+        call_s: float | None = None,
     ) -> Files:  # fmt: skip
-        """Connect to the cluster, waiting up to `wait_s`, and return a file system client."""
+        """Connect to the cluster, waiting up to `wait_s`, and return a file system client.
+
+        `call_s` is `Limits.wait_s`.
+        """
         process = self.process
         process.workers.adopt()
         if self._disk is not None:
@@ -96,6 +101,7 @@ class ClientNode:
         await nursery.start(process.view.run)
         nursery.start_soon(process.view.ask_all)
         nursery.start_soon(process.renew)
+        nursery.start_soon(process.ports.watch_suspends, self._woke_up)
         # A remount inherits open files, so it waits at a limit like any running client.
         with nullcontext() if adopt else process.pool.starting():
             if wait_s:
@@ -110,7 +116,13 @@ class ClientNode:
                 exclusive=exclusive,
                 disk=self._disk,
                 serves_programs=serves_programs,
+                call_s=call_s,
             )
+
+    async def _woke_up(self) -> None:
+        LOG.info("machine_resumed")
+        clients = [self.files, *self._others] if self.has_files else self._others
+        await run_all(lambda files: files.client.woke_up(), clients)
 
     async def _reach_leader(self) -> None:
         await self.process.view.refresh()
@@ -184,6 +196,7 @@ async def connect(
     adopt: Callable[[], Awaitable[ClientState]] | None = None, *, exclusive: bool = False,
     beside: bool = False, delegate: bool = True, disk: DiskCache | None = None,
     reads: Calls | None = None, serves_programs: bool = False, top: int | None = None,
+    call_s: float | None = None,
 ) -> Files:  # fmt: skip
     """Create a client with volume encryption keys and a session, running its tasks in `nursery`.
 
@@ -242,7 +255,7 @@ async def connect(
         expiry_clock=process.time.earliest,
         name=process.member.name,
         pacer=process.pool.pacer,
-        limits=_limits(process, delegate=delegate, serves_programs=serves_programs),
+        limits=_limits(process, delegate=delegate, serves_programs=serves_programs, call_s=call_s),
     )
     _apply_identity(files, process.member.role, keys, top, exclusive=exclusive)
     nursery.start_soon(keys.follow, uploader, fetcher)
@@ -254,9 +267,12 @@ async def connect(
     return files
 
 
-def _limits(process: Process, *, delegate: bool, serves_programs: bool) -> Limits:
+def _limits(
+    process: Process, *, delegate: bool, serves_programs: bool, call_s: float | None
+) -> Limits:
     section = process.configuration.client
     return Limits(
+        wait_s=call_s,
         dirty=section.dirty_bytes,
         flush_age_s=section.flush_s / 2,
         delegate=delegate,
@@ -328,9 +344,10 @@ def _start_engine(
             await writer.run()
 
     if process.trust is not None:
-        uploader.sender.native = NativeWriter(process.trust, process.pool.pacer)
+        congestion = process.pool.congestion
+        uploader.sender.native = NativeWriter(process.trust, process.pool.pacer, congestion)
         nursery.start_soon(write, uploader.sender.native)
-        reader = NativeReader(process.trust, lambda: fetcher.cipher)
+        reader = NativeReader(process.trust, lambda: fetcher.cipher, congestion)
         fetcher.use(reader)
         nursery.start_soon(run, reader)
 

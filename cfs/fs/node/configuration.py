@@ -104,6 +104,8 @@ class ClientSection:
     """Size limit of the disk cache."""
     flush_s: float = 1.0
     """Maximum age of dirty data before it is written back."""
+    timeout_s: float = 0.0
+    """How long a call on a mount waits for the cluster before `ETIMEDOUT`; 0 means no limit."""
     binding: str = "kernel"
     """The FUSE binding: `kernel` (built in) or `pyfuse3`."""
 

@@ -131,6 +131,7 @@ class MetaNode:
             expiry_clock=process.time.earliest,
             level=lambda: process.view.map.level,
             lock_grace_s=lambda: process.view.lock_grace_s,
+            silent_session_s=lambda: process.view.silent_session_s,
             belongs=self._belongs,
             is_full=self.host.disk_space.is_full,
             admit=self.host.catch_up.admit,

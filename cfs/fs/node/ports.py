@@ -7,7 +7,7 @@ The role modules reach the machine only through `Ports`, so they run unchanged u
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, TypeVar, TypeVarTuple
 
@@ -26,6 +26,7 @@ from cfs.fs.node.address import NodeTransport
 from cfs.fs.node.configuration import FILE_NAME, Configuration, load
 from cfs.fs.node.links import uses_rdma
 from cfs.fs.store.layout import DiskHandle, DiskPath, path_of
+from cfs.net import boot_clock
 from cfs.net.counters import Counters
 from cfs.net.identity import Identity
 from cfs.net.ports import Entropy, Threads, Transport, WallClock
@@ -64,6 +65,10 @@ class Ports(Protocol):
 
     def network(self, counters: Counters) -> Network:
         """Return a transport that authenticates with this node's identity."""
+        ...
+
+    async def watch_suspends(self, resumed: Callable[[], Awaitable[None]]) -> None:
+        """Call `resumed` whenever the machine wakes up, until cancelled."""
         ...
 
     def log_directory(self) -> Directory:
@@ -140,6 +145,10 @@ class SystemPorts:
         )
         transport.rdma = uses_rdma(self.configuration, self.directory)
         return transport
+
+    async def watch_suspends(self, resumed: Callable[[], Awaitable[None]]) -> None:
+        """Call `resumed` whenever the machine wakes up, until cancelled."""
+        await boot_clock.watch_suspends(resumed)
 
     def log_directory(self) -> Directory:
         """Lock and return the directory of the metadata node's write-ahead log."""

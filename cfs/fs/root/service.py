@@ -448,6 +448,7 @@ class RootService:
             avoid_leaders=self._avoid_leaders(),
             time=time.describe(),
             lock_grace_s=read_settings(self._replica.state).lock_grace_s,
+            silent_session_s=read_settings(self._replica.state).silent_session_s,
             is_recorded=verdict.is_recorded,
             runs_at=f"{node.host}:{node.port}" if verdict.is_copy else "",
             stamp=self._stamp(request),

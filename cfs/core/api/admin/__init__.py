@@ -20,6 +20,7 @@
     quotas       quotas
     reports      the file index, cost, the forecast and the webhook
     s3           S3 access keys and buckets
+    sessions     the sessions of silent clients
     settings     cluster settings
     shards       metadata shards
     sites        site replication, failover and failback
@@ -68,6 +69,7 @@ from cfs.core.api.admin.reports import *
 from cfs.core.api.admin.request import *
 from cfs.core.api.admin.request import declared
 from cfs.core.api.admin.s3 import *
+from cfs.core.api.admin.sessions import *
 from cfs.core.api.admin.settings import *
 from cfs.core.api.admin.shards import *
 from cfs.core.api.admin.sites import *

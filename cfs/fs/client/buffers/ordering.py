@@ -211,6 +211,7 @@ class Ordering:
         `needs_space`, ENOSPC is returned too. Raises DeadlineExceeded.
         """
         stuck_at = math.inf if is_own else self._closed.get(file, began) + STUCK_S
+        full_at = math.inf
         with trio.move_on_at(min(stuck_at, deadline)):
             while trio.current_time() < stuck_at:
                 inline = file.held <= self._limits.inline_awaited
@@ -221,6 +222,10 @@ class Ordering:
                 except CfsError as error:
                     if not file.unclean or (error.errno == errno.ENOSPC and not needs_space):
                         return error
+                    if error.errno == errno.ENOSPC:  # waiting may never end that
+                        full_at = min(full_at, trio.current_time())
+                        if trio.current_time() >= full_at + self._limits.timeout_s:
+                            raise
                     await trio.sleep(RETRY_S)
                 else:
                     return None

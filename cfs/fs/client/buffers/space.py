@@ -195,7 +195,7 @@ class Space:
         async with self._lock:
             if trio.current_time() < self._seen_at + self._limits.space_age_s:
                 return self._totals
-            timeout_s = self._limits.timeout_s if self._seen_at == -math.inf else 5.0
+            timeout_s = self._limits.call_s if self._seen_at == -math.inf else 5.0
             requested_at = trio.current_time()
             try:
                 space = await self._fetch(requested_at + timeout_s)

@@ -19,6 +19,7 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
+from functools import partial
 
 import trio
 
@@ -50,9 +51,9 @@ from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Uploads
 from cfs.fs.client.receive_buffer import ReceiveBuffer
-from cfs.fs.client.shards.lane import Lane, PendingOp, PiggybackedSetAttr
+from cfs.fs.client.shards.lane import Lane, PendingOp, PiggybackedSetAttr, Reclaim
 from cfs.fs.client.shards.router import Router
-from cfs.fs.client.shards.session import Session
+from cfs.fs.client.shards.session import RetryLimit, Session
 from cfs.fs.data.source import Run
 from cfs.net.log import LOG
 from cfs.net.tasks import run_all
@@ -195,6 +196,7 @@ class Writeback:
         if file.journal is not None:
             await self._end_journal(file.journal, deadline)
         self.hurry(file)
+        retries = RetryLimit(self._session, self._limits.timeout_s)
         while file.unclean:
             if not file.inode.modes & Lease.WRITE:
                 if for_recall:
@@ -209,7 +211,7 @@ class Writeback:
                     if file.inode.modes & Lease.WRITE:
                         break
             except NoSpace:
-                if not synced or trio.current_time() + RETRY_S > deadline:
+                if not synced or trio.current_time() + RETRY_S > deadline or retries.is_reached():
                     raise
                 await trio.sleep(RETRY_S)  # accepted data must be stored: wait for GC
         self._ownership.settle(file)
@@ -264,7 +266,9 @@ class Writeback:
     ) -> None:
         taken, size = self._take(file), file.size
         try:
+            began = trio.current_time()
             new = await self._upload(file, taken, synced=synced, avoid=avoid)
+            deadline += trio.current_time() - began  # the upload must not have been in vain
             commit = _commit(file, new, size)
             with self._replies.request() as token:
                 lane = await self._session.data_lane(file.inode.shard, deadline)
@@ -288,14 +292,15 @@ class Writeback:
     ) -> None:
         """Flush a file's dirty data, including data that is written during the flush.
 
-        Without `until`, each commit gets a fresh deadline.
+        Each commit gets a fresh deadline, however long the upload takes.
         """
+        left_s = deadline - trio.current_time()
+        if until is None:
+            left_s = max(left_s, self._limits.timeout_s)
 
         async def commit(extents: list[Extent], taken: Dirty) -> None:
             op = _commit(file, extents)
-            latest = deadline
-            if until is None:
-                latest = trio.current_time() + self._limits.timeout_s
+            latest = trio.current_time() + left_s
             with self._replies.request() as token:
                 lane = await self._session.data_lane(file.inode.shard, latest)
                 _, result = await lane.result(lane.enqueue(op), deadline=latest)
@@ -374,8 +379,20 @@ class Writeback:
 
         waiting = lane.enqueue(commit, chained=chained, lazy=lazy, on_reply=replied)
         waiting.writers = file.writers
+        attr = file.inode.attr
+        if chained and attr is not None and self._router.level() >= levels.SILENT_SESSIONS:
+            waiting.reclaim = Reclaim(attr.version, partial(self._has_kept_locks, file))
         file.commit_queued, file.commit_chained = True, chained
         return waiting
+
+    async def _has_kept_locks(self, file: File) -> bool:
+        """Return whether a file's dirty data was written under no lock that has been lost."""
+        try:
+            for program in file.writers:
+                await self._session.learn_of_lost_locks(program, math.inf)
+        except CfsError:
+            return False
+        return not file.forfeited
 
     async def _finish_queued_commit(
         self, file: File, lane: Lane, waiting: PendingOp, token: int
@@ -666,7 +683,7 @@ class Writeback:
             try:
                 await self.flush(
                     file,
-                    trio.current_time() + self._limits.timeout_s,
+                    trio.current_time() + self._limits.call_s,
                     hold_tail=hold_tail and file.size > self._limits.inline,
                 )
             except CfsError as error:

@@ -24,7 +24,7 @@ from __future__ import annotations
 import errno
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import trio
 from msgspec.structs import replace
@@ -104,6 +104,8 @@ class LockTable:
         self._programs = programs
         self.expiries: Counter[int] = Counter()
         """How often this client's session, and so its file locks, expired in each shard."""
+        self.losses = 0
+        """How often a session has expired, or locks were revoked, in any shard."""
         self.on_lost: Callable[[int, Owner, OwnerLocks], None] = lambda _ino, _key, _record: None
         """Callback that receives an owner's locks on a file when they are lost."""
         self._session = session
@@ -482,13 +484,17 @@ class LockTable:
     def expired(self, shard: int) -> None:
         """Drop the locks in a metadata shard whose session expired."""
         self.expiries[shard] += 1
-        for ino in {*self.locked(), *self._blankets}:
-            if shard_of(Ino(ino)) == shard:
-                self._lose(ino)
-                for key, record in list(self.of(ino).items()):
-                    record.reported = ()
-                    self.tidy(ino, key, record)
-                self._hand_back(ino)  # a request in flight may take the blanket lock again
+        self.revoked([i for i in {*self.locked(), *self._blankets} if shard_of(Ino(i)) == shard])
+
+    def revoked(self, inos: Iterable[int]) -> None:
+        """Drop the locks on files for which their shard has none on record any more."""
+        self.losses += 1
+        for ino in inos:
+            self._lose(ino)
+            for key, record in list(self.of(ino).items()):
+                record.reported = ()
+                self.tidy(ino, key, record)
+            self._hand_back(ino)  # a request in flight may take the blanket lock again
 
     def lease_lost(self, ino: int) -> None:
         """Report a file's local locks after its lease was revoked, or give them up if unsafe."""

@@ -19,7 +19,8 @@ when a caller waits (`hurry`), or after a short delay.
 
 An operation may outlive the leases under which it was acknowledged. It carries the versions of its
 inodes, so the shard refuses it if another client has changed one. All later operations from before
-the loss then fail too, so that a prefix remains, as after a crash.
+the loss then fail too, so that a prefix remains, as after a crash. A commit needs the lease
+itself, so it is sent again behind an `Acquire` that carries the file's version (`Reclaim`).
 
 When a whole request is refused, its operations are retried one at a time with the same sequence
 numbers, so the error reaches only the operation that caused it.
@@ -31,7 +32,7 @@ import errno
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
@@ -99,6 +100,15 @@ class SequenceNumbers:
         del self._open[first]
 
 
+class Reclaim(NamedTuple):
+    """The conditions under which a chained commit may take back a WRITE lease that was revoked."""
+
+    version: int
+    """The file's version before the commit."""
+    is_allowed: Callable[[], Awaitable[bool]]
+    """Waits until it is known whether the writers have kept their locks."""
+
+
 class PendingOp:
     """A queued or in-flight metadata operation and, once it completes, its result."""
 
@@ -113,6 +123,7 @@ class PendingOp:
         "on_reply",
         "op",
         "program",
+        "reclaim",
         "result",
         "size",
         "tentative",
@@ -141,6 +152,7 @@ class PendingOp:
         """
         self.versions: dict[int, int] | None = None
         """The versions of those inodes before the operation; see `meta.Mutate`."""
+        self.reclaim: Reclaim | None = None
         self.log_key = 0
         """The key in the `QueueLog`, or 0."""
         self.done = trio.Event()
@@ -274,12 +286,12 @@ class Lane:
         sent = any(0 < first <= applied_seq for first in self._sent_at)
         return [waiting.op for waiting in self._in_flight] if sent else []
 
-    def cancel(self, refusal: Callable[[Any], CfsError | None]) -> None:
+    def cancel(self, refusal: Callable[[PendingOp], CfsError | None]) -> None:
         """Fail the pending operations for which `refusal` returns an error, and their dependents.
 
         They are not sent again, but one that was in flight may have taken effect.
         """
-        self._mark_failed(lambda waiting: refusal(waiting.op))
+        self._mark_failed(refusal)
         self._interrupt()
 
     def cancel_program(self, program: int, *, interrupts: bool) -> None:
@@ -417,6 +429,7 @@ class Lane:
         pause_s = PAUSE_MIN_S
         done, step = 0, len(batch)
         skipped: list[PendingOp] = []
+        stale: PendingOp | None = None
         while done < len(batch):
             part = batch[done : done + step]
             try:
@@ -433,7 +446,9 @@ class Lane:
                 if result.error is not None and result.error[0] in TRANSIENT_CODES:
                     break
                 done += 1
-                if result.error == SKIPPED:
+                is_last_part = before + len(part) == len(batch)  # so the rest is skipped
+                if result.error == SKIPPED or (is_last_part and _may_reclaim(waiting, result)):
+                    stale = stale if result.error == SKIPPED else waiting
                     skipped.append(waiting)
                     continue
                 waiting.at, waiting.result, waiting.error = reply.at, result, None
@@ -445,8 +460,13 @@ class Lane:
                 pause_s = PAUSE_MIN_S if done > before else min(PAUSE_MAX_S, pause_s * 2)
                 await trio.sleep(pause_s)
         if skipped:
-            self._queue.extendleft(reversed(skipped))
-            self._urgent = True
+            await self._requeue(skipped, stale)
+
+    async def _requeue(self, skipped: list[PendingOp], stale: PendingOp | None) -> None:
+        """Put operations back; `stale` is the first of them if it is a commit without its lease."""
+        ahead = [] if stale is None else await _reclaiming(stale)
+        self._queue.extendleft(reversed([*ahead, *skipped]))
+        self._urgent = True
 
     def _settle(self, waiting: PendingOp) -> None:
         result = waiting.result
@@ -509,6 +529,28 @@ class Lane:
             elif any(waiting.needs(earlier) for earlier in reversed(lost)):
                 waiting.error = FsError(errno.EIO, f"it depends on {cause}")
                 lost.append(waiting)
+
+
+def _may_reclaim(waiting: PendingOp, result: meta.OpResult) -> bool:
+    """Return whether a commit was refused for lack of its lease, for the first time."""
+    if waiting.reclaim is None or result.error is None or waiting.error is not None:
+        return False
+    return from_wire(result.error).errno == errno.ESTALE
+
+
+async def _reclaiming(commit: PendingOp) -> list[PendingOp]:
+    """Return the operations to send ahead of a commit that lacks its lease.
+
+    If the shard refuses them, it refuses the commit again. The client never uses the lease that
+    they get, and gives it up when it is recalled.
+    """
+    reclaim, commit.reclaim = commit.reclaim, None
+    assert reclaim is not None
+    if not await reclaim.is_allowed():
+        return []
+    acquire = PendingOp(meta.Acquire(ino=commit.op.ino), chained=True)
+    acquire.versions = {commit.op.ino: reclaim.version}
+    return [acquire]
 
 
 def first_versions(batch: Sequence[PendingOp | LoggedOp]) -> dict[int, int]:

@@ -1,7 +1,7 @@
 """Opens, renews and reasserts the client's session with each metadata shard.
 
 A shard's leases are *trusted* until `term_ms` after the last acknowledged renewal was *sent*, by
-this process's monotonic clock. That is always before the leader revokes them. Afterwards every
+this machine's `boot_clock`. That is always before the leader revokes them. Afterwards every
 operation waits until the session is renewed.
 
 The client reasserts its leases to a new leader, and after a stall in which some were revoked. If a
@@ -51,8 +51,31 @@ from cfs.net.pacer import Pacer
 from cfs.net.tasks import open_tasks
 
 CLOSE_TIMEOUT_S = 2.0
+KERNEL_ENTRIES_S = 1.2
+"""How long after a suspend the kernel may use directory entries that have timed out meanwhile.
+
+Path walks first check their directory's attributes, so they wait while no lease is trusted.
+"""
 ADOPTED_S = 3.0
 """Lease duration assumed after taking over another process's session, until a shard reports it."""
+
+
+class RetryLimit:
+    """Limits the retries of a call to `timeout_s` in which the metadata nodes have answered.
+
+    Time without them is left to the call's deadline, because this client may be the one cut off.
+    """
+
+    def __init__(self, session: Session, timeout_s: float) -> None:
+        self._session = session
+        self._timeout_s = timeout_s
+        self._since = trio.current_time()
+
+    def is_reached(self) -> bool:
+        """Return whether to give up after an attempt that has just failed."""
+        if self._session.silent_s():
+            self._since = trio.current_time()
+        return trio.current_time() >= self._since + self._timeout_s
 
 
 class Session:
@@ -85,6 +108,7 @@ class Session:
         self._reasserting: set[int] = set()
         self._numberings: dict[int, SequenceNumbers] = {}
         self._stopped = False
+        self._distrust_until = -math.inf
 
     async def start(self, nursery: trio.Nursery, session: int) -> None:
         """Start renewing the session; `session` is an unshared id from `root.session`."""
@@ -108,6 +132,14 @@ class Session:
         """Return how many seconds the most overdue shard session has been expired, or 0.0."""
         ends = [s.trust_until for s in self._shards.values() if s.trust_until > -math.inf]
         return max(0.0, trio.current_time() - min(ends, default=math.inf))
+
+    def distrust(self) -> list[int]:
+        """Trust no lease for `KERNEL_ENTRIES_S`; return the inodes that the kernel may cache."""
+        now = trio.current_time()
+        self._distrust_until = now + KERNEL_ENTRIES_S
+        for state in self._shards.values():
+            state.trust_until = min(state.trust_until, now)
+        return [held.ino for state in self._shards.values() for held in self._held(state)]
 
     def keeps_removed(self, ino: int) -> bool:
         """Return whether an inode would go to the trash if deleted.
@@ -168,9 +200,13 @@ class Session:
     async def learn_of_losses(self, program: Program, deadline: float) -> None:
         """Wait until a program is fenced if it has lost anything. Raises DeadlineExceeded."""
         while self._may_have_lost(program):
-            for shard in list(self._queue.programs.lock_shards.get(program, ())):
-                await self.ensure(shard, deadline)
+            await self.learn_of_lost_locks(program, deadline)
             await self._queue.wait_for_program(program, deadline)
+
+    async def learn_of_lost_locks(self, program: Program, deadline: float) -> None:
+        """Reach each shard in which a program has locks. Raises DeadlineExceeded."""
+        for shard in list(self._queue.programs.lock_shards.get(program, ())):
+            await self.ensure(shard, deadline)
 
     def _may_have_lost(self, program: Program) -> bool:
         """Return whether a program has locks or queued operations that no trusted lease covers."""
@@ -369,6 +405,8 @@ class Session:
     ) -> None:
         """Open or re-establish the session with a shard, unless it was renewed in the meantime."""
         async with state.opening:
+            if trio.current_time() < self._distrust_until:
+                await trio.sleep_until(self._distrust_until)
             if state.trust_until != seen and trio.current_time() < state.trust_until:
                 return
             shard = state.shard
@@ -421,6 +459,9 @@ class Session:
             state.term_s = reply.term_ms / 1000
             self._holder.reasserted(held, token)
             self.drops.acknowledged(state.shard, max(request.generation, reply.generation))
+            if reply.lost_locks:  # first, or the loss of their leases would report them again
+                state.data.leases_lost()
+                self._holder.locks_revoked(state.shard, reply.lost_locks)
             if reply.lost:
                 if self.level() >= levels.WRITE_GRACE:  # below it, a brief stall loses leases
                     state.data.leases_lost()
@@ -459,7 +500,7 @@ class Session:
     def renew_now(self) -> None:
         """Start one round of session renewals, one call to each node that leads shards in use."""
         assert self._nursery is not None
-        if self._stopped:
+        if self._stopped or trio.current_time() < self._distrust_until:
             return
         by_node: dict[int, list[ShardSession]] = {}
         for state in self._shards.values():
@@ -511,6 +552,7 @@ class Session:
             predecessor=self.predecessor,
             losses=self._holder.loss_report(),
             generation=self.drops.generation,
+            unpinned=self._holder.unpinned() if self.level() >= levels.SILENT_SESSIONS else None,
         )
         sent = trio.current_time()
         try:

@@ -78,6 +78,8 @@ def ended_by(batch: Sequence[commands.Command]) -> Selection | None:
                     ended.append(Selection(command.session, inos))
             case commands.ExpireSession() | commands.DropLeases() | commands.RevokeLeases():
                 ended.append(Selection(command.session))
+            case commands.RevokeLocks() | commands.ParkSession():
+                ended.append(Selection(command.session))
             case commands.RetireKeys() | commands.Follow():
                 return EVERY_JOURNAL
     if len(ended) <= 1:

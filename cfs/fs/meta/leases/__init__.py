@@ -11,5 +11,6 @@ lock_closes    asks the holders of locks to finish their closes
 lock_graph     detects file lock deadlocks across shards
 contention     counts how often inodes change hands, and lists the requests that wait
 holders        lists an inode's leases, locks and waiters for `cfs explain`
+silent_sessions  parks, lists and ends the sessions of silent clients
 client_losses  the lost changes and locks that clients report, for `cfs status`
 """

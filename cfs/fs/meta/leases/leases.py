@@ -10,7 +10,8 @@ from any other member are refused.
 
 A session that has not answered a recall is *lapsed*: it is neither renewed nor served until its
 client has acknowledged the revocation (`recalls`). An open file may be protected by nothing but its
-lease, so the revoked leases count as pins until then.
+lease, so the revoked leases count as pins until then. Of a *parked* session only pins remain
+(`silent_sessions`).
 
 The table only passes events to each inode's state machine, `cfs.core.leases.leader`, which decides.
 """
@@ -18,6 +19,7 @@ The table only passes events to each inode's state machine, `cfs.core.leases.lea
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 import trio
 
@@ -40,7 +42,7 @@ REASSERT_MS = 2000
 Clients renew three times a lease term.
 """
 FORGET_S = 60.0
-"""The silence after which a client session expires even if it blocks no other client.
+"""The silence after which a client session is parked or expired, although it blocks no other.
 
 A longer `lock_grace_s` replaces it.
 """
@@ -63,6 +65,7 @@ class Session:
         "renewed_at",
         "restarts",
         "session",
+        "unpinned",
     )
 
     def __init__(self, session: int, peer: Peer, now: float) -> None:
@@ -76,6 +79,8 @@ class Session:
         """The inodes in `opened` that the client has not pinned itself."""
         self.generation = 0
         """The highest `Renew.generation` that the client has sent."""
+        self.unpinned: tuple[int, ...] | None = None
+        """See `Renew.unpinned`."""
         self.doomed = False
         self.lapsed = False
         self.restarts = False
@@ -99,6 +104,13 @@ class Session:
     def trusted_until(self) -> float:
         """Return the trio time by which the client has stopped trusting its leases."""
         return self.renewed_at + (TERM_MS + MARGIN_MS) / 1000
+
+
+class Parked(NamedTuple):
+    """The member and the pins of a parked session."""
+
+    name: str
+    pins: tuple[int, ...]
 
 
 def not_owned(session: int, peer: Peer) -> Refused:
@@ -129,6 +141,7 @@ class LeaseTable:
         """The client sessions that have not reclaimed their leases since the leader changed."""
         self.absent: set[int] = set()
         """The sessions whose pins this leader does not know, even if it waits for them no more."""
+        self.parked: dict[int, Parked] = {}
         self.asserted = trio.Event()
         self._leases: dict[int, LeaderLease] = {}
         self._openers: dict[int, tuple[int, ...]] = {}
@@ -170,6 +183,9 @@ class LeaseTable:
             for lease in held:
                 self._use(lease.ino).reasserted(session, lease.modes)
                 self._index(entry, lease.ino)
+            for ino in self._unpark(session):
+                self.pin(entry, ino)
+                entry.presumed.add(ino)
         entry.bind(peer)
         entry.renewed_at = max(entry.renewed_at, trio.current_time())
         entry.reconnected.set()
@@ -214,12 +230,25 @@ class LeaseTable:
         self.absent.discard(session)
         entry = self.sessions.pop(session, None)
         if entry is None:
-            return set()
+            return set(self._unpark(session))
         self.drop_reads(entry)
         opened = set(entry.opened)
         for ino in opened:
             self._unpin(entry, ino)
         return opened
+
+    def park(self, session: int, parked: Parked) -> None:
+        """Keep nothing of a session but some pins, until it is opened or forgotten."""
+        self.forget(session)
+        self.parked[session] = parked
+        for ino in parked.pins:
+            self._openers[ino] = (*self._openers.get(ino, ()), session)
+
+    def _unpark(self, session: int) -> tuple[int, ...]:
+        pins = self.parked.pop(session).pins if session in self.parked else ()
+        for ino in pins:
+            self._remove_opener(session, ino)
+        return pins
 
     # --- leases
 
@@ -318,7 +347,10 @@ class LeaseTable:
     def _unpin(self, entry: Session, ino: int) -> None:
         entry.opened.remove(ino)
         entry.presumed.discard(ino)
-        if others := tuple(s for s in self._openers[ino] if s != entry.session):
+        self._remove_opener(entry.session, ino)
+
+    def _remove_opener(self, session: int, ino: int) -> None:
+        if others := tuple(s for s in self._openers[ino] if s != session):
             self._openers[ino] = others
         else:
             del self._openers[ino]

@@ -11,7 +11,7 @@ holder may be waiting for that request, as a job does for a step that shares its
 locks can form a cycle, and a cycle of POSIX locks is refused with EDEADLK. `lock_graph` finds
 cycles across shards.
 
-A blocking session that is presumed dead is expired, which releases its locks (`revocations`). A
+A blocking session that is presumed dead loses its locks on the file (`revocations`). A
 client with WRITE on the file may have granted locks locally, so that lease is recalled before the
 queue applies. From level 7, a client that has got its lock may take a blanket lock ahead of the
 waiters, for one turn (`turns`). They recall its lease, which ends the blanket lock.
@@ -192,7 +192,7 @@ class LockQueue:
                 self._remove(waiter)
                 self.changed(waiter.ino)
                 raise FsError(errno.EDEADLK, "waiting for this lock would cause a deadlock")
-            if await self._expire_dead(holders):
+            if await self._revoke_dead(waiter.ino, holders):
                 continue
             now = trio.current_time()
             if now >= until:
@@ -240,10 +240,14 @@ class LockQueue:
         )
 
     async def expire_dead_holders(self, session: int, ops: Iterable[Any]) -> None:
-        """Expire the dead client sessions whose file locks block the given lock requests."""
+        """Revoke the locks of dead clients that block the lock requests of programs."""
         for op in ops:
-            if _acquires(op):
-                await self._expire_dead(self._conflicts(op.host or session, op))
+            if _acquires(op) and op.owner != BLANKET:
+                await self.revoke_dead_conflicts(op.host or session, op)
+
+    async def revoke_dead_conflicts(self, session: int, wanted: Lock | GetLock) -> bool:
+        """Revoke the locks of dead clients that conflict with one; return whether any did."""
+        return await self._revoke_dead(wanted.ino, self._conflicts(session, wanted))
 
     def applied(self, session: int, op: Lock) -> None:
         """Update a file lock's wait queue after a lock or unlock; wake waiters that can proceed."""
@@ -414,12 +418,12 @@ class LockQueue:
                 stack.extend(fresh)
         return False
 
-    async def _expire_dead(self, holders: Iterable[LockHolder]) -> bool:
-        """Expire the sessions of dead lock holders; return whether there were any."""
+    async def _revoke_dead(self, ino: int, holders: Iterable[LockHolder]) -> bool:
+        """Revoke the locks of a file's dead holders; return whether there were any."""
         expired = False
         for session in sorted({h.session for h in holders if not is_host(h.session)}):
             if self._revocations.is_dead(session, self._recalls.term_over_at):
-                await self._revocations.expire(session)
+                await self._revocations.revoke_locks(self._group.state, session, ino)
                 expired = True
         return expired
 

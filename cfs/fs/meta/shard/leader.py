@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.cluster import Role
-from cfs.core.api.locking import LOCK_GRACE_S
+from cfs.core.api.locking import LOCK_GRACE_S, SILENT_SESSION_S
 from cfs.core.api.meta import Held, Lease
 from cfs.core.errors import (
     CfsError,
@@ -59,6 +59,7 @@ from cfs.fs.meta.leases.lock_graph import DeadlockDetector
 from cfs.fs.meta.leases.lock_queue import LockQueue
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.leases.revocations import Revocations
+from cfs.fs.meta.leases.silent_sessions import Silences
 from cfs.fs.meta.leases.turns import Turns
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.buffered import BufferedChanges
@@ -92,6 +93,7 @@ HELD_AT_ONCE = 4096
 """The number of reasserted leases that are checked before other requests get their turn."""
 FREE_S = 0.05
 """How long a request waits for best-effort lease recalls before skipping contended inodes."""
+_UNLOCKING = (commands.ExpireSession, commands.RevokeLocks)
 
 Resolve = Callable[[bytes, int, int], Awaitable[None]]
 Belongs = Callable[[int, Peer], bool]
@@ -132,6 +134,7 @@ class ShardLeader:
         belongs: Belongs = lambda _session, _peer: True,
         level: Callable[[], int] = lambda: levels.OLDEST,
         lock_grace_s: Callable[[], float] = lambda: LOCK_GRACE_S,
+        silent_session_s: Callable[[], float] = lambda: SILENT_SESSION_S,
     ) -> None:
         """Set up the state for leading one metadata shard during one Raft term.
 
@@ -139,28 +142,9 @@ class ShardLeader:
         """
         self.shard, self.group, self.term = shard, group, group.term
         self.table, self.latches = LeaseTable(), Latches()
-        self.revocations = Revocations(
-            shard=shard,
-            table=self.table,
-            propose=self.propose,
-            on_unpinned=self.wake_reaper,
-            level=lambda: self.level,
-            lock_grace_s=lock_grace_s,
-        )
-        self.turns = Turns(lambda: self.level >= levels.TURNS)
-        self.entry_history = EntryHistory(self.turns.is_shared)
-        self.recalls = Recalls(
-            shard=shard,
-            group=group,
-            table=self.table,
-            propose=self.propose,
-            outliving=self.outliving,
-            revocations=self.revocations,
-            turns=self.turns,
-        )
-        self.locks = LockQueue(group=group, recalls=self.recalls, revocations=self.revocations)
-        self.contention = Contention()
-        self.recalls.on_recalled = self.contention.recalled
+        self.orphans: set[int] = set()
+        """Unlinked inodes, to be deleted once no client session holds them open."""
+        self._assemble_leases(expiry_clock, lock_grace_s, silent_session_s)
         buffered = BufferedChanges(group, self.table, self.recalls)
         self.freezer = Freezer(group, buffered, self.propose)
         self.replayer = Replayer(group, self._propose)
@@ -169,8 +153,6 @@ class ShardLeader:
         self.barrier = ReadBarrier(closed=mirror.showing(group.state))
         self.deadlock_detector = DeadlockDetector()
         """The cross-shard deadlock detector; used only on shard 0."""
-        self.orphans: set[int] = set()
-        """Unlinked inodes, to be deleted once no client session holds them open."""
         self.lingering: OrderedDict[int, float] = OrderedDict()
         """Recently unlinked inodes, each with the time at which it may be reclaimed."""
         self.reap = trio.Event()
@@ -197,6 +179,47 @@ class ShardLeader:
         group.replayed = self.replayer.replayed
         self._adopt()
 
+    def _assemble_leases(
+        self,
+        expiry_clock: WallClock,
+        lock_grace_s: Callable[[], float],
+        silent_session_s: Callable[[], float],
+    ) -> None:
+        """Construct the components that pass leases and locks from one client to another."""
+        shard, group = self.shard, self.group
+        self.revocations = Revocations(
+            shard=shard,
+            table=self.table,
+            propose=self.propose,
+            on_unpinned=self.wake_reaper,
+            level=lambda: self.level,
+            lock_grace_s=lock_grace_s,
+        )
+        self.turns = Turns(lambda: self.level >= levels.TURNS)
+        self.entry_history = EntryHistory(self.turns.is_shared)
+        self.recalls = Recalls(
+            shard=shard,
+            group=group,
+            table=self.table,
+            propose=self.propose,
+            outliving=self.outliving,
+            revocations=self.revocations,
+            turns=self.turns,
+        )
+        self.locks = LockQueue(group=group, recalls=self.recalls, revocations=self.revocations)
+        self.contention = Contention()
+        self.recalls.on_recalled = self.contention.recalled
+        self.silences = Silences(
+            group=group,
+            table=self.table,
+            recalls=self.recalls,
+            revocations=self.revocations,
+            clock=expiry_clock,
+            level=lambda: self.level,
+            silent_session_s=silent_session_s,
+            orphans=self.orphans,
+        )
+
     @property
     def level(self) -> int:
         """The highest feature level that the shard or the cluster is known to have."""
@@ -206,10 +229,7 @@ class ShardLeader:
         """Load orphans, sessions and prepared transactions from the replicated state."""
         state = self.group.state
         self.orphans.update(read.orphans(state, 0, ORPHANS_MAX))
-        self.table.unasserted = {s for s, record in read.sessions(state).items() if record.open}
-        self.table.absent = set(self.table.unasserted)
-        self._inherited = frozenset(self.orphans if self.table.absent else ())
-        """The inodes that were unlinked before this term, which an absent client may have open."""
+        self.silences.adopt()
         for part in read.open_transactions(state):
             if part.phase is Phase.PREPARED:
                 self.open_parts[part.txid] = part.inos
@@ -296,7 +316,7 @@ class ShardLeader:
         if self.group.term != self.term:
             raise NotLeader(f"the leader of shard {self.shard} changed", leader=self.group.leader)
         result = await self.group.propose(commands.encode_batch(entry))
-        if any(type(command) is commands.ExpireSession for command in batch):
+        if any(type(command) in _UNLOCKING for command in batch):
             self.locks.changed()
         return result
 
@@ -458,13 +478,13 @@ class ShardLeader:
         application would protect nothing. None may be reclaimed while sessions of the previous
         leader can still reassert their pins. They can even after the lease term, until a
         conflicting change or `FORGET_S` ends them. Inodes that were already unlinked when this term
-        began wait for a stalled client for as long as its locks do.
+        began wait until every stalled client has returned or is parked.
         """
         table = self.table
         if table.unasserted:
             inos = ()
-        elif table.absent and not self._grace_is_over(self.revocations.grace_s()):
-            inos = [i for i in inos if i not in self._inherited]
+        elif protected := self.silences.protected():
+            inos = [i for i in inos if i not in protected]
         free = [i for i in dict.fromkeys(inos) if not table.opened(i) and i not in self._reaping]
         done = trio.Event()
         for ino in free:
@@ -476,9 +496,6 @@ class ShardLeader:
                 self._end_reaping(free, done)
             raise
         self._end_reaping(free, done)
-
-    def _grace_is_over(self, grace_s: float) -> bool:
-        return trio.current_time() - self.recalls.term_over_at >= grace_s
 
     async def _end_reaping_later(self, inos: list[int], done: trio.Event) -> None:
         """Let inodes be opened again once a cancelled Raft proposal to delete them has settled."""
@@ -541,13 +558,14 @@ class ShardLeader:
         self.check_owner(session, peer)
         self._check_fresh(request)
         visible = request.held if volume is None else await self._visible(request, volume)
-        await self._conclude_revocations(session)
+        await self._resume(request)
         self._check_fresh(request)  # the session may have expired meanwhile
         status = read.session(self.group.state, session)
         is_open = status is not None and status.open
         registered = session in table.sessions
         revocations = status.revocations if status else 0
         informed = request.revocations == revocations
+        lost_locks = status.lost_locks if status else ()
         if (
             request.held
             and not request.renewed
@@ -559,7 +577,7 @@ class ShardLeader:
             self._check_count(peer)
         no_grace = request.no_grace and self.level >= levels.WRITE_GRACE
         if not is_open:
-            await self.propose(
+            await self.revocations.admit(
                 commands.OpenSession(session=session, name=peer.name, no_grace=no_grace)
             )
         entry = self._register(peer, replace(request, held=visible), informed=informed)
@@ -580,6 +598,7 @@ class ShardLeader:
             trash=is_enabled(state),
             revocations=revocations,
             generation=entry.generation,
+            lost_locks=lost_locks,
         )
 
     def _check_fresh(self, request: meta.OpenSession) -> None:
@@ -612,6 +631,7 @@ class ShardLeader:
         table, session = self.table, request.session
         is_new, was_absent = session not in table.sessions, session in table.absent
         entry = table.open(session, peer, request.held if informed and not request.renewed else ())
+        self.revocations.note_contact()
         entry.generation = max(entry.generation, request.generation)
         for held in request.held:
             if held.modes & Lease.OPEN:
@@ -623,6 +643,20 @@ class ShardLeader:
         elif is_new:
             entry.lapsed = True
         return entry
+
+    async def _resume(self, request: meta.OpenSession) -> None:
+        """Wait until a returning session is not parked, and lists no acknowledged loss."""
+        session, known = request.session, request.revocations
+        while True:
+            await self._conclude_revocations(session)
+            record = read.session(self.group.state, session)
+            if record is None:
+                return
+            if not record.silent_since_ns and not (
+                record.lost_locks and record.revocations == known
+            ):
+                return
+            await self.revocations.admit(commands.ResumeSession(session=session, revocations=known))
 
     async def _conclude_revocations(self, session: int) -> None:
         """Finish revoking the leases and locks of a stalled client that has returned."""
@@ -662,17 +696,16 @@ class ShardLeader:
                     "volume: stop some of its mounts and programs, or wait a minute"
                 )
 
-    def renew(
-        self, session: int, peer: Any, drop: Sequence[Held], *, restarts: bool, generation: int
-    ) -> bool:
+    def renew(self, request: meta.Renew, peer: Any, drop: Sequence[Held]) -> bool:
         """Renew a client session; return False if it must be opened first. Raises Refused."""
-        entry = self.table.sessions.get(session)
+        self.revocations.note_contact()
+        entry = self.table.sessions.get(request.session)
         if entry is None or entry.doomed or entry.lapsed:
             return False
         entry.bind(peer)
         entry.renewed_at = trio.current_time()
-        entry.restarts = restarts
-        self.table.drop(entry, drop, generation)
+        entry.restarts, entry.unpinned = request.restarts, request.unpinned
+        self.table.drop(entry, drop, request.generation)
         if any(lease.modes & Lease.OPEN and lease.ino in self.orphans for lease in drop):
             self.wake_reaper()
         return True
@@ -685,17 +718,12 @@ class ShardLeader:
             self._session_sweep.ended(session, answered, trio.current_time())
 
     async def _sweep_sessions(self) -> None:
-        """Periodically expire silent client sessions and delete obsolete session records."""
+        """Periodically park or expire silent sessions, and delete obsolete session records."""
 
         async def step() -> None:
             self.locks.sweep()
             page = self._session_sweep.next_page(self.group.state)
-            silence_s = max(FORGET_S, self.revocations.grace_s())
-            if self._grace_is_over(silence_s):
-                still_open = (session for session, record in page.items() if record.open)
-                await self._expire_silent(
-                    {*still_open, *self.table.sessions, *self.table.unasserted}, silence_s
-                )
+            await self.silences.sweep(session for session, record in page.items() if record.open)
             obsolete = self._session_sweep.obsolete(page, trio.current_time())
             if self._level() >= levels.LARGE_CLUSTERS:
                 for start in range(0, len(obsolete), FORGOTTEN_PER_ENTRY):
@@ -710,21 +738,6 @@ class ShardLeader:
             worker=Worker("sessions", subject=f"shard {self.shard}"),
             failure_event="session_sweep_failed",
         )
-
-    async def _expire_silent(self, sessions: set[int], silence_s: float) -> None:
-        """Expire those of the given client sessions that have been silent for `silence_s`."""
-        horizon = trio.current_time() - silence_s
-        for session in sorted(sessions):
-            entry = self.table.sessions.get(session)
-            if entry is not None and entry.renewed_at > horizon:
-                continue
-            record = read.session(self.group.state, session)
-            if record is None or not record.open:
-                continue
-            try:
-                await self.revocations.expire(session)
-            except Retryable as error:
-                LOG.info("session_expire_failed", session=session, error=str(error))
 
 
 def not_leader(shard: int, group: Group | None) -> NotLeader:

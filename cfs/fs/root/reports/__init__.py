@@ -4,6 +4,7 @@ service     declares this package to the runtime
 insight     the commands for findings, events, request statistics and paths
 explain     finds where a file's data is, and what its readers wait for
 contention  finds the files that clients wait for, or take from each other
+sessions    lists and ends the sessions of silent clients
 usage       gathers the request statistics of all nodes
 stored      the replicated settings, capacity history and alert state
 files       the administrative commands of the file index

@@ -19,6 +19,7 @@ from cfs.fs.root.cluster.health.slow_disks import describe
 from cfs.fs.root.reports.contention import ContentionReports, with_openers
 from cfs.fs.root.reports.declarations import EVENT_WORDINGS
 from cfs.fs.root.reports.explain import Explainer
+from cfs.fs.root.reports.sessions import SessionReports
 from cfs.fs.root.reports.usage import ClusterUsage
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.paths import Paths, is_directory
@@ -44,6 +45,7 @@ class Insight:
         explainer: Explainer,
         usage: ClusterUsage,
         contention: ContentionReports,
+        sessions: SessionReports,
         nodes: Callable[[], Sequence[NodeStatus]],
     ) -> None:
         self._census = census
@@ -59,6 +61,8 @@ class Insight:
             admin.Top: self._top,
             admin.Explain: self._explain,
             admin.Contention: self._contended,
+            admin.SessionList: sessions.list_silent,
+            admin.SessionEnd: sessions.end,
             admin.Resolve: self._resolve,
         }
 

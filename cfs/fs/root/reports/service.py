@@ -16,6 +16,7 @@ from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.reports.files import FileCommands
 from cfs.fs.root.reports.forecast import Forecaster
 from cfs.fs.root.reports.insight import Insight
+from cfs.fs.root.reports.sessions import SessionReports
 from cfs.fs.root.reports.stored import CLASS_HISTORY, HISTORY, NOTIFIED, SETTINGS
 from cfs.fs.root.reports.usage import ClusterUsage
 from cfs.fs.root.runtime.feature import Duty, Feature, Scope
@@ -72,6 +73,7 @@ class Reports:
             explainer=Explainer(view=view, calls=calls, shards=shards, paths=paths, census=census),
             usage=ClusterUsage(view=view, calls=calls, paths=paths, replica=replica),
             contention=ContentionReports(view=view, shards=shards),
+            sessions=SessionReports(view=view, shards=shards),
             nodes=status.nodes,
         )
         workers = [

@@ -345,20 +345,25 @@ class Session:
             interrupted, scope = waiting
             if interrupted.opcode == Opcode.SETLKW:
                 scope.cancel()
-            else:
-                self._nursery.start_soon(self._cancel_if_killed, interrupted)
+            self._nursery.start_soon(self._cancel_if_killed, interrupted)
         return None
 
     async def _cancel_if_killed(self, request: Request) -> None:
-        """Cancel a FUSE request once its caller is being killed; the kernel signals only once."""
+        """Cancel a FUSE request once its caller is being killed; the kernel signals only once.
+
+        Work that must not be cancelled may wait for the cluster, and goes on without its caller.
+        """
         while True:
             await trio.sleep(INTERRUPT_S)
             waiting = self._waiting.get(request.unique)
             if waiting is None or waiting[0] is not request:
                 return
-            if is_killed(request.pid):
-                waiting[1].cancel()
+            if not is_killed(request.pid):
+                continue
+            if waiting[1].cancel_called and request.pid and not self._dropping:
+                self._write(message.error_reply(request.unique, errno.EINTR))
                 return
+            waiting[1].cancel()
 
     @staticmethod
     def _destroy(request: Request) -> HandlerResult:

@@ -1,0 +1,183 @@
+"""Keeps the sessions of clients that have been silent for over a minute, at almost no cost.
+
+Such a session is *parked*. Its READ leases are revoked, and its pins move from the leader's memory
+into its record. Its WRITE leases and locks are replicated already, and stay until another client
+wants them. No leader, present or later, waits for a parked session.
+
+A session expires instead when it has been silent for `silent_session_s`, when an administrator ends
+it, or when its process is known to be gone. So does one that has no changes to lose (`no_grace`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable
+
+import trio
+
+from cfs.core import levels
+from cfs.core.api.session import SilentSession, SilentSessions
+from cfs.core.errors import NotFound, Refused, Retryable
+from cfs.core.ids import ROOT_INO
+from cfs.core.meta import file_locks, read, records
+from cfs.fs.meta.leases.leases import FORGET_S, LeaseTable, Parked
+from cfs.fs.meta.leases.recalls import AWAKE_S, Recalls
+from cfs.fs.meta.leases.revocations import Revocations
+from cfs.fs.meta.replicas.host import Group
+from cfs.net.accounts import BOUNDS
+from cfs.net.log import LOG
+from cfs.net.ports import WallClock
+
+PINS_MAX = 32_768
+"""The most pins in a session's record, about 300 KB. Unlinked inodes come first."""
+LISTED_S = 5.0
+"""The silence from which a session is listed and can be ended; its leases have run out by then."""
+LISTED_MAX = 1024
+
+
+class Silences:
+    """The silent sessions of one metadata shard leader."""
+
+    def __init__(
+        self,
+        *,
+        group: Group,
+        table: LeaseTable,
+        recalls: Recalls,
+        revocations: Revocations,
+        clock: WallClock,
+        level: Callable[[], int],
+        silent_session_s: Callable[[], float],
+        orphans: Collection[int],
+    ) -> None:
+        self._group = group
+        self._table = table
+        self._recalls = recalls
+        self._revocations = revocations
+        self._clock = clock
+        self._level = level
+        self._silent_session_s = silent_session_s
+        self._orphans = orphans
+        self._inherited: frozenset[int] = frozenset()
+        """The inodes that were unlinked before this term, which an absent client may have open."""
+
+    def adopt(self) -> None:
+        """Load the open sessions from the replicated state, once the orphans are known."""
+        table = self._table
+        for session, record in read.sessions(self._group.state).items():
+            if record.silent_since_ns:
+                table.park(session, Parked(record.name, record.pins))
+            elif record.open:
+                table.unasserted.add(session)
+        table.absent = set(table.unasserted)
+        self._inherited = frozenset(self._orphans if table.absent else ())
+
+    def protected(self) -> Collection[int]:
+        """Return the unlinked inodes that sessions with unknown pins may have open."""
+        waited_s = trio.current_time() - self._recalls.term_over_at
+        is_over = self._level() < levels.SILENT_SESSIONS and waited_s >= self._revocations.grace_s()
+        return () if is_over or not self._table.absent else self._inherited
+
+    async def sweep(self, sessions: Iterable[int]) -> None:
+        """Park or expire those of these sessions, and of the table's, that are due."""
+        horizon = trio.current_time() - max(FORGET_S, self._revocations.grace_s())
+        await trio.sleep(AWAKE_S)  # if this process has paused, its clients are credited now
+        if self._recalls.term_over_at > horizon:
+            return
+        for session in sorted({*sessions, *self._table.sessions, *self._table.absent}):
+            entry = self._table.sessions.get(session)
+            if entry is not None and entry.renewed_at > horizon:
+                continue
+            record = read.session(self._group.state, session)
+            if record is None or not record.open or self._revocations.is_deciding(session):
+                continue
+            try:
+                if self._has_ended(session, record):
+                    await self._revocations.expire(session)
+                elif not record.silent_since_ns or session not in self._table.parked:
+                    await self._park(session, record)
+            except Retryable as error:
+                LOG.info("session_expire_failed", session=session, error=str(error))
+
+    def _has_ended(self, session: int, record: records.Session) -> bool:
+        """Return whether a session that has been silent for a minute is not worth keeping.
+
+        A proxy closes its connections when a link fails, so a mount is kept even after that.
+        """
+        if self._level() < levels.SILENT_SESSIONS or record.no_grace:
+            return True
+        entry = self._table.sessions.get(session)
+        if entry is not None and (
+            entry.doomed or (entry.peer.hung_up_at < math.inf and not entry.restarts)
+        ):
+            return True
+        is_too_old = self._silent_s(session, record) >= self._silent_session_s()
+        return is_too_old or self._revocations.is_succeeded(session)
+
+    async def _park(self, session: int, record: records.Session) -> None:
+        others = [s for s, other in self._table.parked.items() if other.name == record.name]
+        if len(others) >= BOUNDS.sessions and session not in others:
+            await self._revocations.expire(session)
+            return
+        pins = sorted(self._pins(session, record), key=lambda i: (i not in self._orphans, i))
+        since_ns = self._clock.time_ns() - int(self._silent_s(session, record) * 1e9)
+        parked = Parked(record.name, tuple(pins[:PINS_MAX]))
+        await self._revocations.park(session, parked, max(1, since_ns))
+
+    def _pins(self, session: int, record: records.Session) -> set[int]:
+        """Return the inodes that a silent client may have open."""
+        entry, parked = self._table.sessions.get(session), self._table.parked.get(session)
+        if parked is not None:
+            return set(parked.pins)
+        if entry is None:
+            return {*record.pins, *(ino for ino in self._inherited if ino in self._orphans)}
+        leased = {*entry.presumed, *entry.read, *read.leases_of(self._group.state, session)}
+        if entry.unpinned is not None:
+            leased.intersection_update(entry.unpinned)
+        return (entry.opened - entry.presumed) | leased
+
+    def _silent_s(self, session: int, record: records.Session) -> float:
+        """Return how long a session is known to have been silent."""
+        if record.silent_since_ns:
+            return max(FORGET_S, (self._clock.time_ns() - record.silent_since_ns) / 1e9)
+        entry = self._table.sessions.get(session)
+        heard_at = self._recalls.term_over_at if entry is None else entry.renewed_at
+        return trio.current_time() - heard_at
+
+    # --- for administrators
+
+    def report(self) -> SilentSessions:
+        """List the silent sessions."""
+        state = self._group.state
+        silent = [
+            (silent_s, session, record)
+            for session, record in read.sessions(state).items()
+            if record.open and (silent_s := self._silent_s(session, record)) >= LISTED_S
+        ]
+        silent.sort(key=lambda row: row[0], reverse=True)
+        rows = tuple(
+            SilentSession(
+                session=session,
+                name=record.name,
+                silent_s=silent_s,
+                changing=len(read.leases_of(state, session)),
+                locked=len(file_locks.locked_by(state, session) - {ROOT_INO}),
+                opened=len(self._pins(session, record)),
+            )
+            for silent_s, session, record in silent[:LISTED_MAX]
+        )
+        return SilentSessions(sessions=rows, omitted=len(silent) - len(rows))
+
+    async def end(self, session: int) -> None:
+        """Expire a silent session. Raises NotFound, Refused, Retryable."""
+        await self._revocations.concluded(session)
+        record = read.session(self._group.state, session) if 0 < session < 1 << 63 else None
+        if record is None or not record.open:
+            raise NotFound(
+                f"there is no session {session}; cfs admin sessions lists the silent ones"
+            )
+        if self._silent_s(session, record) < LISTED_S:
+            raise Refused(
+                f"session {session} of {record.name} is not silent; unmount there instead"
+            )
+        await self._revocations.expire(session, when_untrusted=True)

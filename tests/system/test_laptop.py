@@ -1,0 +1,152 @@
+"""A mount behind a link that is slow, or down for ten minutes."""
+
+import fcntl
+import os
+import random
+import subprocess
+import sys
+import tempfile
+import time
+
+import pytest
+
+from tests.system.cluster import cfs, cfs_json, run, until
+from tests.system.uplink import DOWN, UP, Uplink
+
+pytestmark = pytest.mark.acceptance
+
+GROUPS = 8
+OPTIONS = ("--meta", 1, "--storage", 3, "--shards", 2, "--profile", "2+1")
+OFFLINE_S = 600
+"""Longer than a session stays in memory, and than an upload without a commit is kept."""
+JOBS = {
+    "mv": "mv $LOCAL/mv/* .",
+    "rsync": "rsync -a $LOCAL/rsync/ .",
+    "git": (
+        "git init -q; for n in $(seq 20); do echo $n >file$n; git add .;"
+        "git -c user.name=test -c user.email=test@example.org commit -qm $n; done"
+    ),
+    "shell": (
+        "exec 9>lock; flock 9; for n in $(seq 100); do echo $n >>log; echo $n >last; sleep .1; done"
+    ),
+}
+
+
+@pytest.fixture(scope="module")
+def laptop(cluster, tmp_path_factory):
+    """The laptop's mount and its link."""
+    mount = tmp_path_factory.mktemp("laptop") / "mnt"
+    mount.mkdir()
+    link = Uplink([int(node["address"].split(":")[-1]) for node in cluster.status()["nodes"]])
+    try:
+        directory = cluster.join("laptop")
+        run(*link.enter, sys.executable, "-m", "cfs.cli.main", "mount", "--dir", directory, mount)
+        yield mount, link
+    finally:
+        link.connected.set()
+        cfs("umount", "--force", mount, check=False)
+        link.close()
+
+
+def contents(directory):
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
+
+
+def test_programs_survive_ten_minutes_offline(cluster, laptop, tmp_path):
+    (mount, link), rng, admin = laptop, random.Random(1), ("--dir", cluster.state / "admin")
+    sizes = [2000] * 99 + [300_000]
+    files = {f"{n:03}": rng.randbytes(sizes[n % 100]) for n in range(600)}
+    for job in JOBS:
+        (mount / job).mkdir()
+        (tmp_path / job).mkdir()
+    for name, data in files.items():
+        for job in ("mv", "rsync"):
+            (tmp_path / job / name).write_bytes(data)
+    link.bytes_per_s = 100_000  # so that every job has unstored changes when the link fails
+    with (
+        tempfile.TemporaryFile(dir=mount, buffering=0) as scratch,
+        (mount / "lock").open("w") as lock,
+    ):
+        scratch.write(files["099"])
+        os.fsync(scratch.fileno())
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        jobs = {
+            job: subprocess.Popen(
+                ["sh", "-ec", f"{script}; sync .; echo finished >../{job}.done"],
+                cwd=mount / job,
+                env={**os.environ, "LOCAL": str(tmp_path)},
+                stderr=subprocess.PIPE,
+                start_new_session=True,
+            )
+            for job, script in JOBS.items()
+        }
+        until(lambda: not (tmp_path / "mv/050").exists(), seconds=60, what="mv has begun")
+        link.connected.clear()
+        back_at = time.monotonic() + OFFLINE_S
+        time.sleep(100)
+        assert all(process.poll() is None for process in jobs.values())
+        (row,) = cfs_json("admin", "sessions", *admin)["sessions"]
+        assert (row["client"], row["silent_s"] >= 90) == ("laptop", True)
+        assert min(row["changing"], row["locked"], row["open"]) > 0
+        run("ls", "-lR", cluster.mount, timeout=30)  # an onlooker takes the leases, but no change
+        with subprocess.Popen(["cat", mount / "missing"]) as reader:
+            time.sleep(1)
+            reader.kill()
+            reader.wait(10)
+        time.sleep(max(0.0, back_at - time.monotonic()))
+        link.bytes_per_s = float("inf")
+        link.connected.set()
+        errors = {job: process.communicate(timeout=300)[1] for job, process in jobs.items()}
+        assert errors == dict.fromkeys(JOBS, b"")
+        assert os.pread(scratch.fileno(), 1 << 20, 0) == files["099"]
+        assert run("flock", "-n", cluster.mount / "lock", "true", check=False).returncode == 1
+    assert len(list(cluster.mount.glob("*.done"))) == len(JOBS)
+    assert contents(cluster.mount / "mv") == contents(cluster.mount / "rsync") == files
+    assert (cluster.mount / "shell/log").read_text().split() == [str(n) for n in range(1, 101)]
+    run("git", "-C", cluster.mount / "git", "fsck", "--strict")
+    assert int(run("git", "-C", cluster.mount / "git", "rev-list", "--count", "HEAD").stdout) == 20
+    assert not cfs_json("admin", "sessions", *admin)["sessions"]
+    assert not [problem for problem in cluster.status()["problems"] if "laptop" in problem]
+
+
+def test_a_slow_link_carries_each_byte_about_once(cluster, laptop):
+    (mount, link), rng = laptop, random.Random(2)
+    written, read = rng.randbytes(6 << 20), rng.randbytes(4 << 20)
+    (cluster.mount / "read").write_bytes(read)
+    cfs("sync", cluster.mount)
+    link.bytes_per_s, link.delay_s = 125_000, 0.2
+    try:
+        link.carried[:] = 0, 0
+        with (mount / "written").open("wb", 0) as file:
+            file.write(written)
+            os.fsync(file.fileno())
+        sent = link.carried[UP] / (1.5 * len(written))
+        link.carried[:] = 0, 0
+        assert (mount / "read").read_bytes() == read
+        received = link.carried[DOWN] / len(read)
+    finally:
+        link.bytes_per_s, link.delay_s = float("inf"), 0.0
+    print(f"each byte was sent {sent:.2f} times, and received {received:.2f} times")
+    assert max(sent, received) < 1.25
+    assert (cluster.mount / "written").read_bytes() == written
+
+
+def test_an_administrator_ends_only_a_silent_session(cluster, laptop):
+    (mount, link), admin = laptop, ("--dir", cluster.state / "admin")
+    with (mount / "held").open("w") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        link.connected.clear()
+        time.sleep(8)
+        (row,) = cfs_json("admin", "sessions", *admin)["sessions"]
+        print(cfs("admin", "sessions", *admin).stdout)
+        cfs("admin", "sessions", "--end", row["session"], *admin)
+        run("flock", "-n", cluster.mount / "held", "true", timeout=30)
+        assert (
+            "no session"
+            in cfs("admin", "sessions", "--end", row["session"], *admin, check=False).stderr
+        )
+        link.connected.set()
+        with pytest.raises(OSError, match="Input/output error"):
+            os.fsync(held.fileno())
+    refused = cfs("admin", "sessions", "--end", row["session"], *admin, check=False)
+    assert "is not silent" in refused.stderr
