@@ -19,10 +19,11 @@ import trio
 
 from cfs.core.api.methods import STORE_VERIFY
 from cfs.core.api.scrub import VerifyFragments
+from cfs.core.levels import newest
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
+from cfs.fs.store.index_files import IndexFiles
 from cfs.fs.store.jobs import Put
 from cfs.fs.store.scrubber import Scrubber
 from cfs.net.system import SystemClock, TrioThreads
@@ -73,11 +74,14 @@ class HardDirectory(RealDirectory):
 
 def filled_disk(path, number, fragment_bytes, total_bytes):
     path /= str(number)
+    files = IndexFiles(path / "index", None)
     disk = Disk(
         name=path.name,
         disk_id=number.to_bytes(16, "big"),
         directory=HardDirectory(path),
-        open_store=lambda _fresh: LmdbStore(path / "index"),
+        open_store=files.open_fragments,
+        files=files,
+        level=newest(),
         clock=SystemClock(),
     )
     rng = random.Random(number)

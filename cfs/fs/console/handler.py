@@ -20,6 +20,7 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 import msgspec
+import trio
 
 from cfs.core.api import admin, audit
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed, NotFound, Refused, Retryable
@@ -113,7 +114,7 @@ class Handler:
             if request.path in self._public and request.method in {"GET", "HEAD"}:
                 return _response(200, *self._public[request.path])
             if request.path.startswith(manual_site.PREFIX) and request.method in {"GET", "HEAD"}:
-                return manual_site.answer(request.path)
+                return await trio.to_thread.run_sync(manual_site.answer, request.path)
             routes = {route.method: route for route in ROUTES if route.path == request.path}
             if not routes:
                 return refuse(404, "there is no such route; see /openapi.json")

@@ -40,7 +40,7 @@ PROGRESS = "examined"
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _CRC_BYTES = 4
 _MAP_BYTES = 1 << 40
-"""The LMDB map size for the integrity check; large because the file may grow meanwhile.
+"""The room in the integrity check's map for what is written meanwhile.
 
 It takes address space only.
 """
@@ -161,11 +161,11 @@ def damage_of(path: Path, parent: int = 0) -> str:
 
 def _open(path: Path) -> lmdb.Environment:
     """Open an environment for reading, with a small map where address space is limited."""
+    size = (path / "data.mdb").stat().st_size
     try:
-        return lmdb.open(str(path), readonly=True, map_size=_MAP_BYTES, max_readers=1024)
+        return lmdb.open(str(path), readonly=True, map_size=size + _MAP_BYTES, max_readers=1024)
     except lmdb.MemoryError:
-        size = (path / "data.mdb").stat().st_size + _GROWTH_BYTES
-        return lmdb.open(str(path), readonly=True, map_size=size, max_readers=1024)
+        return lmdb.open(str(path), readonly=True, map_size=size + _GROWTH_BYTES, max_readers=1024)
 
 
 def _damage_after(txn: lmdb.Transaction, after: bytes) -> tuple[str, bytes | None]:

@@ -37,6 +37,7 @@ import shutil
 import struct
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +54,9 @@ KEY_BYTES_MAX = 511
 """LMDB's compiled-in limit on key length."""
 MAP_BYTES_START = 1 << 28
 MAP_BYTES_MAX = 1 << 40
-"""Maximum LMDB map size. This is address space; only written pages use the disk."""
+"""The largest map for a small file. This is address space; only written pages use the disk."""
+FILE_BYTES_MAX = 1 << 44
+"""The size up to which a map grows, which is that of the largest file on ext4."""
 _READERS_MAX = 1024
 _BATCH_PAIRS_FIRST = 8
 """The size of a scan's first batch; small, because many scans want only a few key-value pairs."""
@@ -81,7 +84,7 @@ class LmdbStore:
         *,
         sync: bool = True,
         map_bytes: int = MAP_BYTES_START,
-        map_bytes_max: int = MAP_BYTES_MAX,
+        map_bytes_max: int = FILE_BYTES_MAX,
         reserve_bytes: int = 0,
     ) -> None:
         path.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -127,6 +130,7 @@ class LmdbStore:
             raise
         self._reserve = Reserve(self._usage, reserve_bytes)
         self._blocks = RealFile(os.open(self._file, os.O_RDWR)) if reserve_bytes else None
+        self._bytes_used = 0
         self._refill()
         self._lock = threading.Lock()
         self._write_lock = threading.Lock()
@@ -137,6 +141,11 @@ class LmdbStore:
         """Whether a read found corruption, so that the LMDB file must be checked at next open."""
         if self._examination is not None and not self._examination.complete:
             self._examination.continue_in_background(self._on_damage)
+
+    @property
+    def file(self) -> Path:
+        """The file that holds the data."""
+        return self._file
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value stored under `key`, or None."""
@@ -196,9 +205,8 @@ class LmdbStore:
                 self._env.sync(True)
 
     def bytes_used(self) -> int:
-        """Return the number of bytes that the LMDB store occupies on disk."""
-        info = self._file.stat()
-        return min(info.st_size, info.st_blocks * 512) if self._blocks else info.st_blocks * 512
+        """Return the bytes that the store occupied on disk after its last write. Never blocks."""
+        return self._bytes_used
 
     def is_low(self) -> bool:
         """Return whether the disk's free space is nearly down to the store's reserved space."""
@@ -228,6 +236,10 @@ class LmdbStore:
     def _refill(self) -> None:
         if self._blocks is not None:
             self._reserve.refill(self._blocks, self._blocks.size())
+        with suppress(OSError):  # the write has succeeded
+            info = self._file.stat()
+            allocated = info.st_blocks * 512
+            self._bytes_used = min(info.st_size, allocated) if self._blocks else allocated
 
     def _is_short_write(self, error: lmdb.Error) -> bool:
         """Return whether the disk filled up during a write, which LMDB reports as EIO."""
@@ -378,7 +390,7 @@ class _Cursor:
 
 
 def largest_map_bytes() -> int:
-    """Return an LMDB map size so large that no resize ever invalidates an open read view.
+    """Return an LMDB map size so large that a resize hardly ever invalidates an open read view.
 
     Where address space is limited, return the usual small size instead.
     """

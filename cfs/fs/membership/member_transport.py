@@ -16,6 +16,7 @@ connections to elect the leader that renews them.
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable
 
@@ -41,6 +42,8 @@ Addresses = tuple[tuple[str, int], ...]
 
 RENEW_TIMEOUT_S = 15.0
 """Timeout for renewing an expired certificate; equal to that of any cluster leader call."""
+DISK_S = 0.25
+"""How long a new connection waits to learn from the disk whether an early renewal is due."""
 EARLY_RENEW_TIMEOUT_S = 2.0
 """The timeout for the best-effort renewal of a certificate that has not expired yet.
 
@@ -69,6 +72,8 @@ class MemberTransport(TlsTransport):
         self._node_directory = node_directory
         self._threads = threads
         self._renewing = trio.Lock()
+        self._reading = trio.CapacityLimiter(1)
+        self._has_read = False
 
     async def ready(self, clock_ms: int = 0) -> bool:
         """Renew the certificate if it has expired, and return whether it was renewed.
@@ -78,10 +83,10 @@ class MemberTransport(TlsTransport):
         CA change; a failure is harmless then. Raises Refused or DeadlineExceeded if an expired
         certificate could not be renewed.
         """
-        if self.subject.role == Role.META or not self._due(clock_ms):
+        if self.subject.role == Role.META or not await self._due(clock_ms):
             return False
         async with self._renewing:
-            if not self._due(clock_ms):
+            if not await self._due(clock_ms):
                 return True
             expired = self.subject.ended(self._now_s(clock_ms))
             try:
@@ -92,12 +97,22 @@ class MemberTransport(TlsTransport):
                     return False
                 raise self._renewal_error(error) from None
 
-    def _due(self, clock_ms: int) -> bool:
+    async def _due(self, clock_ms: int) -> bool:
         now_s = self._now_s(clock_ms)
         if self.subject.ended(now_s):
             return True
         if clock_ms or self.subject.role == Role.STORAGE:
             return False
+        # A disk that stops answering later must not keep this process from connecting.
+        with trio.move_on_after(DISK_S if self._has_read else math.inf):
+            is_due = await trio.to_thread.run_sync(
+                self._is_due_early, now_s, abandon_on_cancel=True, limiter=self._reading
+            )
+            self._has_read = True
+            return is_due
+        return False
+
+    def _is_due_early(self, now_s: float) -> bool:
         return (self.identity.needs_renewal(now_s) or self._older_authority()) and os.access(
             self._node_directory.identity_path, os.W_OK
         )
@@ -114,7 +129,8 @@ class MemberTransport(TlsTransport):
 
     async def _renew(self, timeout_s: float) -> bool:
         """Renew the certificate at the cluster leader, unless the cluster's clock shows no need."""
-        cluster_map, member = _map_of(self._node_directory), self._node_directory.membership()
+        cluster_map = await self._threads.run(_map_of, self._node_directory)
+        member = await self._threads.run(self._node_directory.membership)
         if cluster_map is None:
             return False
         older = member.authority < cluster_map.authority

@@ -307,7 +307,7 @@ class ClusterView:
             answered = True
             if self._wanted <= self._map.epoch:
                 return
-        if failure is not None and (added := self._load_moves()):  # by `cfs node readdress`
+        if failure is not None and (added := await self._read_moves()):  # by `cfs node readdress`
             self._moves = added
             self._index()
         if not answered and failure is not None:
@@ -324,6 +324,10 @@ class ClusterView:
                 refused=refused,
                 outdated=failure.is_outdated,
             )
+
+    async def _read_moves(self) -> tuple[moves.Move, ...]:
+        threads = self._threads
+        return self._load_moves() if threads is None else await threads.run(self._load_moves)
 
     async def _fetch_from(self, calls: Calls, node: int) -> None:
         """Fetch the changes to the cluster map from one node, or else its entire map."""

@@ -33,6 +33,8 @@ from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
 from cfs.fs.data.uploader import Uploader
 from cfs.fs.gateway import supervisor
+from cfs.fs.kv.lmdb_store import LmdbStore
+from cfs.fs.kv.warmer import Warmer
 from cfs.fs.membership.audit import AuditReporter
 from cfs.fs.membership.heartbeat import HeartbeatSender
 from cfs.fs.meta.journal.service import JournalService
@@ -290,6 +292,9 @@ class MetaNode:
         await nursery.start(self._heartbeat.run)
         if process.metrics:
             nursery.start_soon(keep_running, self._cluster.run)
+        if isinstance(self.store, LmdbStore):
+            warmer = Warmer(self.store.file, process.threads, self._process_count)
+            nursery.start_soon(keep_running, warmer.run)
         nursery.start_soon(keep_running, reporter.run)
         nursery.start_soon(keep_running, process.load_reporter().run)
         self._start_node_services(nursery)
@@ -299,6 +304,11 @@ class MetaNode:
         LOG.info("node_serving", role="meta", host=process.member.host, port=server.port)
         supervisor.notify_ready()
         await server.run()
+
+    def _process_count(self) -> int:
+        view = self.process.view
+        node = view.node(self.process.member.node_id)
+        return sum(other.main_id == node.main_id for other in view.map.nodes) if node else 1
 
     async def hand_over(self) -> None:
         """Transfer the leaderships of all processes of this node before a planned stop."""

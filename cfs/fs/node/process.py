@@ -10,6 +10,7 @@ import functools
 import gc
 import importlib
 import os
+import resource
 import signal
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -55,6 +56,8 @@ if TYPE_CHECKING:
     from cfs.fs.metrics.page import Page
 
 BEFORE_STOP_S = 3.0
+OPEN_FILES = 65_536
+"""The limit in the systemd units. The 1,024 of a shell are too few for 300 nodes, or 20 disks."""
 GC_THRESHOLDS = 50_000, 20, 50
 """Garbage collector thresholds of long-running processes; see `gc.set_threshold`."""
 
@@ -243,6 +246,12 @@ def configuration_of(directory: Path) -> Configuration:
     return load(directory / FILE_NAME)
 
 
+def allow_open_files() -> None:
+    """Raise the soft limit on descriptors to `OPEN_FILES`, as far as the hard limit permits."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(OPEN_FILES, hard)), hard))
+
+
 def _defer_signals(*numbers: signal.Signals) -> list[int]:
     """Install handlers that append signals to the returned list instead of acting on them.
 
@@ -300,6 +309,7 @@ def run_until_signal(
     os.umask(0o022 if name == "client" else 0o077)
     tempfile.tempdir = str(directory)  # the system's temporary directory may be small, or in memory
     keep_freed(memory)
+    allow_open_files()
     gc.freeze()  # imported objects are never garbage
     gc.set_threshold(*GC_THRESHOLDS)
 

@@ -90,7 +90,8 @@ class ShardSupervisor:
             status = await self._run_child(home)
             if trio.current_time() - started_at > RESTART_S_MAX:
                 pause_s = RESTART_S
-            reason = processes.failure(home.path) or "it was stopped"
+            reason = await self._process.threads.run(processes.failure, home.path)
+            reason = reason or "it was stopped"
             raise processes.ProcessError(f"{node.name} exited with status {status}: {reason}")
 
         with self._supervised[node.node_id]:

@@ -87,12 +87,12 @@ class DiskSpace:
         self._state = ""
         state.end_flush()
 
-    def poll(self, groups: Iterable[Group]) -> None:
+    async def poll(self, groups: Iterable[Group], threads: Threads) -> None:
         """Check this node's free disk space, and transfer Raft leaderships away while it is full.
 
         A change is logged.
         """
-        self._low = self._is_low()
+        self._low = await threads.run(self._is_low)
         reason = self.full_reason
         if bool(reason) != self._logged_full:
             self._logged_full = bool(reason)

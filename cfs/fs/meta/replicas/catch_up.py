@@ -190,7 +190,7 @@ class CatchUp:
                     if needed >= base:
                         await self._close(group)
                     else:
-                        self._check_space()
+                        await self._check_space()
                         await self._host.threads.run(backlog.discard, needed)
                 except (OSError, NoSpace) as error:
                     await self._abandon(group, error)
@@ -280,17 +280,15 @@ class CatchUp:
 
     async def _append(self, group: Group, term: int, entries: Sequence[raft.LogEntry]) -> None:
         host = self._host
-        self._check_space()
+        await self._check_space()
         if group not in self._backlogs:
             self._backlogs[group] = await host.threads.run(Backlog, host.log.directory)
         await host.threads.run(self._backlogs[group].append, term, entries)
 
-    def _check_space(self) -> None:
+    async def _check_space(self) -> None:
         """Raise NoSpace once retained log entries take half of the otherwise free disk space."""
-        if (
-            self._host.disk_space.full_reason
-            or self.backlog_bytes > self._host.log.directory.usage()[1]
-        ):
+        _, free = await self._host.threads.run(self._host.log.directory.usage)
+        if self._host.disk_space.full_reason or self.backlog_bytes > free:
             raise NoSpace("the disk of the write-ahead log has too little free space")
 
     async def _abandon(self, group: Group, error: Exception) -> None:

@@ -431,7 +431,7 @@ class Host:
             except Exception as error:  # noqa: BLE001 - `run` raises it
                 self.fail(error)
                 return
-            self.disk_space.poll(self._groups.values())
+            await self.disk_space.poll(self._groups.values(), self.threads)
             for group in list(self._groups.values()):
                 if group.machine.log_bytes > self.settings.log_bytes_max // 2:
                     await self.catch_up.compact(group)

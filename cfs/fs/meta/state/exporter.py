@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+import threading
 from collections import deque
 from collections.abc import Mapping
 from typing import Any
@@ -279,4 +280,5 @@ class _Spool:
 
     def close(self) -> None:
         """Close and delete the temporary file that buffers a metadata export."""
-        self._file.close()
+        # Freeing gigabytes takes the disk a while, and the event loop may be the caller.
+        threading.Thread(target=self._file.close, name="spool", daemon=True).start()

@@ -191,6 +191,7 @@ class Storage:
             paths=runtime.paths,
             clock=clock,
             miscounted=self._namespace.quota_commands.miscounted,
+            threads=runtime.threads,
         )
         return Feature(
             jobs=[scrub.kind, fsck.kind],

@@ -177,3 +177,11 @@ def test_an_io_error_is_not_reported_as_corruption(
         store.write([(b"key", b"value")], sync=True)
     store.close()
     assert (tmp_path / "in-use").exists()
+
+
+def test_a_database_grows_beyond_its_largest_first_map(tmp_path):
+    store = LmdbStore(tmp_path, map_bytes=lmdb_store.MAP_BYTES_MAX)
+    store._grow()
+    store.write([(b"key", b"value")], sync=True)
+    assert store._env.info()["map_size"] == 2 * lmdb_store.MAP_BYTES_MAX
+    store.close()

@@ -30,7 +30,7 @@ from cfs.fs.root.storage.checks import fsck, tallies
 from cfs.fs.root.storage.checks.fsck import FsckJob
 from cfs.fs.root.storage.checks.tallies import Links, Tallies
 from tests.unit.fs.client.world import World, run
-from tests.unit.fs.root.fakes import FixedClock
+from tests.unit.fs.root.fakes import FixedClock, InlineThreads
 
 
 class Shards:
@@ -83,6 +83,7 @@ async def check(world: World, shards: Shards, replica: Any = None) -> dict[str, 
         paths=Paths(view=view, shards=shards),  # type: ignore[arg-type]
         clock=FixedClock(),
         miscounted=nothing,
+        threads=InlineThreads(),
     )
     record = JobRecord(
         number=1,
@@ -102,20 +103,22 @@ def test_tallies_count_every_directory_entry(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(tallies, "BLOCK", 5)
     rng = random.Random(4)
     wanted: dict[int, Links] = {}
-    counter = Tallies()
+    counter = Tallies(InlineThreads())
     for _ in range(3000):
         parent, ino = rng.randrange(1, 99), rng.randrange(1 << 62) % 700 + 1
         kind = stat.S_IFDIR if ino % 5 == 0 else stat.S_IFREG
         counter.count(parent, ino, kind, named=True, above=True)
+        if ino % 9 == 0:
+            trio.run(counter.make_room)
         seen = wanted.setdefault(ino, Links())
         seen.names, seen.kind = seen.names + 1, kind
         above = wanted.setdefault(parent, Links())
         above.entries += 1
         above.subdirectories += kind == stat.S_IFDIR
-    assert {ino: counter.of(ino) for ino in range(1, 800)} == {
+    assert trio.run(counter.of, range(1, 800)) == {
         ino: wanted.get(ino, Links()) for ino in range(1, 800)
     }
-    counter.close()
+    trio.run(counter.close)
 
 
 def test_the_number_of_queries_is_linear_in_the_number_of_inodes(

@@ -290,3 +290,18 @@ def test_a_start_that_is_repeated_is_not_denied_while_the_first_is_in_the_log() 
                 await jobs.start("drain", {"key": "b"}, started_by="ann")
 
     play(scenario)
+
+
+def test_a_job_ends_although_its_cursor_has_outgrown_its_record() -> None:
+    async def grow(_job: Job, context: JobContext) -> None:
+        for cursor in (b"small", bytes(machine.CURSOR_BYTES_MAX + 1)):
+            context.advance(1, cursor=cursor)
+            await trio.sleep(3)
+
+    async def scenario(world: World, jobs: Jobs) -> None:
+        jobs.register(JobKind(name="grow", run=grow))
+        number = await jobs.start("grow", {}, started_by="me")
+        assert (await _until(jobs, number, "done")).done == 2
+        assert machine.read_job(world.replica.state, number).cursor == b"small"
+
+    play(scenario)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
@@ -61,7 +62,7 @@ class HardDisk:
         self.numbers = range(1000 * number + 1, 1000 * number + 1 + fragments)
         self.disk = self.rig.open()
         self.disk.name = f"d{number}"
-        for each in self.numbers:
+        for each in random.Random(number).sample(self.numbers, fragments):
             store(self.disk, make_put(each, PAYLOAD))
         self.bytes_per_s, self.bytes_read, self.spent_s = BYTES_PER_S, 0, 0.0
         self.hangs = False

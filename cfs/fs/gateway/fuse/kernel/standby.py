@@ -43,7 +43,7 @@ class Standby:
         """Bring the copy up to date, waiting up to `timeout_s` for a change."""
         if self._link is None and not self._connect():
             time.sleep(timeout_s)
-        while self._link is not None and select.select([self._link], [], [], timeout_s)[0]:
+        while self._link is not None and _is_readable(self._link, timeout_s):
             self._receive(self._link)
             timeout_s = 0
         if self._link is None and not self._connect() and self._identity() != self._copied_from:
@@ -115,3 +115,9 @@ class Standby:
             pid, *words = message.split(b"\0")
             self.connection, self.pid = keeper.Connection(words, descriptors), int(pid)
             self._copied_from = self._linked_to
+
+
+def _is_readable(link: socket.socket, timeout_s: float) -> bool:
+    poll = select.poll()  # select(2) fails for a descriptor above 1023
+    poll.register(link, select.POLLIN)
+    return bool(poll.poll(1000 * timeout_s))

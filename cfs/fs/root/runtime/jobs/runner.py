@@ -48,6 +48,8 @@ class _Running:
         self.scope = trio.CancelScope()
         self.context = JobContext(record, ClusterPace(lambda: self.rate, busy, busy_at))
         self.saved = self.progress_fields()
+        self.cursor = record.cursor
+        """The latest cursor that fits into the job's record."""
         self.speed = 0.0
         self._measured = trio.current_time(), record.done
 
@@ -285,10 +287,12 @@ class Jobs:
         if progress_fields == running.saved and not end:
             return True
         context = running.context
+        if len(context.cursor) <= jobs.CURSOR_BYTES_MAX:  # else even the job's end is refused
+            running.cursor = context.cursor
         command = commands.ReportJob(
             number=context.number,
             now_ms=self._now_ms(),
-            cursor=context.cursor,
+            cursor=running.cursor,
             done=context.done,
             total=context.total,
             findings=context.findings,

@@ -46,7 +46,7 @@ from cfs.fs.root.runtime.sweep import Shards
 from cfs.fs.root.storage.checks import boundaries
 from cfs.fs.root.storage.checks.ancestry import Ancestry
 from cfs.fs.root.storage.checks.tallies import Links, Tallies
-from cfs.net.ports import WallClock
+from cfs.net.ports import Threads, WallClock
 from cfs.net.retry import pages, retry
 
 SUSPECTS_MAX = 1000
@@ -109,7 +109,9 @@ class FsckJob:
         paths: Paths,
         clock: WallClock,
         miscounted: Miscounted,
+        threads: Threads,
     ) -> None:
+        self._threads = threads
         self._miscounted = miscounted
         self._replica = replica
         self._view = view
@@ -175,11 +177,11 @@ class FsckJob:
     ) -> Scan:
         """Run an fsck scan of the suspect inodes, or of all inodes if none are specified (None)."""
         scan = Scan()
-        tallies = Tallies()
+        tallies = Tallies(self._threads)
         try:
             await self._scan_with(tallies, suspects, scan, context, totals=totals)
         finally:
-            tallies.close()
+            await tallies.close()
         return scan
 
     async def _scan_with(
@@ -197,6 +199,7 @@ class FsckJob:
         for shard in self._shard_numbers():
             async for page in pages(partial(entries, shard), b""):
                 _count(page.rows, suspects, tallies, scan)
+                await tallies.make_room()
                 scan.faults += await self._check_entries(page.rows, suspects)
                 del scan.faults[SUSPECTS_MAX:]
                 if context is not None:
@@ -232,6 +235,7 @@ class FsckJob:
             page = await self._page(shard, query)
             first = first or page
             directories = []
+            links = await tallies.of([row.ino for row in page.rows])
             for row in page.rows:
                 carried += row.allocated
                 if row.cut:
@@ -242,7 +246,7 @@ class FsckJob:
                 if suspects is not None and row.ino not in suspects:
                     continue
                 scan.inodes += 1
-                scan.faults += _check_inode(row, tallies.of(row.ino), inode_bytes)
+                scan.faults += _check_inode(row, links[row.ino], inode_bytes)
                 if stat.S_ISDIR(row.mode) and row.nlink:
                     directories.append((row.ino, row.parent))
             scan.faults += [

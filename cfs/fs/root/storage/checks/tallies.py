@@ -12,10 +12,13 @@ import heapq
 import stat
 import struct
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import IO
 
 import msgspec
+import trio
+
+from cfs.net.ports import Threads
 
 RUN = 50_000
 """The number of per-inode link counts in each run of the external merge sort.
@@ -39,7 +42,8 @@ class Links(msgspec.Struct):
 class Tallies:
     """Collects directory entries, then returns each inode's counts in inode order."""
 
-    def __init__(self) -> None:
+    def __init__(self, threads: Threads) -> None:
+        self._threads = threads
         self._links: dict[int, Links] = {}
         self._file: IO[bytes] | None = None
         self._runs: list[tuple[int, int]] = []
@@ -61,22 +65,29 @@ class Tallies:
             directory = self._links.setdefault(parent, Links())
             directory.entries += 1
             directory.subdirectories += kind == stat.S_IFDIR
-        if len(self._links) >= RUN:
-            self._spill()
 
-    def of(self, ino: int) -> Links:
-        """Return an inode's link and entry counts; inode numbers must increase between calls."""
+    async def make_room(self) -> None:
+        """Write the tallies in memory to the file if they fill a run."""
+        if len(self._links) >= RUN:
+            await self._threads.run(self._spill)
+
+    async def of(self, inos: Sequence[int]) -> dict[int, Links]:
+        """Return some inodes' counts. Their numbers must increase, also between calls."""
+        return await self._threads.run(lambda: {ino: self._next_of(ino) for ino in inos})
+
+    async def close(self) -> None:
+        """Delete the temporary file."""
+        if self._file is not None:
+            with trio.CancelScope(shield=True):
+                await self._threads.run(self._file.close)
+
+    def _next_of(self, ino: int) -> Links:
         if self._merged is None:
             self._merged = self._merge()
             self._next = next(self._merged, None)
         while self._next is not None and self._next[0] < ino:
             self._next = next(self._merged, None)
         return self._next[1] if self._next is not None and self._next[0] == ino else Links()
-
-    def close(self) -> None:
-        """Delete the temporary file."""
-        if self._file is not None:
-            self._file.close()
 
     def _spill(self) -> None:
         self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115 - closed by `close`

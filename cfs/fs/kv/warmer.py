@@ -1,0 +1,88 @@
+"""Brings a database back into the page cache when the event loop has begun to wait for its pages.
+
+State machines read LMDB synchronously, so a page that is not cached stops the loop for one random
+read. The integrity check reads the file at every start, but other programs can evict it later. It
+is then read again sequentially, in a thread, which a hard disk does 500 times as fast as by faults.
+A file that does not fit into memory is left alone: reading it would evict the pages in use.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+
+from cfs.net.log import LOG
+from cfs.net.periodic import run_periodically
+from cfs.net.ports import Threads
+from cfs.net.workers import Worker
+
+FAULTS_MIN = 20
+"""The page faults between two polls that start a reading."""
+POLL_S = 1.0
+REST_S = 600.0
+"""The least pause after a reading, in case the pages do not stay."""
+PIECE_BYTES = 4 << 20
+_MEMORY = Path("/proc/meminfo")
+_CGROUP, _CGROUPS = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
+
+
+class Warmer:
+    """Watches the page faults of the calling thread, which stem from `file`."""
+
+    def __init__(self, file: Path, threads: Threads, sharers: Callable[[], int]) -> None:
+        """`sharers` returns how many such databases share the machine's memory."""
+        self._file = file
+        self._threads = threads
+        self._sharers = sharers
+        self._faults = _faults()
+
+    async def run(self) -> None:
+        """Keep the file cached until cancelled."""
+        await run_periodically(
+            self._poll,
+            POLL_S,
+            tolerate=(OSError,),
+            worker=Worker("page-cache"),
+            failure_event="database_not_cached",
+        )
+
+    async def _poll(self) -> None:
+        before, self._faults = self._faults, _faults()
+        if self._faults - before < FAULTS_MIN:
+            return
+        began = trio.current_time()
+        size = (await self._threads.run(self._file.stat)).st_size
+        if size * self._sharers() <= await self._threads.run(_memory_bytes) // 2:
+            LOG.info("database_reread", bytes=size, faults=self._faults - before)
+            for offset in range(0, size, PIECE_BYTES):
+                piece_began = trio.current_time()
+                await self._threads.run(self._read, offset)
+                await trio.sleep(trio.current_time() - piece_began)  # the log shares the disk
+        await trio.sleep(max(REST_S, 10 * (trio.current_time() - began)))
+        self._faults = _faults()
+
+    def _read(self, offset: int) -> None:
+        # Closing this descriptor drops no lock: LMDB locks only `lock.mdb`.
+        with self._file.open("rb", buffering=0) as file:
+            os.pread(file.fileno(), PIECE_BYTES, offset)
+
+
+def _faults() -> int:
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+
+
+def _memory_bytes() -> int:
+    """Return the memory that the page cache can use, within the limits of this cgroup (v2)."""
+    lines = _MEMORY.read_bytes().splitlines()
+    limits = [int(line.split()[1]) << 10 for line in lines if line.startswith(b"MemAvailable:")]
+    group = Path(os.fsdecode(_CGROUP.read_bytes()).partition("0::/")[2].partition("\n")[0])
+    for directory in (group, *group.parents):
+        for name in ("memory.max", "memory.high"):
+            with suppress(OSError, ValueError):  # it is missing, or says "max"
+                limits.append(int((_CGROUPS / directory / name).read_bytes()))
+    return min(limits, default=0)
