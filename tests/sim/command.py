@@ -50,6 +50,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--keep-going", action="store_true", help="go on after a failing seed")
     parser.add_argument("--kept", action="store_true", help="run the regression seeds")
     parser.add_argument("--no-faults", action="store_true", help="inject no faults")
+    parser.add_argument("--tiny", action="store_true", help="draw tiny caches, pages and batches")
     parser.add_argument("--sites", action="store_true", help="simulate a primary and a secondary")
     parser.add_argument(
         "--pairs",
@@ -75,7 +76,8 @@ def main(arguments: list[str]) -> int:
             at_once=args.jobs,
         )
     if args.minimise:
-        print(f"{args.seed} {minimise(args.seed, fails)}")
+        faults = minimise(args.seed, lambda job: fails(dataclasses.replace(job, tiny=args.tiny)))
+        print(f"{args.seed} {faults}")
         return 0
     seeds: Iterable[int] = range(1, 1 << 62)
     if args.seed is not None:
@@ -88,7 +90,9 @@ def main(arguments: list[str]) -> int:
 
     def options(seed: int) -> Options:
         if args.faults:
-            return dataclasses.replace(kept.with_faults(seed, args.faults), show=args.trace)
+            return dataclasses.replace(
+                kept.with_faults(seed, args.faults), show=args.trace, tiny=args.tiny
+            )
         return Options(
             seed=seed,
             show=args.trace,
@@ -98,6 +102,7 @@ def main(arguments: list[str]) -> int:
             focus=tuple(args.pairs or filter(None, args.focus.split(","))),
             pairs=args.pairs is not None,
             days=args.days,
+            tiny=args.tiny,
         )
 
     limit = time.monotonic() + 60 * args.minutes if args.minutes else None

@@ -16,6 +16,7 @@ import trio
 from cfs.core.errors import CfsError
 from cfs.core.root import commands
 from cfs.fs.store.service import POLL_S
+from tests import tiny
 from tests.sim import accidents, checks, clients, space, stored, truth
 from tests.sim.clocks import DRIFT_MAX
 from tests.sim.cluster import Cluster, Shape
@@ -42,7 +43,7 @@ from tests.sim.sites import SitesRun
 from tests.sim.snapshots import read_snapshot
 from tests.sim.trace import Trace
 from tests.sim.upgrades import UPGRADE_WORK_S
-from tests.sim.versions import set_in_all_versions
+from tests.sim.versions import replace_constants, set_in_all_versions
 from tests.sim.workload import Plan, Worker, World
 
 HEAL_S = 180.0
@@ -117,6 +118,8 @@ class Options:
     """
     deleter: bool = False
     """Whether to run the deleter and the doubt in `focus`; see `tests.sim.pairs.deleters`."""
+    tiny: bool = False
+    """Whether to draw tiny limits for all roles; see `tests.tiny`."""
     days: int = 0
     """If not 0, the days that two sites live through; see `tests.sim.pairs.year`."""
 
@@ -128,6 +131,9 @@ def run_seed(options: Options) -> Report:
     """
     report = Report(seed=options.seed)
     began = time.process_time()
+    if options.tiny:
+        for module, values in tiny.draw(options.seed).items():
+            replace_constants(module, values)
 
     async def main(clock: Any) -> None:
         run = _create(options, clock, report)

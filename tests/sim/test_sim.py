@@ -54,6 +54,12 @@ def test_fresh_seeds():
 
 
 @pytest.mark.acceptance
+def test_fresh_seeds_with_tiny_limits():
+    first = commit_seed()
+    require_success("--tiny", "--seeds", f"{first}..{first + 10_000}", "--minutes", str(MINUTES))
+
+
+@pytest.mark.acceptance
 def test_fresh_seeds_with_two_sites():
     first = commit_seed() % 1_000_000
     require_success("--sites", "--seeds", f"{first}..{first + 3}")

@@ -9,10 +9,13 @@ second, once for all seeds of a command.
 from __future__ import annotations
 
 import builtins
+import functools
 import importlib
 import importlib.util
+import re
 import sys
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -96,3 +99,20 @@ def set_in_all_versions(module: str, **values: Any) -> None:
     """Set a module's global variables in every CFS release that the simulator has loaded."""
     for version in ALL:
         vars(version.module(module)).update(values)
+
+
+def replace_constants(module: str, values: Mapping[str, int]) -> None:
+    """Set a module's constants in every release, also in the modules that have imported them."""
+    for version in ALL:
+        own = version.module(module)
+        prefix = own.__name__.partition("cfs.")[0] + "cfs."
+        for other in [m for name, m in sys.modules.items() if name.startswith(prefix)]:
+            for name in values.keys() & vars(other).keys():
+                if other is own or (module, name) in _imports_of(other.__file__):
+                    setattr(other, name, values[name])
+
+
+@functools.cache
+def _imports_of(file: str) -> set[tuple[str, str]]:
+    found = re.findall(r"^from (\S+) import (\([^)]*\)|.*)", Path(file).read_text(), re.MULTILINE)
+    return {(module, name) for module, names in found for name in re.findall(r"\w+", names)}

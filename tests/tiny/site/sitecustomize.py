@@ -1,0 +1,16 @@
+"""Gives each module of CFS the tiny limits of the seed `CFS_TINY` as soon as it is imported."""
+
+import os
+import runpy
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+
+if seed := os.environ.get("CFS_TINY"):
+    _values = runpy.run_path(str(Path(__file__).parents[1] / "__init__.py"))["draw"](seed)
+    _execute = SourceFileLoader.exec_module
+
+    def _execute_and_shrink(loader, module):
+        _execute(loader, module)
+        vars(module).update(_values.get(module.__spec__.name, ()))
+
+    SourceFileLoader.exec_module = _execute_and_shrink
