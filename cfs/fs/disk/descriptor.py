@@ -14,10 +14,11 @@ import threading
 class Descriptor:
     """An owned descriptor. `with` yields its number, or raises EBADF after `close`."""
 
-    __slots__ = ("_is_closed", "_lock", "_number", "_users")
+    __slots__ = ("_is_closed", "_lock", "_users", "number")
 
     def __init__(self, number: int) -> None:
-        self._number = number
+        self.number = number
+        """For an owner that knows that the descriptor is open."""
         self._lock = threading.Lock()
         self._users = 0
         self._is_closed = False
@@ -27,14 +28,14 @@ class Descriptor:
             if self._is_closed:
                 raise OSError(errno.EBADF, os.strerror(errno.EBADF))
             self._users += 1
-        return self._number
+        return self.number
 
     def __exit__(self, *_error: object) -> None:
         with self._lock:
             self._users -= 1
             is_last = self._is_closed and not self._users
         if is_last:
-            os.close(self._number)
+            os.close(self.number)
 
     def close(self) -> None:
         """Refuse new users, and close the descriptor when the last has left; idempotent."""
@@ -42,4 +43,4 @@ class Descriptor:
             is_last = not (self._is_closed or self._users)
             self._is_closed = True
         if is_last:
-            os.close(self._number)
+            os.close(self.number)

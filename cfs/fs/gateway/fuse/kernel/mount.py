@@ -18,6 +18,7 @@ from cfs.core.ids import ROOT_INO
 from cfs.fs.client.files import Files
 from cfs.fs.client.handover import ClientState
 from cfs.fs.data.fetcher import Fetcher
+from cfs.fs.disk.descriptor import Descriptor
 from cfs.fs.gateway.fuse.attachment import MountOptions, device_of, raise_readahead
 from cfs.fs.gateway.fuse.callers import ROOT_NODE, Callers, is_elsewhere, with_root_node
 from cfs.fs.gateway.fuse.ending import end_on_signal, invalidating
@@ -86,7 +87,7 @@ async def serve_mount(
     device = device_of(mountpoint)
     revived = keeper is not None and keeper.is_revival
     operations, session, notifier = build(
-        files, mounted.device, options, meter, revived=revived, adapter=adapter
+        files, mounted.shared, options, meter, revived=revived, adapter=adapter
     )
     invalidator = operations.replies.invalidator
     if taken is not None:
@@ -131,7 +132,7 @@ async def serve_mount(
 
 def build(
     files: Files,
-    device: int,
+    shared: Descriptor,
     options: MountOptions,
     meter: Meter | None = None,
     *,
@@ -143,7 +144,7 @@ def build(
     inodes.report_to(files.client.unlinked)
     files.handles.is_elsewhere = is_elsewhere
     inodes.on_cache = files.client.recovery_log.cached
-    notifier = Notifier(device)
+    notifier, device = Notifier(shared), shared.number
     expire = notifier.expire if adapter is None else functools.partial(_expire, notifier, adapter)
     held = files.client.delegations
     entries = Entries(with_root_node(options.root, expire), held.has_turn, held.is_delegated)

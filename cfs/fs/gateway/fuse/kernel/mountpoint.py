@@ -25,6 +25,7 @@ import subprocess
 from pathlib import Path
 
 from cfs.core.errors import Refused
+from cfs.fs.disk.descriptor import Descriptor
 from cfs.fs.gateway.fuse import mount_table
 from cfs.fs.gateway.fuse.attachment import (
     KERNEL_FLAGS,
@@ -49,6 +50,8 @@ class Mountpoint:
         self.path = mount_table.resolved(path)
         self.device = device
         """The file descriptor of /dev/fuse."""
+        self.shared = Descriptor(device)
+        """The same, for threads that may still use it when the mount ends."""
         self._beneath = {mount.device for mount in mount_table.stack(self.path)[:-1]}
         """Device numbers of the disconnected FUSE mounts hidden beneath this mount."""
         if guard is not None:
@@ -77,7 +80,7 @@ class Mountpoint:
         If the mount has been unmounted, the dead mounts beneath it are removed too.
         """
         with contextlib.suppress(OSError):
-            os.close(self.device)
+            self.shared.close()
         while (top := mount_table.mount_at(self.path)) and top.device in self._beneath:
             self._beneath.remove(top.device)
             with contextlib.suppress(OSError, Refused):

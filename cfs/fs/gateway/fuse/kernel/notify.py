@@ -22,6 +22,7 @@ import os
 from collections.abc import Collection, Iterable, Sequence
 from struct import Struct, pack
 
+from cfs.fs.disk.descriptor import Descriptor
 from cfs.fs.gateway.fuse.kernel.message import OUT
 
 INVAL_INODE, INVAL_ENTRY, STORE, DELETE, RESEND, INC_EPOCH, PRUNE = 2, 3, 4, 6, 7, 8, 9
@@ -65,21 +66,21 @@ def _framed(code: int, body: bytes, more: int = 0) -> bytes:
 class Notifier:
     """Writes cache notifications to one FUSE connection."""
 
-    def __init__(self, device: int) -> None:
+    def __init__(self, device: Descriptor) -> None:
         self._device = device
         self._unreadable = mmap.mmap(-1, 1, prot=0)
 
     def drop(self, ino: int, attributes_only: bool) -> None:  # noqa: FBT001 the port's shape
         """Invalidate a cached inode. Raises FileNotFoundError if it is not cached."""
-        os.write(self._device, invalidate_inode(ino, attributes_only=attributes_only))
+        self._send(invalidate_inode(ino, attributes_only=attributes_only))
 
     def drop_range(self, ino: int, offset: int, length: int) -> None:
         """Like `drop`, for some of the pages; a `length` of 0 means all from `offset` on."""
-        os.write(self._device, _framed(INVAL_INODE, _INODE.pack(ino, offset, length)))
+        self._send(_framed(INVAL_INODE, _INODE.pack(ino, offset, length)))
 
     def store(self, ino: int, offset: int, data: bytes) -> None:
         """Insert data into the page cache. Raises FileNotFoundError for an uncached inode."""
-        os.writev(self._device, (store(ino, offset, len(data)), data))
+        self._send(store(ino, offset, len(data)), data)
 
     def extend(self, ino: int, size: int) -> None:
         """Raise the kernel's size of a file without changing a page. Raises FileNotFoundError.
@@ -89,7 +90,7 @@ class Notifier:
         so the data is one byte of unreadable memory, and the copy fails with nothing written.
         """
         try:
-            os.writev(self._device, (store(ino, size - 1, 1), self._unreadable))
+            self._send(store(ino, size - 1, 1), self._unreadable)
         except OSError as error:
             if error.errno != errno.EFAULT:
                 raise
@@ -98,11 +99,11 @@ class Notifier:
         """Expire cached directory entries; blocks on the directory lock."""
         for name in names:
             with contextlib.suppress(FileNotFoundError):
-                os.write(self._device, invalidate_entry(parent, name, EXPIRE_ONLY))
+                self._send(invalidate_entry(parent, name, EXPIRE_ONLY))
 
     def drop_entry(self, parent: int, name: bytes) -> None:
         """Drop a cached directory entry; blocks on the directory lock. Raises FileNotFoundError."""
-        os.write(self._device, invalidate_entry(parent, name))
+        self._send(invalidate_entry(parent, name))
 
     def drop_attributes(self, inos: Iterable[int]) -> None:
         """Invalidate the attributes of inodes, skipping those that are not cached."""
@@ -112,8 +113,12 @@ class Notifier:
 
     def prune(self, inos: Sequence[int]) -> None:
         """Evict those of the inodes that are not in use. An older kernel raises EINVAL."""
-        os.write(self._device, _framed(PRUNE, pack(f"=I12x{len(inos)}Q", len(inos), *inos)))
+        self._send(_framed(PRUNE, pack(f"=I12x{len(inos)}Q", len(inos), *inos)))
 
     def resend(self) -> None:
         """Make the kernel resend the FUSE requests that were read but not answered."""
-        os.write(self._device, _framed(RESEND, b""))
+        self._send(_framed(RESEND, b""))
+
+    def _send(self, *parts: bytes | mmap.mmap) -> None:
+        with self._device as device:  # a thread that was abandoned may outlive the mount
+            os.writev(device, parts)

@@ -29,6 +29,7 @@ from cfs.fs.client import recovery, recovery_log
 from cfs.fs.client.contents import SYNCED
 from cfs.fs.client.files import Files
 from cfs.fs.client.recovery_log import Event, Record, RecoveryLog
+from cfs.fs.disk.descriptor import Descriptor
 from cfs.fs.gateway import supervisor
 from cfs.fs.gateway.fuse.attachment import device_of
 from cfs.fs.gateway.fuse.callers import with_root_node
@@ -126,7 +127,7 @@ class KeeperLink:
         `log` continues the recovery log. Raises Newer if a later release wrote it.
         """
         state = replay(list(recovery_log.read(self._log)), os.pread(self._log, HEAD_BYTES, 0))
-        drop = with_root_node(state.root, Notifier(self._device).drop)
+        drop = with_root_node(state.root, Notifier(Descriptor(self._device)).drop)
         cached = await trio.to_thread.run_sync(_drop_attributes, drop, [state.root, *state.counts])
         await trio.sleep(max(0.0, self._died_at + ENTRY_S + MARGIN_S - time.monotonic()))
         state = msgspec.structs.replace(state, counts=dict.fromkeys(cached, UNKNOWN_COUNT))

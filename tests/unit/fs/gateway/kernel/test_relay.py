@@ -18,6 +18,7 @@ import trio
 from cfs.core.errors import Refused
 from cfs.core.levels import Newer
 from cfs.fs.client.files import Files
+from cfs.fs.disk.descriptor import Descriptor
 from cfs.fs.gateway.fuse.attachment import MountOptions
 from cfs.fs.gateway.fuse.kernel.flags import Init
 from cfs.fs.gateway.fuse.kernel.handover import (
@@ -70,7 +71,7 @@ class Daemon:
 
     def __init__(self, files: Files, device: int) -> None:
         self.files = files
-        self.operations, self.session, notifier = build(files, device, MountOptions())
+        self.operations, self.session, notifier = build(files, Descriptor(device), MountOptions())
         self.transfer = MountTransfer(files, self.operations, self.session, notifier)
         self._paused = trio.Event()
 
@@ -122,7 +123,7 @@ def test_a_lock_waiter_gets_the_lock_from_the_successor_daemon(minor: int) -> No
             daemon = first
             for _ in range(2):
                 state = await daemon.leave(NEW)
-                device = daemon.transfer._notifier._device
+                device = daemon.transfer._notifier._device.number
                 daemon = Daemon(await take(world, state.files), device)
                 daemon.operations.restore(state)
                 daemon.transfer.resume(state)
