@@ -35,12 +35,14 @@ LIMITS = {
     (presence, "BLOCK_FRAGMENTS_MAX"): (2, 4, 8),
     (reclaim, "TOMBSTONES_MAX"): (1, 1000),
     (recovery, "PENDING_MAX"): (2, 20_000),
+    (recovery, "_WINDOW_BYTES"): (8192, 1 << 20),
     (tidying, "SLACK_BYTES_MIN"): (0,),
     (tidying, "SPARE_FILES"): (-100,),
     (tidying, "SPARSE_DIVISOR"): (1, 2),
     (tidying, "STEP_BYTES"): (8192, 1 << 20),
     (tidying, "STEP_FRAGMENTS"): (1, 256),
     (volume, "CACHE_BYTES"): (0, 1 << 20),
+    (volume, "_RUN_BYTES"): (4096, 4 << 20),
     (volume, "MEASURED_FILES_MAX"): (1, 32),
 }
 

@@ -41,6 +41,7 @@ from tests.sim.pairs.year import YearRun
 from tests.sim.races import Racer
 from tests.sim.sites import SitesRun
 from tests.sim.snapshots import read_snapshot
+from tests.sim.storage_limits import shrink_storage_limits
 from tests.sim.trace import Trace
 from tests.sim.upgrades import UPGRADE_WORK_S
 from tests.sim.versions import replace_constants, set_in_all_versions
@@ -201,6 +202,7 @@ class Run:
         self.plan.logs = random.Random(f"{seed}/logs").choice((0, 0, 3, 10))
         self.plan.turns = random.Random(f"{seed}/turns").choice((0, 0, 1, 3))
         self.plan.burden_clients(random.Random(f"{seed}/clients"))
+        shrink_storage_limits(random.Random(f"{seed}/storage"))
         racing = random.Random(f"{seed}/races")
         self.plan.racers = racing.choice((0, 0, 1, 2))
         # nothing but the outcome of a race may depend on how long removed inodes are kept

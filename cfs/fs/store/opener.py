@@ -3,7 +3,8 @@
 Every configured path is first probed read-only, and `ledger.check_disks` decides which may be used.
 Refused and failed paths are listed in `failed`. Calling `open` again picks up disks that were
 mounted meanwhile or replaced with `cfs node replace-disk`. A disk that had I/O errors, or that a
-newer release wrote to, needs a node restart.
+newer release wrote to, needs a node restart. One that hangs, or rebuilds its index, holds up the
+others for at most `OPEN_S`: it counts as missing until it is done.
 
 An abandoned disk leaves the list only after its loss is recorded on an open disk
 (`Disk.note_loss`). The root leader sees that in the heartbeat and rebuilds the fragments.
@@ -11,7 +12,7 @@ An abandoned disk leaves the list only after its loss is recorded on an open dis
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 from msgspec.structs import replace
@@ -27,7 +28,9 @@ from cfs.fs.store.layout import DiskHandle, DiskPath
 from cfs.fs.store.ledger import DiskProbe, Ledger, OwnedDisk, Verdict, check_disks
 from cfs.net.log import LOG
 from cfs.net.ports import Entropy, Threads, WallClock
-from cfs.net.tasks import open_tasks, run_all
+from cfs.net.tasks import run_all
+
+OPEN_S = 60.0
 
 
 class DiskOpener:
@@ -75,16 +78,18 @@ class DiskOpener:
         """The disk paths that are not in use because a newer release wrote to them."""
         self._unclaimed: list[Disk] = []
         """The open disks that `open` has not returned, because it failed after opening them."""
+        self._busy: dict[str, trio.Event] = {}
+        """The paths that a thread is probing or opening."""
 
     @property
     def has_pending(self) -> bool:
         """Whether another call of `open` may return more disks."""
         return bool(self.failed or self.removed or self._unclaimed)
 
-    async def open(self) -> list[Disk]:
+    async def open(self, nursery: trio.Nursery) -> list[Disk]:
         """Open all permitted disks that are not yet open, and return them.
 
-        Raises Corrupt and Newer (the ledger), OSError.
+        Slow ones are left to tasks in `nursery`. Raises Corrupt and Newer (the ledger), OSError.
         """
         async with self._changing:
             listed = await self._threads.run(self._ledger.read) if self._ledger else None
@@ -94,7 +99,7 @@ class DiskOpener:
                 LOG.warning("disk_was_drained", path=path, advice=advice)
             self.removed = removed if self._ledger else self.removed
             paths = [path for path in self._paths.values() if path.path not in self.removed]
-            return await self._open_paths(paths)
+            return await self._open_paths(paths, nursery)
 
     async def remove(self, disk_id: bytes) -> None:
         """Durably list an empty disk as removed, and close it. It may have been removed before.
@@ -104,7 +109,9 @@ class DiskOpener:
         async with self._changing:
             if any(disk.disk_id == disk_id.hex() for disk in self.removed.values()):
                 return
-            path = next((p for p, disk in self._disks.items() if disk.disk_id == disk_id), None)
+            path = next(
+                (p for p, disk in self._disks.copy().items() if disk.disk_id == disk_id), None
+            )
             if path is None:
                 raise Unavailable("the disk is missing: mount it, or cancel its drain")
             entry = replace(self._entry(path), removed=True)
@@ -116,38 +123,76 @@ class DiskOpener:
             await self._close(path)
             LOG.info("disk_removed", disk=entry.disk_id, path=path)
 
-    async def _open_paths(self, paths: list[DiskPath]) -> list[Disk]:
-        handles: dict[str, DiskHandle] = {}
-        probes: dict[str, DiskProbe] = {}
+    async def _open_paths(self, paths: list[DiskPath], nursery: trio.Nursery) -> list[Disk]:
+        handles: dict[str, DiskHandle | None] = {}
+        probes = {
+            path: DiskProbe(path=path, disk_id=disk.disk_id.hex())
+            for path, disk in self._disks.copy().items()
+        }
+        is_judged = False
 
         async def probe_path(path: DiskPath) -> None:
-            disk = self._disks.get(path.path)
-            if disk is not None:
-                probes[path.path] = DiskProbe(path=path.path, disk_id=disk.disk_id.hex())
-                return
-            probes[path.path], handle = await self._disk_threads().run(self._probe, path)
-            if handle is not None:
-                handles[path.path] = handle
-
-        async with open_tasks() as nursery:
-            for path in paths:
-                nursery.start_soon(probe_path, path)
-        verdict = await self._threads.run(self._judge, [probes[path.path] for path in paths])
-        self.failed = dict(verdict.refused)
+            probe, handle = await self._disk_threads().run(self._probe, path)
+            if is_judged:
+                self._unlock(path, handle)
+            else:
+                probes[path.path], handles[path.path] = probe, handle
 
         async def open_disk(path: DiskPath) -> None:
-            if await self._disk_threads().run(self._open, path, handles.get(path.path)):
+            if await self._disk_threads().run(self._open, path, handles[path.path]):
                 self._unclaimed.append(self._disks[path.path])
 
-        async with open_tasks() as nursery:
-            for path in paths:
-                if path.path in verdict.refused:
-                    self._unlock(path, handles.get(path.path))
-                elif path.path not in self._disks:
-                    nursery.start_soon(open_disk, path)
+        idle = [path for path in paths if path.path not in {*probes, *self._busy}]
+        await self._run_each(
+            probe_path, idle, nursery, lambda: any(p.disk_id for p in probes.values())
+        )
+        is_judged = True
+        found = [probes.get(p.path) or DiskProbe(path=p.path, unusable=_slow(p)) for p in paths]
+        verdict = await self._threads.run(self._judge, found)
+        self.failed = dict(verdict.refused)
+        for path in paths:
+            if path.path in verdict.refused:
+                self._unlock(path, handles.pop(path.path, None))
+        permitted = [path for path in paths if path.path in handles]
+        await self._run_each(open_disk, permitted, nursery, lambda: bool(self._disks))
+        self.failed |= {path.path: _slow(path) for path in paths if path.path in self._busy}
         await self._threads.run(self._update_ledger, verdict)
         opened, self._unclaimed = self._unclaimed, []
+        for name, disk in self._disks.copy().items():
+            if disk in opened:
+                self.failed.pop(name, None)
         return opened
+
+    async def _run_each(
+        self,
+        work: Callable[[DiskPath], Awaitable[None]],
+        paths: list[DiskPath],
+        nursery: trio.Nursery,
+        has_one: Callable[[], bool],
+    ) -> None:
+        """Work on paths until all are done, or until `OPEN_S` have passed and one can be used."""
+
+        async def run(path: DiskPath) -> None:
+            try:
+                await work(path)
+            except (CfsError, OSError) as error:  # raised here, it would end the node
+                errors.append(error)
+            finally:
+                self._busy.pop(path.path).set()
+
+        errors: list[Exception] = []
+        ends = {path.path: trio.Event() for path in paths}
+        self._busy |= ends
+        for path in paths:
+            nursery.start_soon(run, path)
+        while not all(end.is_set() for end in ends.values()):
+            with trio.move_on_after(OPEN_S):
+                for end in ends.values():
+                    await end.wait()
+            if has_one():
+                break
+        if errors:
+            raise errors.pop()
 
     def require_one(self) -> None:
         """Raise an error with the reasons if no disk is open."""
@@ -265,12 +310,12 @@ class DiskOpener:
             for lost in verdict.lost:
                 LOG.warning("disk_given_up", disk=lost.disk_id, path=lost.path)
             try:
-                next(iter(self._disks.values())).note_loss()
+                next(iter(self._disks.copy().values())).note_loss()
             except (OSError, CfsError) as error:
                 LOG.error("loss_not_noted", error=str(error), advice="restart this node")
                 return
         listed = self._ledger.read()
-        current = [self._entry(path) for path in self._disks]
+        current = [self._entry(path) for path in list(self._disks)]
         open_ids, paths = {disk.disk_id for disk in current}, {disk.path for disk in current}
         current += [
             disk
@@ -285,6 +330,13 @@ class DiskOpener:
             current += [OwnedDisk(disk_id="", path=path) for path in self.failed]
         if set(current) != set(listed or ()):
             self._ledger.write(current)
+
+
+def _slow(path: DiskPath) -> str:
+    return (
+        f"disk {path.name} is still being opened: it rebuilds its index, or does not answer; "
+        "check the kernel's log"
+    )
 
 
 def _path_of(handle: DiskHandle | DiskPath) -> DiskPath:

@@ -85,6 +85,8 @@ from cfs.net.supervision import keep_running
 INLINE_BYTES_MAX = 256 << 10
 QUEUE_BYTES_MAX = 64 << 20
 """Limit on payload bytes queued for the disks; further puts must retry."""
+DISK_QUEUE_BYTES = 8 << 20
+"""What each disk may queue even beyond that, so that one which stalls does not stop the others."""
 LIST_LIMIT_MAX = 10_000
 POLL_S = 5.0
 """How often to check whether a missing disk has appeared."""
@@ -351,7 +353,8 @@ class StorageService:
         committer = self._choose(segment, request.index, span, stored, repair=request.repair)
         is_slow = bool(committer.latency.slow_ms)  # slow disks must not use up the others' queue
         queued = (c.queued_bytes for c in self._committers if bool(c.latency.slow_ms) == is_slow)
-        if sum(queued) + len(payload) > QUEUE_BYTES_MAX:
+        has_share = committer.queued_bytes + len(payload) > DISK_QUEUE_BYTES
+        if has_share and sum(queued) + len(payload) > QUEUE_BYTES_MAX:
             raise Unavailable("too many puts are queued for the disks: try again")
         image = None
         if isinstance(payload, RecordImage):
@@ -475,7 +478,7 @@ class StorageService:
 
     async def _open_disks(self, nursery: trio.Nursery) -> None:
         """Open all available disks and start their committers."""
-        disks = await self._opener.open()
+        disks = await self._opener.open(nursery)
         opened = [Committer(disk, self._disk_threads(), self._note_change) for disk in disks]
         await self._begin_openings(opened)
         self._committers = sorted([*self._committers, *opened], key=_order)

@@ -195,12 +195,12 @@ class DedupeIndex:
                 page.setdefault(segment, []).extend([ref] if ref else [])
         return list(page.items())
 
-    def flush(self) -> None:
-        """Store the changes. A failure loses them."""
+    def flush(self, *, urgently: bool = False) -> None:
+        """Store the changes, `urgently` without a budget for pointers. A failure loses them."""
         with suppress(CfsError), self._using():
             self._store_changes()
             if self._table is not None:
-                self._table.settle()
+                self._table.settle(urgently=urgently)
                 self.warning = ""
 
     def convert(self, limit: int) -> None:
@@ -234,11 +234,9 @@ class DedupeIndex:
 
     def close(self) -> None:
         """Store the changes, and close the table."""
-        with suppress(CfsError), self._using():
-            self._store_changes()
-            for _ in range(_CLOSING_BATCHES):
-                if self._table is not None:
-                    self._table.settle(urgently=True)
+        for _ in range(_CLOSING_BATCHES):
+            if self.dirty:
+                self.flush(urgently=True)
         with self._disk_lock:
             self._is_closed = True
             self._close_table()

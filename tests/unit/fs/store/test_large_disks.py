@@ -12,18 +12,20 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from cfs.core.api.disks import DrainDisk
 from cfs.core.api.store import FindChunks, GetFragment, ListFragments, PublishChunks
-from cfs.core.errors import Corrupt, NotFound, Unavailable
+from cfs.core.errors import Corrupt, NoSpace, NotFound, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.fs.disk.latency import HUNG_S
 from cfs.fs.kv import sqlite_store
-from cfs.fs.store import duplicates, engine, presence, tidying
+from cfs.fs.store import committer, drainer, duplicates, engine, presence, service, tidying
 from cfs.fs.store.drainer import Drainer
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.index import FragmentIndex
 from cfs.fs.store.jobs import Delete, relocation_of, swap_of
 from cfs.fs.store.layout import lock_disk
+from cfs.fs.store.opener import OPEN_S
 from cfs.fs.store.upkeep import Upkeep
 
 from .rig import DISK_ID, Rig, delete, listing, make_put, read, segment_of, store
@@ -331,6 +333,94 @@ def test_a_disk_that_hangs_in_its_index_fails_only_its_own_requests():
             await node.get(own[0])
 
     node.run(body)
+
+
+@pytest.mark.parametrize("stage", ["_probe", "_open"])
+def test_a_disk_that_hangs_at_the_start_holds_up_the_others_for_a_limited_time(stage):
+    rigs = [Rig(), Rig()]
+    first, node = Node(rigs), Node(rigs)
+    first.run(lambda: first.put(*range(20)))
+
+    class Threads(WatchedThreads):
+        async def run(self, function, *args):
+            if function.__name__ == stage and args[0].name == "0" and trio.current_time() < 500:
+                await trio.sleep(500)
+            return await super().run(function, *args)
+
+    async def body():
+        assert trio.current_time() < OPEN_S + 1
+        await node.put(20)
+        await trio.sleep(100)
+        assert [disk.name for disk in node.service.stat().disks] == ["1"]
+        assert "disk 0 is still being opened" in node.service.stat().warnings[0]
+        await trio.sleep(400)
+        assert (node.service.stat().warnings, sum(node.counts())) == ((), 21)
+
+    node.service._opener._disk_threads = Threads
+    node.run(body)
+
+
+def test_a_stalled_disk_fills_its_own_queue_and_not_that_of_the_others(monkeypatch):
+    monkeypatch.setattr(service, "QUEUE_BYTES_MAX", 4 * 3000)
+    monkeypatch.setattr(service, "DISK_QUEUE_BYTES", 3000)
+    monkeypatch.setattr(committer, "GROUP_BYTES_MAX", 3000)
+    node, refused = Node([Rig(), Rig()]), []
+
+    async def put(number):
+        try:
+            await node.put(number)
+        except Unavailable:
+            refused.append(number)
+
+    async def body():
+        node.committer(0).threads.hung_until = trio.current_time() + 3
+        async with trio.open_nursery() as nursery:
+            for number in range(40):
+                nursery.start_soon(put, number)
+                await trio.sleep(0.01)
+            assert node.counts() == [0, 36 - len(refused)]
+        assert 0 < len(refused) < 30
+        assert (node.counts()[0], node.committer(0).queued_bytes) == (4, 0)
+
+    node.run(body)
+
+
+def test_listings_and_drains_take_many_pages(monkeypatch):
+    monkeypatch.setattr(service, "LIST_LIMIT_MAX", 7)
+    for name in ("STEP_FRAGMENTS_MAX", "STEP_SEGMENTS_MAX", "COPIES_AT_ONCE"):
+        monkeypatch.setattr(drainer, name, 2)
+    node, refs = Node([Rig(), Rig()]), tuple(ref(number, number) for number in range(30))
+
+    async def body():
+        await node.put(*range(30))
+        await node.call("publish", PublishChunks(refs=refs))
+        page = await node.call("list", ListFragments(limit=99))
+        assert (len(page.fragments), page.end) == (7, False)
+        request = DrainDisk(disk_id=node.committer(0).disk.disk_id, bytes_max=1 << 20)
+        for _ in range(40):
+            if (await node.drainer.handlers["store.drain_disk"](None, request, b"")).removed:
+                break
+        assert [disk.name for disk in node.service.stat().disks if disk.stored] == ["1"]
+        assert [await node.get(number) for number in range(30)] == list(map(noise, range(30)))
+        found = await node.call("find", FindChunks(chunk_ids=tuple(r.chunk_id for r in refs)))
+        assert found.refs == refs
+
+    node.run(body)
+
+
+def test_a_disk_refuses_changes_while_its_index_is_far_behind(monkeypatch):
+    monkeypatch.setattr(engine, "PENDING_MAX", 3)
+    rig = Rig()
+    disk, rig.store.error = rig.open(), NoSpace("no room for the index")
+    store(disk, *(make_put(number, b"x") for number in range(9)))
+    disk.checkpoint()
+    with pytest.raises(Unavailable, match="index cannot be written"):
+        store(disk, make_put(9, b"x"))
+    rig.store.error = None
+    disk.checkpoint()
+    store(disk, make_put(9, b"x"))
+    rig.crash()
+    assert len(listing(rig.open())) == 10
 
 
 def test_a_disk_that_fails_every_read_leaves_the_node_able_to_list_the_others():
