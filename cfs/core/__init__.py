@@ -16,6 +16,7 @@ kv               the ordered key-value interface
 machine          the interface between a replicated log and a state machine
 raft             Raft consensus: events in, effects out
 leases           the lease protocol of clients and shard leaders
+ledger           decides which calls report a client's lost changes and locks
 meta             the state machine of a metadata shard
 root             the state machine of the root group: cluster map, tokens, garbage collection
 place            placement of fragments and metadata replicas

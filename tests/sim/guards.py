@@ -103,7 +103,7 @@ class Updater:
             await trio.sleep(PAUSE_S * self._rng.random() / 4)
         with contextlib.suppress(CfsError):
             await client.commit(self._guards.counters[self._kind])
-            if not client.ownership.losses.count:
+            if not client.ledger.count:
                 self._guards.stored += self._unsynced
 
     async def _update(self) -> None:

@@ -501,7 +501,7 @@ async def a_full_volume_refuses_writes_until_space_is_freed(scene: Scene) -> Non
         with pytest.raises(FsError) as error:
             await write(files, "/late", noise(MIB, "late"))
         assert error.value.errno == errno.EDQUOT
-        files.client.ownership.losses.inos.clear()
+        files.client.ledger.inode_count = 0
 
     await scene.client(RED, fill)
     assert 2.8 * MIB < scene.on_disks() < 3.1 * MIB, scene.on_disks()

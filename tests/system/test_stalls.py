@@ -141,15 +141,18 @@ def test_a_lost_lock_and_lost_data_are_reported_everywhere(cluster, other):
 
 
 def test_a_job_that_has_lost_its_lock_changes_nothing_and_other_jobs_go_on(cluster, other):
+    """The job runs under su(1), in another session. A server has a descriptor from the job."""
     set_grace(cluster, 0)
     here, there = cluster.mount / "job", other / "job"
     there.mkdir()
     for name in ("lock", "counter"):
         (there / name).write_text("100")
-    script = (
-        "echo; read go; echo 0 >> counter; echo 0 > counter; touch new; mv counter old; rm lock"
-    )
-    command = ["flock", "lock", "sh", "-c", script]
+    script = """
+        exec 8>>log; echo; read go
+        echo 0 >> counter; echo 0 > counter; touch new; mv counter old; rm lock
+        /bin/echo job >&8; setsid -w /bin/echo server >&8
+    """
+    command = ["flock", "lock", "su", "-s", "/bin/sh", "-c", script]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(command, cwd=here, start_new_session=True, **pipes) as job:
         job.stdout.readline()
@@ -158,9 +161,9 @@ def test_a_job_that_has_lost_its_lock_changes_nothing_and_other_jobs_go_on(clust
             (there / "counter").write_text("101")
         (here / "bystander").write_text("")
         errors = job.communicate(b"\n", timeout=120)[1].splitlines()
-    assert len(errors) == 5, errors
+    assert len(errors) == 6, errors
     found = {path.name: path.read_text() for path in there.iterdir()}
-    assert found == {"lock": "100", "counter": "101", "bystander": ""}
+    assert found == {"lock": "100", "counter": "101", "bystander": "", "log": "server\n"}
 
 
 @pytest.mark.parametrize("size", [*rare(1000), 300_000])

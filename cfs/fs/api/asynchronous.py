@@ -26,13 +26,13 @@ from cfs.core.api.methods import ROOT_ADMIN, ROOT_SNAPSHOTS
 from cfs.core.api.snapshots import GetSnapshots
 from cfs.core.api.volumes import name_in
 from cfs.core.errors import FsError, Refused
+from cfs.core.ledger import UNIDENTIFIED
 from cfs.core.meta import access
 from cfs.core.meta.entries import DOTS
 from cfs.fs.api.async_file import AsyncFile, flags_of
 from cfs.fs.api.os_errors import os_errors
 from cfs.fs.api.records import AnyPath, DirEntry, Snapshot, stat_result
 from cfs.fs.api.resolver import Location, resolve
-from cfs.fs.client.programs import UNIDENTIFIED
 from cfs.fs.gateway.privileges import drop_privileges
 from cfs.fs.node import discovery
 from cfs.fs.node.client_node import ClientNode

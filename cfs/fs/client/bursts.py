@@ -148,11 +148,9 @@ class Bursts:
             and file.dirty.gapless
             and file.dirty.size <= journal.bytes_left
             and file.mtime_ns == file.written_ns
-            and handle.errors_seen == file.error_count
-            and not file.fenced
-            and not self._client.programs.fenced
+            and self._client.ledger.is_clear(handle.fh, file.ino)
             and self._client.session.may_change(handle.program)
-            and file.ino not in self._client.ownership.losses.unreported
+            and file.ino not in self._client.ledger.unreported
             and file.protection is None
             and file.inode.pending is None
             and file.size + journal.bytes_left <= SIZE_MAX

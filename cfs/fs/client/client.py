@@ -26,6 +26,7 @@ from cfs.core.api.session import LossReport
 from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Retryable, Unavailable
 from cfs.core.ids import ROOT_INO
+from cfs.core.ledger import Entry, Ledger
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.ordering import Ordering
 from cfs.fs.client.buffers.ownership import Ownership
@@ -56,7 +57,7 @@ from cfs.fs.client.limits import Limits
 from cfs.fs.client.ports import Fetches, Kernel, MapView, Uploads
 from cfs.fs.client.programs import Programs
 from cfs.fs.client.receive_buffer import ReceiveBuffer
-from cfs.fs.client.recovery_log import Event, RecoveryLog
+from cfs.fs.client.recovery_log import RecoveryLog
 from cfs.fs.client.shards.lane import PendingOp
 from cfs.fs.client.shards.router import Router, new_session
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S, Session
@@ -138,7 +139,7 @@ class Client:
             self.inodes, self.session, self.leases, self.replies, self.limits, self.queue.in_flight
         )
         self.ownership = Ownership(
-            recovery_log=self.recovery_log,
+            recovery_log=self.recovery_log, ledger=self.ledger,
             inodes=self.inodes, leases=self.leases, session=self.session, cache=self.cache,
             replies=self.replies, buffer=self.buffer, limits=self.limits,
         )  # fmt: skip
@@ -208,9 +209,18 @@ class Client:
         return RecoveryLog()
 
     @functools.cached_property
+    def ledger(self) -> Ledger:
+        """The reports of lost changes and locks that are due."""
+        return Ledger(self._log_entry)
+
+    def _log_entry(self, entry: Entry, subject: int, value: int, flags: int) -> None:
+        if entry < Entry.STOPPED or self.programs.are_fenceable:  # release 1.0 knows no others
+            self.recovery_log.put(entry, subject, value, flags)
+
+    @functools.cached_property
     def programs(self) -> Programs:
         """The programs that hold locks, or have lost one."""
-        return Programs(self.router.level, self._program_fenced)
+        return Programs(self.ledger, self.router.level, self._program_fenced)
 
     @functools.cached_property
     def idle_leases(self) -> IdleLeases:
@@ -454,9 +464,8 @@ class Client:
             return FsError(errno.EIO, f"inode {op.ino}: its locks were lost")
         return None
 
-    def _program_fenced(self, program: int, fh: int) -> None:
+    def _program_fenced(self, program: int) -> None:
         """Keep a fenced program's unstored changes from overtaking those of the next holder."""
-        self.recovery_log.put(Event.PROGRAM_FENCED, program, fh)
         for file in self.ownership.unclean:
             if program in file.writers:
                 file.end_intake()

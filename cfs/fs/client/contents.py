@@ -92,7 +92,7 @@ class Contents:
             if client.unlinked.needs_pin(file):
                 await client.pin(ino, client.deadline())
             _check_open(attr, flags, caller)
-            self.handles.check_open(file)
+            client.ledger.check_open(ino)
             if attr.protection is not None and access.wanted(flags) & access.WRITE:
                 protection.check_open(await self._retention.clear_expired(attr), flags)
             if flags & os.O_TRUNC and stat.S_ISREG(attr.mode):
@@ -116,7 +116,7 @@ class Contents:
         file = client.ownership.file(ino)
         if client.unlinked.needs_pin(file):
             return None
-        self.handles.check_open(file)
+        client.ledger.check_open(ino)
         file.opens += 1
         return self.handles.open(file, flags)
 
@@ -303,14 +303,14 @@ class Contents:
         handle = self._closing(fh)
         if owner is not None:
             await self._locks.drop(handle.file.ino, owner)
-        handle.report_at_close()
+        self.client.ledger.check_close(fh)
 
     def try_flush(self, fh: int, owner: int | None = None) -> bool | None:
         """Handle close(2) if that needs no waiting; return True on success. Raises EIO."""
         handle = self._closing(fh)
         if owner is not None and not self._locks.drop_locks(handle.file.ino, owner):
             return None
-        handle.report_at_close()
+        self.client.ledger.check_close(fh)
         return True
 
     async def fsync(self, fh: int, *, datasync: bool = False) -> None:
@@ -347,14 +347,7 @@ class Contents:
 
     def _report_at_fsync(self, handle: Handle) -> None:
         self._locks.synced(handle.file.ino)
-        handle.check_fence()  # first, so that lost data is still reported through another handle
-        handle.file.rolled_back = False
-        try:
-            self.handles.report_at_fsync(handle.fh, handle.file.ino)
-        except FsError:
-            handle.see_errors()
-            raise
-        handle.report()
+        self.client.ledger.check_fsync(handle.fh, handle.file.ino)
 
     async def store_pages(self, fh: int) -> None:
         """Make a file's dirty data durable, but leave the report of a loss to the next fsync."""
@@ -371,7 +364,7 @@ class Contents:
         """Make all of this client's changes durable. Raises EIO once after lost changes."""
         await self.client.writeback.flush_all(self.client.deadline())
         await self.sync_names()
-        self.client.ownership.losses.report_all()
+        self.client.ledger.check_sync()
 
     async def sync_names(self) -> None:
         """Make all namespace and attribute changes durable, without flushing dirty data."""
@@ -458,8 +451,8 @@ class Contents:
         count = len(data)
         if not handle.writes:
             raise FsError(errno.EBADF)
-        if handle.errors_seen != file.error_count or file.fenced:
-            self._report(handle, placed=placed)
+        if handle.ledger.unseen or handle.ledger.fenced:
+            handle.ledger.check_write(handle.fh, is_write_back=placed)
         if not count:
             return 0
         if not (self.client.session.may_change(handle.program) and self.may_write(file, at, count)):
@@ -487,12 +480,6 @@ class Contents:
         client.writeback.wrote(file, change, at_risk=not is_resent)
         client.pacer.count_bytes(count)
         return count
-
-    def _report(self, handle: Handle, *, placed: bool) -> None:
-        if placed:  # no program would get the error, and the kernel would drop the page
-            self.handles.check_mapped(handle)
-        else:
-            handle.report()
 
     def may_write(self, file: File, at: int | None, count: int) -> bool:
         """Return whether a write can be buffered without waiting; `at=None` appends."""

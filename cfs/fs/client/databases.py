@@ -14,18 +14,53 @@ has no locks, so the mount recognises it by its name (`Handles.tie`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from cfs.core.api.meta import LockKind
 from cfs.fs.client.inodes.owner_locks import OwnerLocks
 
-SHARED_MEMORY_SUFFIXES = (b"-shm", b"lock.mdb")
-"""The names of the mapped files, for a mount that sees no locks."""
-_SQLITE_DATABASE = (1 << 30) + 511
-"""With a rollback journal, SQLite writes only under an exclusive lock, and handles errors."""
-_SQLITE_SHM = 128
-_LMDB_LOCK = 0
-_LAST_BYTES = frozenset({_SQLITE_DATABASE, _SQLITE_SHM, _LMDB_LOCK})
+
+class Database(NamedTuple):
+    """How one kind of database is recognised. The names are suffixes."""
+
+    connected_bytes: tuple[int, ...]
+    """The last bytes of the shared locks that a connection holds."""
+    shared_memory: bytes
+    """The mapped file, for a mount that sees no locks."""
+    unlocked: tuple[bytes, ...]
+    """The files that the locks of another file protect."""
+    locked: Callable[[bytes], bytes]
+    """Returns the name of that other file."""
+    log: bytes | None = None
+    """The unlocked file that cannot survive a loss either."""
+
+
+DATABASES = {
+    # With a rollback journal, SQLite writes only under an exclusive lock, and handles errors.
+    "SQLite": Database(
+        connected_bytes=((1 << 30) + 511, 128),  # in the database, and in the mapped file
+        shared_memory=b"-shm",
+        unlocked=(b"-journal", b"-wal"),
+        locked=lambda name: name.rpartition(b"-")[0],
+        log=b"-wal",
+    ),
+    "LMDB": Database(
+        connected_bytes=(0,),
+        shared_memory=b"lock.mdb",
+        unlocked=(b"data.mdb",),
+        locked=lambda _: b"lock.mdb",
+    ),
+}
+SHARED_MEMORY_SUFFIXES = tuple(kind.shared_memory for kind in DATABASES.values())
+UNLOCKED_SUFFIXES = tuple(suffix for kind in DATABASES.values() for suffix in kind.unlocked)
+LOG_SUFFIXES = tuple(kind.log for kind in DATABASES.values() if kind.log)
+_LAST_BYTES = frozenset(at for kind in DATABASES.values() for at in kind.connected_bytes)
+
+
+def locked_name(name: bytes) -> bytes:
+    """Return the name of the file whose locks protect one with one of the `UNLOCKED_SUFFIXES`."""
+    return next(kind.locked(name) for kind in DATABASES.values() if name.endswith(kind.unlocked))
 
 
 def connected_processes(owners: Iterable[OwnerLocks]) -> set[int]:

@@ -86,8 +86,8 @@ class Directories:
         """
         client, directory = self.client, self._directories[handle]
         await client.queue.wait_for_inode(directory.ino, client.deadline())
-        client.ownership.losses.unblock(directory.ino)
-        self._handles.report_at_fsync(handle, directory.ino)
+        client.ledger.unblock(directory.ino)
+        client.ledger.check_fsync(handle, directory.ino)
 
     async def changed_entries(self, entries: Mapping[int, tuple[int, bytes]]) -> set[int]:
         """Return the inodes that the given directory entries may no longer name."""

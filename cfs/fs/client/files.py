@@ -94,9 +94,7 @@ class Files:
 
         Callers must then not change files in place, and must link new files only when complete.
         """
-        handles = self._handles = Handles(
-            client.recovery_log, client.ownership.losses, client.programs
-        )
+        handles = self._handles = Handles(client.recovery_log, client.ledger, client.programs)
         snapshots = self._snapshots = Snapshots(client)
         self.annexes = Annexes(client)
         names = self._names = Names(client, snapshots, self.annexes)
@@ -199,7 +197,9 @@ class Files:
         inode = client.inodes.get(ino)
         if inode is None or not inode.lease.modes or inode.recall is not None or inode.changing:
             return 0.0
-        if inode.file is not None and (inode.file.fenced or not inode.file.attrs_predictable):
+        if inode.file is not None and (
+            client.ledger.is_fenced(ino) or not inode.file.attrs_predictable
+        ):
             return 0.0
         return client.session.trust_left_s(inode.shard)
 
@@ -773,10 +773,6 @@ class Files:
     async def store_pages(self, fh: int) -> None:
         """Make a file's dirty data durable, but leave the report of a loss to the next fsync."""
         await self._contents.store_pages(fh)
-
-    def fence_database(self, ino: int) -> None:
-        """If a file that has lost data belongs to a running database, stop its connections."""
-        self._locks.fence_database(ino)
 
     async def sync(self) -> None:
         """Make all of this client's data and metadata changes durable."""

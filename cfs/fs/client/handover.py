@@ -18,14 +18,15 @@ import itertools
 import msgspec
 import trio
 
-from cfs.core.errors import CfsError, DeadlineExceeded, FsError, suppress_errno
+from cfs.core.errors import CfsError, DeadlineExceeded, suppress_errno
+from cfs.core.ledger import EARLIER, Ledger, Mode
 from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
-from cfs.fs.client.handles import Directory, Handle, Handles
+from cfs.fs.client.handles import Directory, Handle, Handles, mode_of
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.numbers import SNAPSHOT_BIT
-from cfs.fs.client.programs import UNTIL_END, Program
+from cfs.fs.client.programs import Program
 from cfs.fs.client.recovery_log import SYNCED_THEN_LOST
 from cfs.fs.client.shards.queue_log import LoggedOp
 from cfs.fs.client.shards.session import CLOSE_TIMEOUT_S
@@ -33,7 +34,6 @@ from cfs.fs.client.snapshot_view import SnapshotFile
 
 POLL_S = 0.01
 """Poll interval while waiting for in-flight operations to complete."""
-LOST_EARLIER = "data was lost before the daemon was replaced"
 
 
 class OpenFileState(msgspec.Struct, frozen=True, array_like=True):
@@ -80,12 +80,8 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     next_handle: int
     next_ticket: int
     losses: tuple[int, ...] = ()
-    """Inodes with changes that were acknowledged to the application and then lost.
-
-    See `Losses`.
-    """
+    """`Ledger.inodes`. `with_ledger` fills this and the other fields about losses."""
     unreported: tuple[int, ...] = ()
-    """Those of `losses` that no fsync has reported."""
     unstored: tuple[int, ...] | None = None
     """None unless the old process was killed; then the inodes whose changes were at risk."""
     blankets: tuple[int, ...] = ()
@@ -93,19 +89,15 @@ class ClientState(msgspec.Struct, frozen=True, array_like=True):
     opened: dict[int, int] = {}
     """`ShardSession.opened` by shard, which reveals that the session expired between processes."""
     blocked: tuple[int, ...] = ()
-    """See `Losses.blocked`."""
     due: tuple[int, ...] = ()
-    """The handles in `Handles.due`."""
     rolled_back: tuple[int, ...] = ()
-    """The open files whose writers may not read; see `handles`."""
     barred: dict[int, frozenset[int]] = {}
-    """See `Handles.barred`."""
     fenced_programs: tuple[tuple[int, int], ...] = ()
-    """`Programs.fenced`, as (program, handle) pairs."""
+    """`Ledger.stopped`, as (program, handle) pairs."""
     operations: tuple[tuple[int, LoggedOp], ...] = ()
     """`QueueLog.pending`, as pairs; a handover leaves none."""
     closed_dirty: tuple[tuple[int, int], ...] = ()
-    """See `Ordering.closed_dirty`."""
+    """`Ledger.closed_dirty` and `Ledger.lost_copies`, as (inode, program) pairs."""
 
 
 class Handover:
@@ -141,12 +133,13 @@ class Handover:
 
     def state(self) -> ClientState:
         """Return the session, open files and locks as they are now."""
-        client, handles = self.client, self._handles
-        return ClientState(
+        client, handles, wals = self.client, self._handles, self._handles.wals
+        state = ClientState(
             session=client.session.id,
             numbering=client.session.numbering(),
             files=tuple(
-                _opened_file(fh, h, is_wal=fh in handles.wals) for fh, h in handles.files.items()
+                OpenFileState(fh, h.file.ino, h.flags, 0, False, h.opener, h.database, fh in wals)
+                for fh, h in handles.files.items()
             ),
             directories=tuple((fh, d.ino) for fh, d in handles.directories.items()),
             locks=tuple(
@@ -169,18 +162,9 @@ class Handover:
             opened=client.session.openings(),
             next_handle=handles.next,
             next_ticket=next(self._locks.tickets),
-            losses=tuple(client.ownership.losses.inos),
-            unreported=tuple(client.ownership.losses.unreported),
-            blocked=tuple(client.ownership.losses.blocked),
-            due=tuple(handles.due),
-            rolled_back=tuple({h.file.ino for h in handles.files.values() if h.file.rolled_back}),
-            barred={fh: frozenset(pids) for fh, pids in handles.barred.items()},
-            fenced_programs=tuple(
-                (program, fh) for program, fhs in client.programs.fenced.items() for fh in fhs
-            ),
             operations=tuple(client.session.queue_log.pending.items()),
-            closed_dirty=client.ordering.closed_dirty(),
         )
+        return with_ledger(state, client.ledger, has_writers=client.programs.are_fenceable)
 
     def keep_on(self) -> None:
         """Resume the session after an aborted handover to another process."""
@@ -201,9 +185,8 @@ class Handover:
             handle = Handle(
                 file=self._file_of(opened),
                 flags=opened.flags,
-                errors_seen=0,
                 fh=opened.fh,
-                log=client.recovery_log,
+                ledger=client.ledger,
                 opener=opened.opener,
                 database=opened.database,
                 may_be_closed=True,
@@ -211,11 +194,11 @@ class Handover:
             handles.add(handle)
             if opened.is_wal:
                 handles.wals.add(opened.fh)
-            if opened.fenced:
-                handles.fence(opened.fh)
         for fh, ino in handed.directories:
             handles.directories[fh] = Directory(ino)
-        self._inherit_losses(handed)
+        fill_ledger(client.ledger, handed)
+        for ino in handed.unreported:
+            client.ownership.losses.show(ino)
         for locked in handed.locks:
             locks = client.locks.enter(locked.ino, (locked.flock, locked.owner), locked.program)
             for fh in handles.files.keys() & locked.fhs:
@@ -229,27 +212,6 @@ class Handover:
         for ino in handed.blankets:
             client.locks.inherit_blanket(ino)
 
-    def _inherit_losses(self, handed: ClientState) -> None:
-        """Make every report of a loss due that the old process had not made."""
-        handles, losses = self._handles, self.client.ownership.losses
-        error = FsError(errno.EIO, LOST_EARLIER)
-        losses.inos.update(handed.losses)
-        losses.inherit(handed.unreported, handed.blocked, error)
-        self.client.ordering.add_lost(handed.closed_dirty)
-        handles.due.update(dict.fromkeys(handed.due, error))
-        handles.barred.update({fh: set(pids) for fh, pids in handed.barred.items()})
-        for program, fh in handed.fenced_programs:
-            if fh == UNTIL_END or fh in handles.files:
-                self.client.programs.fence(program, fh)
-        rolled_back = set(handed.rolled_back)
-        for opened in handed.files:
-            if opened.ino in rolled_back:
-                file = handles.files[opened.fh].file
-                file.rolled_back, file.error = True, file.error or error
-            if not opened.error:
-                handle = handles.files[opened.fh]
-                handle.errors_seen = handle.file.error_count
-
     def _file_of(self, opened: OpenFileState) -> File:
         if opened.ino >= SNAPSHOT_BIT:
             return SnapshotFile(opened.ino)  # type: ignore[return-value]
@@ -257,16 +219,53 @@ class Handover:
         file.opens += 1
         file.handle_count += 1
         file.pinned = True
-        if opened.error and file.error is None:
-            file.fail(FsError(opened.error, LOST_EARLIER))
         return file
 
 
-def _opened_file(fh: int, handle: Handle, *, is_wal: bool) -> OpenFileState:
-    file, error = handle.file, 0
-    if handle.errors_seen != file.error_count:
-        error = (file.error.errno if isinstance(file.error, FsError) else None) or errno.EIO
-    fenced = bool(handle.fence)
-    return OpenFileState(
-        fh, file.ino, handle.flags, error, fenced, handle.opener, handle.database, is_wal
+def with_ledger(state: ClientState, ledger: Ledger, *, has_writers: bool = True) -> ClientState:
+    """Return a state with the contents of a ledger. Release 1.0 cannot take the writers."""
+    copies = [(ino, program) for program, inos in ledger.lost_copies.items() for ino in inos]
+    copies += [
+        (ino, program) for ino, writers in ledger.closed_dirty.items() for program in writers
+    ]
+    return msgspec.structs.replace(
+        state,
+        files=tuple(
+            msgspec.structs.replace(
+                file,
+                error=ledger.unseen[file.fh].errno if file.fh in ledger.unseen else 0,
+                fenced=file.fh in ledger.fenced,
+            )
+            for file in state.files
+        ),
+        losses=tuple(ledger.inodes),
+        unreported=tuple(ledger.unreported),
+        blocked=tuple(ledger.blocked),
+        due=tuple(ledger.due),
+        rolled_back=tuple(ledger.rolled_back),
+        barred={fh: frozenset(pids) for fh, pids in ledger.barred.items()},
+        fenced_programs=tuple((p, fh) for p, fhs in ledger.stopped.items() for fh in fhs),
+        closed_dirty=tuple(copies) if has_writers else (),
     )
+
+
+def fill_ledger(ledger: Ledger, state: ClientState) -> None:
+    """Undo `with_ledger`, into a new ledger."""
+    for fh, ino in state.directories:
+        ledger.opened(fh, ino, Mode.DIRECTORY)
+    for file in state.files:
+        ledger.opened(file.fh, file.ino, mode_of(file.flags))
+    for file in state.files:
+        if file.error:
+            ledger.unseen[file.fh] = EARLIER._replace(errno=file.error)
+        if file.fenced:
+            ledger.fence(file.fh, state.barred.get(file.fh, ()))
+    ledger.inodes, ledger.inode_count = dict.fromkeys(state.losses, True), len(state.losses)
+    ledger.unreported = dict.fromkeys(state.unreported, EARLIER)
+    ledger.blocked = dict.fromkeys(state.blocked, EARLIER)
+    ledger.due = dict.fromkeys(state.due, EARLIER)
+    ledger.rolled_back = dict.fromkeys(state.rolled_back, EARLIER)
+    for program, fh in state.fenced_programs:
+        ledger.stop(program, fh)
+    for ino, program in state.closed_dirty:
+        (ledger.lose_copy if ino in ledger.unreported else ledger.left_dirty)(ino, program)

@@ -77,9 +77,7 @@ class Intakes:
             file.unclean
             and file.journal is None
             and file.protection is None
-            and handle.errors_seen == file.error_count
-            and not file.fenced
-            and not client.programs.fenced
+            and client.ledger.is_clear(handle.fh, file.ino)
             and handle.program not in client.queue.newest_of
             and client.session.may_change(handle.program)
             and not client.pacer.is_limited

@@ -112,7 +112,9 @@ class Loans:
         attr = client.cache.attr(file.ino)
         if attr is None or inode.recall is not None or file.suspect or file.cut_to is not None:
             return None
-        if file.fenced or file.rolled_back or client.volume_rates.has_bandwidth_limit(attr.volume):
+        if client.ledger.is_fenced(file.ino) or file.ino in client.ledger.rolled_back:
+            return None
+        if client.volume_rates.has_bandwidth_limit(attr.volume):
             return None
         if file.loan is None:
             if trio.current_time() < file.lend_after:

@@ -32,12 +32,13 @@ from cfs.core.api.meta import Lock, LockHolder, LockKind, LockWait
 from cfs.core.api.methods import META_GETLOCK, META_LOCKWAIT
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, from_wire
 from cfs.core.ids import Ino, shard_of
+from cfs.core.ledger import RESTART_DATABASE
 from cfs.core.meta.file_locks import set_range
 from cfs.core.meta.records import Range
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.client import Client
 from cfs.fs.client.databases import connected_processes
-from cfs.fs.client.handles import RESTART_DATABASE, Handles
+from cfs.fs.client.handles import Handles
 from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
 from cfs.fs.client.leases.lock_table import restoring
 from cfs.fs.client.numbers import SNAPSHOT_BIT
@@ -61,7 +62,7 @@ class Locking:
         self._handles = handles
         self._waiters = 0
         client.locks.on_lost = self._fence
-        client.ownership.losses.on_loss.append(lambda ino, _error: self.fence_database(ino))
+        client.ownership.losses.on_loss = self.fence_database
 
     # --- the operations
 
@@ -300,7 +301,6 @@ class Locking:
         file.opens -= 1
         if file.opens == 0:
             file.end_loan()
-            file.rolled_back = False
             if file.pinned:
                 file.pinned = False
                 client.session.drops.drop_pin(file.ino)
@@ -340,7 +340,9 @@ class Locking:
         pids = () if flock else {held.pid for held in record.ranges}
         self._handles.fence_owner(ino, record.fhs, pids)
         if any(held.kind == LockKind.WRITE for held in record.ranges):
-            self._handles.fence_programs(record.fhs)
+            for fh in self._handles.files.keys() & record.fhs:
+                if (program := record.program or self._handles.files[fh].program) is not None:
+                    self.client.programs.fence(program, fh)
         file = self.client.inodes.file(ino)
         if file is not None and file.unclean and file.forfeited:
             self.fence_database(ino)  # the locks on its other files may be in another shard
@@ -348,7 +350,7 @@ class Locking:
     def fence_database(self, ino: int) -> None:
         """If a file that has lost data belongs to one of the `databases`, stop its connections."""
         file = self.client.inodes.file(ino)
-        if file is None or not file.handle_count or self._handles.refuses_opens(file):
+        if file is None or not file.handle_count or self.client.ledger.refuses_opens(ino):
             return
         pids = connected_processes(self.client.locks.of(ino).values())
         if pids or self._handles.may_be_database(ino):
@@ -356,8 +358,8 @@ class Locking:
             self._handles.fence_file(ino, pids)
 
     def _check_fence(self, fh: int | None) -> None:
-        if fh is not None and (handle := self._handles.files.get(fh)) is not None:
-            handle.check_fence()
+        if fh is not None:
+            self.client.ledger.check_fence(fh)
 
     # --- locking
 

@@ -576,7 +576,7 @@ class Names:
             request_id=request_id,
             keeps_versions=self._keeps_versions(),
         )
-        self._check_complete(ino)
+        self.client.ledger.check_new_name(ino)
         linked = await client.local.link(op, client.deadline())
         if linked is not None:
             return self.view(linked)
@@ -598,16 +598,10 @@ class Names:
         self, ino: int, parent: int, name: bytes, *, caller: Caller | None = None
     ) -> Attr | None:
         """Create a hard link if that needs no waiting."""
-        self._check_complete(ino)
+        self.client.ledger.check_new_name(ino)
         op = meta.Link(ino=ino, parent=parent, name=name, caller=caller)
         attr = self.client.local.try_link(op)
         return None if attr is None else self.view(attr)
-
-    def _check_complete(self, ino: int) -> None:
-        """Raise EIO once before an inode gets a new name, if it has lost changes unnoticed."""
-        losses = self.client.ownership.losses
-        if (error := losses.unblock(ino)) is not None and ino in losses.unreported:
-            raise error
 
     # --- removing, renaming
 
@@ -820,7 +814,7 @@ class Names:
             for directory in (parent, new_parent) if op.caller is not None else ():
                 access.may_enter(await self.getattr(directory), op.caller)
             raise FsError(errno.ENOENT)
-        self._check_complete(moved)
+        self.client.ledger.check_new_name(moved)
         is_plain = not flags & RENAME_EXCHANGE and op.replaces <= 0 and not op.request_id
         is_new = is_plain and self.is_absent(new_parent, new_name)
         if is_new:
@@ -833,7 +827,7 @@ class Names:
 
         async def send(target: int, *, exactly: bool) -> tuple[Attr, ...]:
             if flags & RENAME_EXCHANGE and target:
-                self._check_complete(target)
+                self.client.ledger.check_new_name(target)
                 await client.commit(target)
             return await self._move(replace(op, replaces=target) if exactly else op, moved)
 

@@ -1,10 +1,7 @@
 """Knows on whose behalf a change is made, and stops the programs that have lost a lock.
 
 A program that believes that it holds a lock may change any file, and a lock file looks like any
-other name. So after such a loss the *program* is fenced: all its changes fail with EIO.
-
-    a queued create, link, rename or removal was lost    until the program ends
-    a write lock was lost                                until the handle that held it is closed
+other name. So after such a loss the *program* is fenced: the `Ledger` stops all its changes.
 
 On a mount, a program is a process session (setsid(2)). Nothing smaller is safe, because a script
 takes its lock in one child process and works in others. Where the callers cannot be told apart,
@@ -16,21 +13,16 @@ program's changes back until then.
 
 from __future__ import annotations
 
-import errno
 from collections import Counter
 from collections.abc import Callable
 from contextvars import ContextVar
 
 from cfs.core import levels
 from cfs.core.api import meta
-from cfs.core.errors import FsError
+from cfs.core.ledger import NO_HANDLE, Ledger
 from cfs.net.log import LOG
 
 Program = int | None
-UNIDENTIFIED = 0
-"""The program of all callers that cannot be identified."""
-UNTIL_END = 0
-"""Stands for a handle that is never closed."""
 CURRENT: ContextVar[int] = ContextVar("program")
 """The program whose request the running task serves."""
 
@@ -43,13 +35,15 @@ CHANGES = (*CLAIMS, meta.SetAttr, meta.SetXattr, meta.RemoveXattr, meta.Protect,
 class Programs:
     """The programs of one client that hold locks or are fenced."""
 
-    def __init__(self, level: Callable[[], int], on_fenced: Callable[[int, int], None]) -> None:
+    def __init__(
+        self, ledger: Ledger, level: Callable[[], int], on_fenced: Callable[[int], None]
+    ) -> None:
         self._level = level
         self._on_fenced = on_fenced
         self.default: Program = None
         """The program of the requests that name none in `CURRENT`."""
-        self.fenced: dict[int, set[int]] = {}
-        """The handles that keep each program fenced."""
+        self._ledger = ledger
+        self.fenced, self.check, self.refusal = ledger.stopped, ledger.check_program, ledger.refusal
         self.lock_shards: dict[Program, Counter[int]] = {}
         """How many lock records each program has in each shard."""
 
@@ -62,41 +56,11 @@ class Programs:
         """Return the program on whose behalf the running task works."""
         return CURRENT.get(self.default)
 
-    def check(self, program: Program) -> None:
-        """Raise EIO if a program is fenced."""
-        if program is not None and program in self.fenced:
-            raise self.refusal(program)
-
-    def refusal(self, program: int) -> FsError:
-        """Return the error for the changes of a fenced program."""
-        if UNTIL_END not in self.fenced[program]:
-            lost, remedy = "a lock", "close the locked file"
-        elif program == UNIDENTIFIED:
-            lost, remedy = "a name that may be a lock", "connect or mount again"
-        else:
-            lost, remedy = "a name that may be a lock", "start it again in a new session"
-        return FsError(errno.EIO, f"the program has lost {lost}, and may change nothing: {remedy}")
-
-    def fence(self, program: int, fh: int = UNTIL_END) -> None:
+    def fence(self, program: int, fh: int = NO_HANDLE) -> None:
         """Refuse a program's changes until the handle `fh` is closed, or the program has ended."""
-        if not self.are_fenceable:
-            return
-        handles = self.fenced.setdefault(program, set())
-        if fh not in handles:
-            handles.add(fh)
+        if self.are_fenceable and self._ledger.stop(program, fh):
             LOG.error("program_fenced", process_session=program, error=str(self.refusal(program)))
-            self._on_fenced(program, fh)
-
-    def closed(self, fh: int) -> None:
-        """Lift the fences that last until a handle is closed."""
-        for program, handles in list(self.fenced.items()):
-            handles.discard(fh)
-            if not handles:
-                del self.fenced[program]
-
-    def ended(self, program: int) -> None:
-        """Lift the fence of a program that has ended, because its number will be reused."""
-        self.fenced.pop(program, None)
+            self._on_fenced(program)
 
     def locked(self, program: Program, shard: int) -> None:
         """Count a new lock record of a program."""

@@ -89,7 +89,7 @@ class Ranges:
             await self._check_space(stop - max(offset, attr.size), attr.storage_class)
         if mode == KEEP_SIZE:
             return
-        handle.report()
+        self.client.ledger.check_write(fh)
         if await self._punch(handle, mode, offset, stop):
             if handle.flags & SYNCED:
                 await self._contents.fsync(fh)
@@ -234,7 +234,7 @@ class Ranges:
             return 0
         if offset_out + length > SIZE_MAX:
             raise FsError(errno.EFBIG)
-        target.report()
+        self.client.ledger.check_write(fh_out)
         if source_attr.volume != target_attr.volume:  # they have different keys
             return await self._copy_bytes(fh_in, offset_in, fh_out, offset_out, length)
         same_shard = shard_of(Ino(source.file.ino)) == shard_of(Ino(target.file.ino))

@@ -68,7 +68,7 @@ class Reader:
             self.siblings.reading(file)
         missing = 0
         while True:
-            handle.check_read()
+            self.client.ledger.check_read(handle.fh, handle.file.ino)
             if file.unclean:
                 await self.client.ownership.revalidate(file, self.client.deadline())
             seen = file.changes
@@ -89,7 +89,7 @@ class Reader:
     def try_read(self, fh: int, offset: int, length: int) -> bytes | None:
         """Read from an open file if that needs no waiting."""
         handle = self._handles.handle(fh)
-        handle.check_read()
+        self.client.ledger.check_read(handle.fh, handle.file.ino)
         file = handle.file
         attr = self.client.cache.attr(file.ino)
         if attr is None or file.suspect:
@@ -239,7 +239,7 @@ class Reader:
 
     def _finish_read(self, handle: Handle, attr: Attr, span: _Span, stored: bytes) -> bytes:
         """Assemble a read's result, update the atime, and start readahead if sequential."""
-        handle.check_read()
+        self.client.ledger.check_read(handle.fh, handle.file.ino)
         file, offset, stop = handle.file, span.offset, span.stop
         if stop <= offset:
             return b""

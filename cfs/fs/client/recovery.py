@@ -27,13 +27,15 @@ import trio
 from cfs.core.api import meta
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.core.ids import Ino, shard_of
+from cfs.core.ledger import Entry, How, Ledger, Mode
 from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.client import Client
-from cfs.fs.client.handover import ClientState, LockState, OpenFileState
+from cfs.fs.client.handles import mode_of
+from cfs.fs.client.handover import ClientState, LockState, OpenFileState, fill_ledger, with_ledger
 from cfs.fs.client.locking import Locking
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.fs.client.programs import CLAIMS
-from cfs.fs.client.recovery_log import IS_WAL, NO_HANDLE, Event, Record
+from cfs.fs.client.recovery_log import IS_WAL, Event, Record
 from cfs.fs.client.shards.dependencies import describe
 from cfs.fs.client.shards.lane import PAUSE_MAX_S, TRANSIENT_CODES, first_versions
 from cfs.fs.client.shards.queue_log import LoggedOp
@@ -54,44 +56,32 @@ class _Replay:
         self.locks = {(lock.ino, lock.flock, lock.owner): lock for lock in state.locks}
         self.blankets = set(state.blankets)
         self.next_handle = state.next_handle
-        self.losses, self.unreported = set(state.losses), set(state.unreported)
-        self.blocked, self.due = set(state.blocked), set(state.due)
-        self.rolled_back = set(state.rolled_back)
-        self.barred = dict(state.barred)
-        self.fenced_programs = set(state.fenced_programs)
+        self.ledger = Ledger()
+        fill_ledger(self.ledger, state)
         self.dirty, self.queued = set(state.unstored or ()), set[int]()
         self.operations = dict(state.operations)
-        self.closed_by: dict[int, set[int]] = {}
-        """The writers of each file that was closed with dirty data."""
-        for ino, program in state.closed_dirty:
-            self.closed_by.setdefault(ino, set()).add(program)
-        self.lost_at: dict[int, int] = {}
-        """By inode, the position in the log of its latest loss."""
-        self.seen_at: dict[int, int] = {}
-        """By handle, the position at which it was opened or last reported a loss."""
 
-    def apply(self, at: int, record: Record) -> None:  # noqa: C901, PLR0912 - one case for each
+    def apply(self, record: Record) -> None:  # noqa: C901, PLR0912 - one case for each
         event, subject, value, flags, body = record
         match event:
+            case Entry():
+                self.ledger.replay(event, subject, value, flags)
             case Event.OPENED:
                 self.files[subject] = OpenFileState(subject, value, flags)
-                self._opened(at, subject, value)
+                self.ledger.opened(subject, value, mode_of(flags))
+                self.next_handle = subject + 1
             case Event.OPENED_DIRECTORY:
                 self.directories[subject] = value
-                self._opened(at, subject, value)
+                self.ledger.opened(subject, value, Mode.DIRECTORY)
+                self.next_handle = subject + 1
             case Event.CLOSED:
-                self._closed(subject)
+                if self.files.pop(subject, None) or self.directories.pop(subject, None):
+                    self.ledger.closed(subject)
             case Event.DIRTY:
                 self.dirty.add(subject)
             case Event.CLEAN:
                 self.dirty.discard(subject)
-                if subject not in self.unreported:
-                    self.closed_by.pop(subject, None)
-            case Event.CLOSED_DIRTY:
-                self.closed_by.setdefault(subject, set()).add(value)
-            case Event.REMOVAL_REFUSED:
-                for ino in self.closed_by.keys() & self.unreported:
-                    self.closed_by[ino].discard(subject)
+                self.ledger.clean(subject)
             case Event.QUEUED:
                 self.queued.add(subject)
             case Event.APPLIED:
@@ -114,7 +104,6 @@ class _Replay:
                 self.blankets.discard(subject)
             case _:
                 self._apply_operation(record)
-                self._apply_loss(at, record)
 
     def _apply_operation(self, record: Record) -> None:
         event, key, value, _, body = record
@@ -130,49 +119,6 @@ class _Replay:
             case Event.OPERATIONS_DOUBTFUL:
                 for logged in self.operations.values():
                     logged.is_doubtful = True
-
-    def _apply_loss(self, at: int, record: Record) -> None:
-        event, subject, value, flags, _ = record
-        match event:
-            case Event.LOST:
-                self.losses.add(subject)
-                self.unreported.add(subject)
-                self.lost_at[subject] = at
-                self.due.update(fh for fh, ino in self.directories.items() if ino == subject)
-                if value:
-                    self.blocked.add(subject)
-            case Event.PROGRAM_FENCED:
-                self.fenced_programs.add((subject, value))
-            case Event.LOSS_SYNCED:
-                self.unreported.discard(subject)
-                self.rolled_back.discard(subject)
-            case Event.LOSS_SEEN if subject == NO_HANDLE:
-                self.blocked.discard(value)
-            case Event.LOSS_SEEN if value:
-                self.due.discard(subject)
-            case Event.LOSS_SEEN if subject in self.files:
-                self.files[subject] = msgspec.structs.replace(self.files[subject], error=0)
-                self.seen_at[subject] = at
-            case Event.FENCED:
-                self.files[subject] = msgspec.structs.replace(self.files[subject], fenced=True)
-                if value:
-                    self.barred[subject] = self.barred.get(subject, frozenset()) | {flags}
-
-    def _opened(self, at: int, fh: int, ino: int) -> None:
-        self.seen_at[fh] = at
-        self.next_handle = fh + 1
-        if ino in self.unreported:
-            self.due.add(fh)
-
-    def _closed(self, fh: int) -> None:
-        self.directories.pop(fh, None)
-        self.barred.pop(fh, None)
-        self.due.discard(fh)
-        closed = self.files.pop(fh, None)
-        if closed is None or closed.ino not in self.rolled_back:
-            return
-        if all(file.ino != closed.ino for file in self.files.values()):
-            self.rolled_back.remove(closed.ino)
 
     def select_operations(self) -> None:
         """Keep the queued operations and the commits ahead of them, and number the unsent ones."""
@@ -190,49 +136,38 @@ class _Replay:
             return self.dirty | self.queued
         return self.queued - {ino for logged in self.operations.values() for ino in logged.inos}
 
-    def open_files(self) -> Iterable[OpenFileState]:
-        for fh, file in self.files.items():
-            unseen = self.lost_at.get(file.ino, -1) > self.seen_at.get(fh, -1)
-            yield msgspec.structs.replace(file, error=errno.EIO) if unseen else file
-
 
 def replay(state: ClientState, events: Iterable[Record]) -> ClientState:
     """Return a dead client's state, given its last checkpoint and the events since."""
     now = _Replay(state)
-    for at, record in enumerate(events):
-        now.apply(at, record)
+    for record in events:
+        now.apply(record)
     now.select_operations()
     for file in now.files.values():
         if file.ino < SNAPSHOT_BIT:
             now.numbering.setdefault(shard_of(Ino(file.ino)), 1)
     # The shard may lack the last unlocks of these files.
     recent = {file.ino for file in now.files.values()} | now.blankets
-    return msgspec.structs.replace(
+    state = msgspec.structs.replace(
         state,
         numbering=now.numbering,
         opened=now.opened,
-        files=tuple(now.open_files()),
+        files=tuple(now.files.values()),
         directories=tuple(now.directories.items()),
         locks=tuple(x for x in now.locks.values() if x.ranges or x.unsure or x.ino in recent),
         blankets=tuple(now.blankets),
         next_handle=now.next_handle,
         next_ticket=state.next_ticket + TICKETS_MAX,
-        losses=tuple(now.losses),
-        unreported=tuple(now.unreported),
         unstored=tuple(now.unstored()),
         operations=tuple(now.operations.items()),
-        closed_dirty=tuple((ino, p) for ino, writers in now.closed_by.items() for p in writers),
-        blocked=tuple(now.blocked),
-        due=tuple(now.due),
-        rolled_back=tuple(now.rolled_back),
-        barred=now.barred,
-        fenced_programs=tuple(now.fenced_programs),
     )
+    return with_ledger(state, now.ledger)
 
 
 def distrust(client: Client, unstored: Iterable[int]) -> None:
     """Report the changes at risk as lost, and have all locks reported to the shards again."""
     _report_lost(client, unstored)
+    client.ledger.closed_dirty.clear()
     client.locks.inherit()
 
 
@@ -240,10 +175,7 @@ def _report_lost(client: Client, inos: Iterable[int]) -> None:
     for ino in inos:
         error = FsError(errno.EIO, f"inode {ino}: its daemon died before it had stored all changes")
         LOG.error("data_lost", ino=ino, error=str(error))
-        client.ownership.losses.note(ino, error, blocks=True)
-        if (file := client.inodes.file(ino)) is not None:
-            file.fail(error)
-            file.rolled_back = True
+        client.ownership.losses.note(ino, error, How.BLOCKS | How.ROLLS_BACK)
 
 
 async def settle(client: Client, locks: Locking) -> None:

@@ -27,6 +27,7 @@ from typing import NamedTuple
 import msgspec
 
 from cfs.core.formats import Format
+from cfs.core.ledger import Entry
 from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
 from cfs.net.identity import memory_file
 
@@ -37,7 +38,6 @@ EVENT_BYTES_MIN = 1 << 20
 """A new checkpoint is due when the events outgrow both this size and the last checkpoint."""
 IS_WAL = 1 << 31
 """Marks a write-ahead log in the thread id of `Event.TIED`. Release 1.0 sees an unknown thread."""
-NO_HANDLE = 0
 SYNCED_THEN_LOST = -1
 """The value of `OwnerLocks.synced` if an earlier process has lost changes since the fsync."""
 _VERSION_AT, _HALF_AT, _START = 128, 129, 4096
@@ -47,7 +47,7 @@ _SIZE = _RECORD.size
 
 
 class Event(IntEnum):
-    """The kind of a record, with the meaning of its subject, value and flags.
+    """The kind of a record, with the meaning of its subject, value and flags; see also `Entry`.
 
     After a rollback, the previous release may read the log. It ignores a value that it does not
     expect, but not a new kind.
@@ -72,46 +72,30 @@ class Event(IntEnum):
     """A shard and the session's first unused sequence number there."""
     LOCKS = 11
     """An inode, and one owner's locks on it."""
-    LOST = 12
-    """An inode that has lost changes, and whether that blocks its next change."""
-    LOSS_SYNCED = 13
-    """An inode whose loss an fsync has reported."""
-    LOSS_SEEN = 14
-    """A handle that has reported a loss, and whether that was `Handles.due`.
-
-    With `NO_HANDLE`, the value is an inode whose changes are no longer blocked.
-    """
-    FENCED = 15
-    """A handle that has lost a lock, whether that is a POSIX lock, and a process that held it."""
     BLANKET = 16
     """An inode, and whether the shard may have a blanket lock of this client on it."""
     TIED = 17
     """A journal's handle, its database's inode, and the thread that opened it."""
     SESSION_OPENED = 18
     """A shard, and `ShardSession.opened`."""
-    PROGRAM_FENCED = 19
-    """A program, and the handle that keeps it fenced. This and the later kinds need level 8."""
     OPERATION = 20
-    """A key, and a `queue_log.LoggedOp`."""
+    """A key, and a `queue_log.LoggedOp`. The kinds from 19 on need level 8."""
     OPERATION_NUMBERED = 21
     """A key, and the operation's sequence number."""
     OPERATION_ENDED = 22
     """A key."""
     OPERATIONS_DOUBTFUL = 23
     """No subject: it concerns all operations that have not ended."""
-    CLOSED_DIRTY = 24
-    """A file that was closed with dirty data, and a program that wrote it."""
-    REMOVAL_REFUSED = 25
-    """A program that has been told of the loss of such files."""
 
 
 _WITH_BODY = frozenset({Event.CHECKPOINT, Event.LOCKS, Event.OPERATION})
+_KINDS: dict[int, Event | Entry] = {**{int(k): k for k in Event}, **{int(k): k for k in Entry}}
 
 
 class Record(NamedTuple):
     """One entry of a recovery log."""
 
-    event: Event
+    event: Event | Entry
     subject: int
     value: int
     flags: int
@@ -151,7 +135,7 @@ def read(descriptor: int) -> Iterator[Record]:
                 return
             start = at + _SIZE
             at = start + (value if event in _WITH_BODY else 0)
-            yield Record(Event(event), subject, value, flags, memory[start:at])
+            yield Record(_KINDS[event], subject, value, flags, memory[start:at])
 
 
 class RecoveryLog:
@@ -204,7 +188,7 @@ class RecoveryLog:
         memory.madvise(mmap.MADV_REMOVE, _START + old * HALF_BYTES, HALF_BYTES)
         self._due_at = self._at + max(EVENT_BYTES_MIN, min(self._at - start, HALF_BYTES // 8))
 
-    def put(self, event: Event, subject: int, value: int = 0, flags: int = 0) -> None:
+    def put(self, event: Event | Entry, subject: int, value: int = 0, flags: int = 0) -> None:
         """Record an event."""
         if self._memory is not None:
             _RECORD.pack_into(self._memory, self._at, subject, value, flags, event)

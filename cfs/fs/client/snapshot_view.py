@@ -56,10 +56,6 @@ class SnapshotFile:
     It stands in for the state object of a live file.
     """
 
-    error = None
-    error_count = 0
-    fenced = ()
-    rolled_back = False
     unclean = False
     opens = 1
     pinned = False

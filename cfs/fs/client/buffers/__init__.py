@@ -8,7 +8,7 @@ ordering   stores dirty data ahead of removals, renames and unlocks
 stream     uploads a large file while it is being written
 journal    one round trip per fsync for frequently synced files
 unlinked   dirty data of files that have lost their last link
-losses     lost changes and locks, until they are reported
+losses     enters lost changes into the ledger, and sums them up
 buffer     the limit on dirty data across all files
 space      checks the cluster's free space before data is buffered
 volume_space  checks the limit of stored bytes of a volume before data is buffered

@@ -25,7 +25,6 @@ import msgspec
 
 from cfs.core.api.meta import Attr, Extent, ExtentKind, Lease
 from cfs.core.api.protection import Protection
-from cfs.core.errors import CfsError
 from cfs.core.meta import extents, protection
 from cfs.fs.client.buffers.dirty import Dirty
 from cfs.fs.client.buffers.fifo_lock import FifoLock
@@ -84,9 +83,7 @@ class File:
         "cut_to",
         "dirty",
         "dirty_since",
-        "error",
         "error_count",
-        "fenced",
         "flush_after",
         "flush_lock",
         "flushing",
@@ -105,7 +102,6 @@ class File:
         "opens",
         "pinned",
         "protection",
-        "rolled_back",
         "size",
         "storage_class",
         "stream",
@@ -182,12 +178,10 @@ class File:
         The leader may have replayed that record, which would explain the next data version.
         """
         self.acquiring = FifoLock()
-        self.error: CfsError | None = None
         self.error_count = 0
-        self.fenced: tuple[int, ...] = ()
-        """The open handles that have lost a lock; see `handles`."""
-        self.forfeited = self.rolled_back = self.was_closed = False
-        """Whether the dirty data was written under a lost lock, and whether a crash lost some.
+        """How often changes of the file were lost."""
+        self.forfeited = self.was_closed = False
+        """Whether the dirty data was written under a lost lock.
 
         `was_closed` means that a writer has closed the file with that data; see `ordering`.
         """
@@ -234,6 +228,11 @@ class File:
             return flushing is None or not self.dirty
         punches = self.dirty.holes or (flushing is not None and flushing.holes)
         return attr is not None and attr.allocated == attr.size == self.size and not punches
+
+    @property
+    def has_name(self) -> bool:
+        """Whether the file may still be in a directory."""
+        return self.inode.attr is None or self.inode.attr.nlink > 0
 
     @property
     def idle(self) -> bool:
@@ -289,12 +288,6 @@ class File:
         """Count a program among the writers of the uncommitted data."""
         if program not in self.writers:
             self.writers = (*self.writers[-WRITERS_MAX:], program)
-
-    def fail(self, error: CfsError) -> None:
-        """Record an error that lost data; each open handle reports it once."""
-        self.end_intake()
-        self.error = error
-        self.error_count += 1
 
     def changed(self, attr: Attr) -> None:
         """Record a file's new attribute version after this client changed data or attributes."""

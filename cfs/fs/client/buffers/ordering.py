@@ -19,11 +19,11 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
 import trio
 
-from cfs.core.errors import CfsError, DeadlineExceeded, FsError
+from cfs.core.errors import CfsError, DeadlineExceeded
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.buffers.writeback import RETRY_S, Writeback
@@ -31,7 +31,6 @@ from cfs.fs.client.leases.queue import Queue
 from cfs.fs.client.leases.turns import Turns
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import Program
-from cfs.fs.client.recovery_log import Event
 
 STUCK_S = 10.0
 """How long after its close a file holds up other programs; longer than a leader election."""
@@ -52,52 +51,23 @@ class Ordering:
         self._queue = queue
         self._limits = limits
         self._hastened_at = -math.inf
-        self._lost: dict[Program, set[int]] = {}
-        """By writer, the closed files whose data is lost."""
-        ownership.losses.on_loss.append(self._note_loss)
+        self._ledger = ownership.losses.ledger
 
     def closed(self, file: File) -> None:
         """Note the close of a descriptor through which a file may have been written."""
         if file.unclean and self._limits.serves_programs:
             file.was_closed = True
             self._closed.setdefault(file, trio.current_time())
-            for program in file.writers if self._queue.programs.are_fenceable else ():
+            for program in file.writers:
                 if program is not None:
-                    self._queue.recovery_log.put(Event.CLOSED_DIRTY, file.ino, program)
-
-    def closed_dirty(self) -> tuple[tuple[int, int], ...]:
-        """Return the closed files whose data is at risk or lost, as (inode, writer) pairs."""
-        files = (file for file in self._ownership.unclean if file.was_closed)
-        pairs = [(file.ino, program) for file in files for program in file.writers]
-        pairs += [(ino, program) for program, inos in self._lost.items() for ino in inos]
-        is_logged = self._queue.programs.are_fenceable
-        return tuple((ino, program) for ino, program in pairs if is_logged and program is not None)
-
-    def add_lost(self, lost: Iterable[tuple[int, int]]) -> None:
-        """Remember lost files by writer, such as the `closed_dirty` of an earlier process."""
-        for ino, program in lost:
-            self._lost.setdefault(program, set()).add(ino)
+                    self._ledger.left_dirty(file.ino, program)
 
     # --- removals and renames
 
-    def _note_loss(self, ino: int, error: CfsError) -> None:
-        file = self._ownership.inodes.file(ino)
-        if file is not None and file.was_closed and _has_name(file) and error.errno != errno.ENOENT:
-            self.add_lost((ino, program) for program in file.writers if program is not None)
-
     def report_lost(self, spared: int = 0) -> None:
         """Raise EIO once if the caller may be removing the original of a copy that was lost."""
-        program = self._queue.programs.current()
-        if program not in self._lost or spared in self._lost[program]:
-            return
-        if inos := self._take_lost(program) & self._ownership.losses.unreported.keys():
-            raise FsError(errno.EIO, f"inode {min(inos)} lost data after its close; write it again")
-
-    def _take_lost(self, program: Program) -> set[int]:
-        """Return the files that a program has lost, and count them as reported to it."""
-        if program is not None and self._queue.programs.are_fenceable:
-            self._queue.recovery_log.put(Event.REMOVAL_REFUSED, program)
-        return self._lost.pop(program, set())
+        if self._ledger.lost_copies:
+            self._ledger.check_removal(self._queue.programs.current(), spared)
 
     def try_before_removal(self, shard: int, spared: int) -> bool:
         """Queue the closed files' commits in a shard's data lane; False if one needs a flush.
@@ -128,7 +98,8 @@ class Ordering:
             if error is not None and error.errno == errno.ENOSPC:
                 self._closed.pop(file, None)
             elif error is not None and error.errno != errno.ENOENT and is_own:
-                self._take_lost(caller)
+                if caller is not None:
+                    self._ledger.take_copies(caller)
                 raise error
 
         await self._writeback.flush_each(store, files)
@@ -136,7 +107,7 @@ class Ordering:
 
     def _closed_files(self, spared: int) -> list[File]:
         """Return the closed files with dirty data that keep a name."""
-        return [file for file in self._closed if file.ino != spared and _has_name(file)]
+        return [file for file in self._closed if file.ino != spared and file.has_name]
 
     def _try_queue(self, file: File, shard: int | None) -> bool:
         return file.inode.shard == shard and self._writeback.queue_commit(file, awaited=True)
@@ -235,7 +206,3 @@ class Ordering:
                 "check cfs status"
             )
         return None
-
-
-def _has_name(file: File) -> bool:
-    return file.inode.attr is None or file.inode.attr.nlink > 0

@@ -19,6 +19,7 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Lease
 from cfs.core.api.methods import META_GETATTR
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError
+from cfs.core.ledger import Ledger
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.losses import Losses
@@ -62,6 +63,7 @@ class Ownership:
         buffer: Buffer,
         limits: Limits,
         recovery_log: RecoveryLog,
+        ledger: Ledger,
     ) -> None:
         self.inodes = inodes
         self.files: OrderedDict[File, None] = OrderedDict()
@@ -69,7 +71,7 @@ class Ownership:
         self._maybe_leased: dict[File, None] = {}
         """A superset of the files with a WRITE lease."""
         self.recovery_log = recovery_log
-        self.losses = Losses(recovery_log)
+        self.losses = Losses(ledger, inodes)
         self.unclean: dict[File, None] = {}
         """Files that may have uncommitted data."""
         self.closed: dict[File, float] = {}
@@ -111,7 +113,6 @@ class Ownership:
         """Report data loss in the log, on each open handle, at the next fsync, and at unmount."""
         LOG.error("data_lost", ino=file.ino, error=str(error))
         self.losses.note(file.ino, error)
-        file.fail(error)
 
     def discard(self, file: File) -> None:
         """Discard a file's dirty data after it has been declared lost."""
@@ -123,6 +124,7 @@ class Ownership:
         self.unclean.pop(file, None)
         self.closed.pop(file, None)
         file.writers, file.forfeited, file.was_closed = (), False, False
+        self.losses.ledger.clean(file.ino)
         self.recovery_log.cleaned(file.ino)
 
     def settle(self, file: File) -> None:

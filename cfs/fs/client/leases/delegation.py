@@ -25,6 +25,7 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Lease
 from cfs.core.errors import CfsError, FsError
 from cfs.core.ids import Ino, shard_of
+from cfs.core.ledger import How
 from cfs.fs.client.buffers.fifo_lock import FifoLock
 from cfs.fs.client.buffers.ownership import Ownership
 from cfs.fs.client.inodes.cache import Cache
@@ -308,10 +309,8 @@ class Delegations:
         """Invalidate an inode after a queued operation failed, and record the error."""
         inode = self._inodes[ino]
         inode.newer = None
-        file = inode.file
-        self._ownership.losses.note(ino, error, blocks=expired and file is None)
-        if file is not None:
-            file.fail(error)
+        how = How.BLOCKS if expired and inode.file is None else How.PLAIN
+        self._ownership.losses.note(ino, error, how)
         if inode.modes & Lease.WRITE:
             self._leases.release(ino)
         self._cache.forget(ino)

@@ -339,7 +339,7 @@ class LocalChanges:
         if (
             moved is None
             or (is_directory and old is not new)
-            or source.ino in self._ownership.losses.blocked
+            or source.ino in self._ownership.losses.ledger.blocked
         ):
             return None
         volumes.check_same(cached_attr(moved), cached_attr(new), source.ino)
@@ -513,12 +513,10 @@ class LocalChanges:
 
         Each entry is a (directory, name) pair.
         """
-        delegations, losses = self._delegations, self._ownership.losses
-        if losses.blocked:
+        delegations, ledger = self._delegations, self._ownership.losses.ledger
+        if ledger.blocked:
             for ino, _ in entries:
-                error = losses.unblock(ino)
-                if error is not None:
-                    raise error
+                ledger.check_directory(ino)
         shard = -1
         for ino, name in entries:
             inode = delegations.local_directory(ino)

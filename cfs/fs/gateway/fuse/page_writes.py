@@ -25,6 +25,7 @@ import trio
 
 from cfs.core.api.meta import Attr
 from cfs.core.errors import CfsError, FsError, suppress_errno
+from cfs.core.ledger import How
 from cfs.core.meta.files import SIZE_MAX
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.invalidate import PAGE, Invalidator
@@ -101,9 +102,9 @@ class PageWrites:
     def note_loss(self, ino: int, error: CfsError) -> None:
         """Record a failed write-back. The kernel reports it on the open descriptors."""
         losses = self._files.client.ownership.losses
-        if ino not in losses.unreported:
+        if ino not in losses.ledger.unreported:
             LOG.error("data_lost", ino=ino, error=str(error))
-        losses.note(ino, error)
+        losses.note(ino, error, How.IN_KERNEL)
 
     def note_possible_loss(self, ino: int, error: CfsError) -> None:
         """Record, only for the next `sync`, a failed write that may have been a write-back."""

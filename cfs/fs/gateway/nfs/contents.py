@@ -136,4 +136,4 @@ class Contents:
             self._kept[ino] = fh, trio.current_time() + KEEP_OPEN_S
 
     def _verifier(self) -> bytes:
-        return u64((self._seed + self._files.client.ownership.losses.count) % (1 << 64))
+        return u64((self._seed + self._files.client.ledger.count) % (1 << 64))

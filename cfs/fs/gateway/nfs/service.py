@@ -56,7 +56,7 @@ class NfsService:
         portmapper: bool,
     ) -> None:
         assert not files.client.limits.delegate
-        files.client.ownership.losses.are_final = False
+        files.client.ledger.are_final = False
         volumes.adopt(files)
         self.meter: RequestMeter[str] = RequestMeter()
         self.serving = False

@@ -95,7 +95,10 @@ def test_only_the_handles_that_relied_on_the_lock_are_fenced(*, flock: bool) -> 
         await take_over(world, b, ino, b"from b!", flock=flock)
         world.cut.clear()
         assert await a.read(stranger, 0, 10) == b"from b!"
-        assert (bool(a.handle(fh).fence), bool(a.handle(sibling).fence)) == (True, not flock)
+        assert (fh in a.client.ledger.fenced, sibling in a.client.ledger.fenced) == (
+            True,
+            not flock,
+        )
         await a.write(stranger, 0, b"F")
         await fails(a.write(stranger, 0, b"page", placed=True))
         await a.write(await a.open(ino, os.O_RDWR), 0, b"page", placed=True)

@@ -127,7 +127,7 @@ def test_local_and_shard_permission_checks_agree(seed: int) -> None:
         await walk.begin()
         outcomes = [await walk.step() for _ in range(300)]
         await files.sync()
-        assert not files.client.ownership.losses.blocked
+        assert not files.client.ledger.blocked
         assert "EIO" not in outcomes
         if delegate:
             other = await world.client("b")

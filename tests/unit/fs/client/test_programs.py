@@ -169,7 +169,7 @@ def test_the_next_daemon_keeps_the_fence() -> None:
         successor.take_over(state)
         await successor.recover()
         await refused(lambda: successor.mkdir(1, b"new", 0o755))
-        successor.client.programs.ended(JOB)
+        successor.client.ledger.ended(JOB)
         with running(JOB):
             await successor.mkdir(1, b"new", 0o755)
 

@@ -19,6 +19,7 @@ from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.meta import LockKind
 from cfs.core.errors import FsError
+from cfs.core.ledger import How
 from cfs.core.levels import Newer
 from cfs.core.meta import commands, file_locks
 from cfs.fs.client import recovery, recovery_log
@@ -87,7 +88,7 @@ async def random_call(rng: random.Random, files: Files, handles: dict[int, int])
             if kind:
                 await files.releasedir(directory)
         case 8 if start < 3:
-            files.client.ownership.losses.note(1, FsError(errno.EIO), blocks=bool(kind))
+            files.client.ownership.losses.note(1, FsError(errno.EIO), How(bool(kind)))
         case 8 if files.handles.directories:
             await files.fsyncdir(rng.choice(list(files.handles.directories)))
         case 9 if not start:

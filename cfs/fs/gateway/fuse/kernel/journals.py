@@ -13,11 +13,9 @@ import errno
 
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
+from cfs.fs.client.databases import LOG_SUFFIXES, UNLOCKED_SUFFIXES, locked_name
 from cfs.fs.client.files import Files
 
-LMDB_DATA, LMDB_LOCK = b"data.mdb", b"lock.mdb"
-WAL = b"-wal"
-SUFFIXES = (b"-journal", WAL, LMDB_DATA)
 NAMES_MAX = 4096
 """How many journals' names are remembered. One is needed only between its lookup and its open."""
 
@@ -32,9 +30,12 @@ class Journals:
 
     def named(self, ino: int, parent: int, name: bytes) -> None:
         """Note that the kernel is given a directory entry."""
-        if name.endswith(SUFFIXES) and (database := self._database(parent, name)) is not None:
+        if (
+            name.endswith(UNLOCKED_SUFFIXES)
+            and (database := self._database(parent, name)) is not None
+        ):
             known, _ = self._databases.pop(ino, (0, False))
-            self._databases[ino] = (database or known, name.endswith(WAL))
+            self._databases[ino] = (database or known, name.endswith(LOG_SUFFIXES))
             if len(self._databases) > NAMES_MAX:
                 del self._databases[next(iter(self._databases))]
 
@@ -46,7 +47,7 @@ class Journals:
 
     def may_remove(self, thread: int, parent: int, name: bytes) -> bool:
         """Return whether an unlink can go ahead at once; if not, call `check_removal`."""
-        return not name.endswith(SUFFIXES) or (
+        return not name.endswith(UNLOCKED_SUFFIXES) or (
             self._files.client.session.trusted(shard_of(Ino(parent)))
             and not self._is_barred(thread, parent, name)
         )
@@ -64,6 +65,5 @@ class Journals:
 
     def _database(self, parent: int, name: bytes) -> int | None:
         """Return the inode of a journal's database, 0 if it is unknown, None if there is none."""
-        locked = LMDB_LOCK if name.endswith(LMDB_DATA) else name.rpartition(b"-")[0]
-        ino = self._files.said(parent, locked)
+        ino = self._files.said(parent, locked_name(name))
         return 0 if ino is None else ino or None

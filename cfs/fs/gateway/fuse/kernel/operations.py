@@ -199,5 +199,5 @@ class Operations:
             nursery.start_soon(InodeLimit(replies.inodes, mountpoint, prune).run)
             if replies.control.device is not None and replies.overlay is None:  # no private mount
                 nursery.start_soon(BoundFiles(replies.files, replies.control.device).run)
-            nursery.start_soon(forget_ended, replies.files.client.programs)
+            nursery.start_soon(forget_ended, replies.files.client.ledger)
             nursery.start_soon(replies.moves.run, mountpoint, replies.root or ROOT_INO)

@@ -321,14 +321,14 @@ def _drop_attributes(drop: Callable[[int, bool], None], inos: Sequence[int]) -> 
 def at_most_once(table: dict[int, Handler], operations: Operations) -> dict[int, Handler]:
     """Wrap a dispatch table to fail the resent requests that cannot be repeated."""
     files = operations.replies.files
-    losses = files.client.ownership.losses
+    lost = files.client.ledger.inodes
 
     def once(handler: Handler) -> Handler:
         def handle(request: Request) -> HandlerResult:
             if request.unique < _RESENT or _is_repeatable(request):
                 return handler(request)
             if request.opcode in _SYNCS:
-                return _fail(handler(request)) if request.node in losses.inos else handler(request)
+                return _fail(handler(request)) if request.node in lost else handler(request)
             if request.opcode == Opcode.WRITE:
                 # It counts as the fsync that reports the file's loss, after which reads succeed.
                 sync = done(files.fsync(request.fields[0])) if request.fields[5] & SYNCED else None

@@ -12,8 +12,8 @@ import math
 import pyfuse3
 import trio
 
+from cfs.core.ledger import UNIDENTIFIED
 from cfs.fs.client.files import Files
-from cfs.fs.client.programs import UNIDENTIFIED
 from cfs.fs.gateway.fuse.attachment import (
     MountOptions,
     clear_dead_mount,

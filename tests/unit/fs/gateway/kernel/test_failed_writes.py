@@ -124,7 +124,7 @@ def test_a_repeated_fsync_fails_if_the_dead_daemon_may_have_taken_the_report():
     async def scenario(mount):
         body = Struct("=QII").pack(mount.fh, 0, 0)
         await resend(mount, Opcode.FSYNC, body)
-        mount.files.client.ownership.losses.inos.add(mount.ino)
+        mount.files.client.ledger.inodes[mount.ino] = True
         with pytest.raises(FsError):
             await resend(mount, Opcode.FSYNC, body)
 
