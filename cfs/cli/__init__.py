@@ -20,6 +20,7 @@ Mounts and files
     serving         the life cycle of a mount daemon
     mounted         translates local paths to CFS paths
     mount_control   sends control requests to a mount daemon
+    local_losses    shows what the mounts have lost, and the stopped programs
     bench_mount     syncs a mount for `cfs bench`, and reads its counters
     copy_job        starts the job of a clone or snapshot restore
     trees           compares two directory trees

@@ -79,6 +79,22 @@ def _administrator_if_any(
         return None
 
 
+def _or_local_losses(roles: tuple[str, ...]) -> Callable[..., Path]:
+    """Return a callback for --dir that tells a user without credentials of the mounts' losses."""
+
+    def directory_of(context: typer.Context, option: typer.CallbackParam, value: Path) -> Path:
+        try:
+            return _finder(roles)(context, option, value)
+        except CfsError:
+            from cfs.cli import local_losses  # noqa: PLC0415 - rarely needed
+
+            found = local_losses.find(context.params.get("path"))
+            local_losses.show(found, as_error=bool(context.params.get("as_json")))
+            raise
+
+    return directory_of
+
+
 def _state_of(context: typer.Context, option: typer.CallbackParam, value: Path) -> Path:
     """Resolve --state, defaulting to the state directory that `cfs up` used here."""
     source = context.get_parameter_source(str(option.name))
@@ -96,13 +112,15 @@ def _state_for_up(context: typer.Context, option: typer.CallbackParam, value: Pa
     return value
 
 
-def _option(description: str, roles: tuple[str, ...], **more: Any) -> Any:
+def _option(
+    description: str, roles: tuple[str, ...], finder: Callable[..., Any] = _finder, **more: Any
+) -> Any:
     # With `readable`, typer would refuse an unreadable default before the callback can replace it.
     return typer.Option(
         "--dir",
         "--state",
         help=description,
-        callback=_finder(roles),
+        callback=finder(roles),
         show_default=DEFAULT_TEXT,
         readable=False,
         **more,
@@ -131,6 +149,12 @@ OptionalAdministrator = Annotated[
     ),
 ]
 AnyMember = Annotated[Path, _option("Directory of any identity of the cluster.", ALL_ROLES)]
+AnyMemberOrUser = Annotated[
+    Path, _option("Directory of any identity of the cluster.", ALL_ROLES, _or_local_losses)
+]
+AdministratorOrUser = Annotated[
+    Path, _option("The administrator's directory.", ADMINISTRATORS, _or_local_losses)
+]
 Client = Annotated[
     Path, _option("Directory of the client.", CLIENTS, default_factory=lambda: STATE / "client")
 ]

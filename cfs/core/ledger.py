@@ -355,9 +355,13 @@ class Ledger:
             lost, remedy = "a name that may be a lock", "start it again in a new session"
         return FsError(errno.EIO, f"the program has lost {lost}, and may change nothing: {remedy}")
 
+    def remedy(self, ino: int) -> str:
+        """Return what the programs with fenced handles of a file must do; empty without any."""
+        return RESTART_DATABASE if self.refuses_opens(ino) else REOPEN * self.is_fenced(ino)
+
     def _refusal_of_handle(self, fh: int) -> FsError:
-        remedy = RESTART_DATABASE if NEW_HANDLES in self.barred.get(fh, ()) else REOPEN
-        return FsError(errno.EIO, f"inode {self.handles[fh][0]}: {remedy}")
+        ino = self.handles[fh][0]
+        return FsError(errno.EIO, f"inode {ino}: {self.remedy(ino)}")
 
     def _fenced_of(self, ino: int) -> Collection[int]:
         return self.fenced.keys() & self.handles_of(ino) if self.fenced else ()

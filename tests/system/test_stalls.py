@@ -16,10 +16,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cfs.fs.node import processes
-from tests.system.cluster import cfs, paused, until
+from tests.system.cluster import cfs, cfs_as, make_accessible, paused, until
 from tests.unit.seeds import rare
 
 GROUPS = 16
+NOBODY = 65534
 OPTIONS = ("--meta", 1, "--storage", 1)
 DATA = random.Random(1).randbytes(4 << 20)
 """Large enough for the native engine to serve it."""
@@ -140,6 +141,19 @@ def test_a_lost_lock_and_lost_data_are_reported_everywhere(cluster, other):
     )
 
 
+def check_that_the_user_learns_why(cluster, lock, session):
+    def status():
+        return cluster.status().get("local_losses", [{}])[0].get("stopped_programs")
+
+    stopped = {program["session"]: program for program in until(status, seconds=20, what="a stop")}
+    assert stopped[session]["lost"] == f"its lock on {lock}"
+    make_accessible(cluster.mount)
+    for done in (cfs_as(NOBODY, "status"), cfs_as(NOBODY, "explain", lock.parent)):
+        assert f"session {session} (flock {session}, su " in done.stdout, done
+        assert f"its lock on {lock}, and can change nothing: end the processes" in done.stdout
+        assert f"{lock} lost its locks 0 min ago" in done.stdout
+
+
 def test_a_job_that_has_lost_its_lock_changes_nothing_and_other_jobs_go_on(cluster, other):
     """The job runs under su(1), in another session. A server has a descriptor from the job."""
     set_grace(cluster, 0)
@@ -160,6 +174,7 @@ def test_a_job_that_has_lost_its_lock_changes_nothing_and_other_jobs_go_on(clust
             fcntl.flock(lock, fcntl.LOCK_EX)
             (there / "counter").write_text("101")
         (here / "bystander").write_text("")
+        check_that_the_user_learns_why(cluster, here / "lock", job.pid)
         errors = job.communicate(b"\n", timeout=120)[1].splitlines()
     assert len(errors) == 6, errors
     found = {path.name: path.read_text() for path in there.iterdir()}

@@ -12,13 +12,15 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 from rich.text import Text
 
+from cfs.cli import local_losses
 from cfs.cli.calls import call_admin
-from cfs.cli.commands.jobs import ADMIN, Directory
 from cfs.cli.commands.scrub import path_inside
+from cfs.cli.location import ADMIN, AdministratorOrUser
 from cfs.cli.output.report import Json
 from cfs.cli.output.screen import Console, styled
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
+from cfs.core.errors import CfsError
 from cfs.fs.display.escaping import one_line
 
 WIDTH = 150
@@ -27,20 +29,28 @@ _Client = admin.Holder | admin.Waiter | admin.Handovers
 
 def explain(
     path: Annotated[str, typer.Argument(help="A path on a mount, or from the CFS root.")],
-    directory: Directory = ADMIN,
+    directory: AdministratorOrUser = ADMIN,
     as_json: Json = False,  # noqa: FBT002
 ) -> None:
     """Show where a file's data is stored.
 
     Use this when a file is slow or unreadable. It shows the nodes that hold each fragment, the
     current redundancy, slow or offline nodes, the clients that hold or wait for leases and locks,
-    and how often the file or directory changed hands in the last minute.
+    and how often the file or directory changed hands in the last minute. For any user, it also
+    names what this machine's mount has lost there, and the programs that it has stopped.
     """
-    details = call_admin(directory, admin.Explain(path=path_inside(path)))
+    found = local_losses.find(path)
+    try:
+        details = call_admin(directory, admin.Explain(path=path_inside(path)))
+    except CfsError:
+        local_losses.show(found, as_error=as_json)
+        raise
     if as_json:
-        typer.echo(json.dumps(admin.plain(details), indent=2))
+        local = {"local_losses": found} if found else {}
+        typer.echo(json.dumps(admin.plain(details) | local, indent=2))
         return
     _show(Console(wide=WIDTH), path, details)
+    local_losses.show(found)
 
 
 def _show(console: Console, path: str, details: admin.Explained) -> None:

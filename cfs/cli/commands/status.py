@@ -9,14 +9,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
+from cfs.cli import local_losses
 from cfs.cli.calls import call_root
-from cfs.cli.location import ADMIN, AnyMember
+from cfs.cli.location import ADMIN, AnyMemberOrUser
 from cfs.cli.output import data_paths
 from cfs.cli.output.totals import size as size  # noqa: PLC0414
 from cfs.core.api import root
 from cfs.core.api.methods import ROOT_STATUS
 from cfs.core.api.root import NodeStatus, Status
 from cfs.core.api.store import StoreStat
+from cfs.core.errors import CfsError
 from cfs.fs.display.totals import totals, with_domains
 
 if TYPE_CHECKING:
@@ -26,22 +28,32 @@ WATCH_S = 2.0
 
 
 def status(
-    directory: AnyMember = ADMIN,
+    directory: AnyMemberOrUser = ADMIN,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,  # noqa: FBT002
     watch: Annotated[bool, typer.Option("--watch", help="Refresh until Ctrl-C.")] = False,  # noqa: FBT002
 ) -> None:
     """Show the cluster's health, nodes and capacity.
 
     Start here when something seems wrong. It shows how many more node failures the cluster can
-    survive, and lists each problem with the action to take.
+    survive, and lists each problem with the action to take. For any user, it also names the files
+    that this machine's mounts have lost, and the programs that they have stopped.
     """
     if watch:
         _watch(directory, as_json=as_json)
-    cluster = fetch(directory)
+    try:
+        cluster = fetch(directory)
+    except CfsError:
+        local_losses.show(local_losses.find(), as_error=as_json)
+        raise
+    # A question keeps a mount busy for a moment, so mounts are asked only with a reason.
+    may_have_lost = "client_losses" in cluster.problem_kinds or cluster.volume
+    found = local_losses.find(cluster_id=cluster.map.cluster_id) if may_have_lost else []
     if as_json:
-        typer.echo(json.dumps(as_plain(cluster), indent=2))
+        local = {"local_losses": found} if found else {}
+        typer.echo(json.dumps(as_plain(cluster) | local, indent=2))
     else:
         show(cluster)
+        local_losses.show(found)
 
 
 def _watch(directory: Path, *, as_json: bool) -> None:

@@ -196,9 +196,7 @@ class Handover:
                 handles.wals.add(opened.fh)
         for fh, ino in handed.directories:
             handles.directories[fh] = Directory(ino)
-        fill_ledger(client.ledger, handed)
-        for ino in handed.unreported:
-            client.ownership.losses.show(ino)
+        self._inherit_losses(handed)
         for locked in handed.locks:
             locks = client.locks.enter(locked.ino, (locked.flock, locked.owner), locked.program)
             for fh in handles.files.keys() & locked.fhs:
@@ -211,6 +209,13 @@ class Handover:
                 locks.synced = SYNCED_THEN_LOST if is_lost else client.queue.lost_count
         for ino in handed.blankets:
             client.locks.inherit_blanket(ino)
+
+    def _inherit_losses(self, handed: ClientState) -> None:
+        fill_ledger(self.client.ledger, handed)
+        for ino in handed.unreported:
+            self.client.ownership.losses.show(ino)
+        for ino in {opened.ino for opened in handed.files if opened.fenced} - {*handed.losses}:
+            self.client.ownership.losses.note_locks(ino)
 
     def _file_of(self, opened: OpenFileState) -> File:
         if opened.ino >= SNAPSHOT_BIT:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import errno
-import math
-from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import islice
 
 import trio
 
@@ -16,6 +16,21 @@ from cfs.fs.client.inodes.inode import Inodes
 
 EXAMPLES = 3
 """The number of inodes that `cfs status` names."""
+RECENT_MAX = 1000
+"""The number of inodes whose losses a mount can describe."""
+
+Route = tuple[tuple[int, bytes], ...]
+"""The directory and the name of each step from a mount's root to an inode."""
+
+
+@dataclass(slots=True)
+class Loss:
+    """What an inode has lost, and when it last did."""
+
+    route: Route
+    at: float = 0.0
+    changes: bool = False
+    locks: bool = False
 
 
 class Losses:
@@ -26,8 +41,10 @@ class Losses:
         self.on_loss: Callable[[int], None] = lambda _ino: None
         self._inodes = inodes
         self._locked_files = 0
-        self._recent: deque[int] = deque(maxlen=EXAMPLES)
-        self._last_at = -math.inf
+        self.route_to: Callable[[int], Route] = lambda _ino: ()
+        """Callback that returns where an inode is, if a mount knows."""
+        self.recent: dict[int, Loss] = {}
+        """By inode, the latest last."""
 
     def __len__(self) -> int:
         return self.ledger.inode_count
@@ -49,19 +66,19 @@ class Losses:
     def note_locks(self, ino: int) -> None:
         """Record that the locks on a file were lost."""
         self._locked_files += 1
-        self.show(ino)
+        self.show(ino, of_locks=True)
 
-    def show(self, ino: int) -> None:
-        """Make `cfs status` show a loss."""
-        self._last_at = trio.current_time()
-        if ino not in self._recent:
-            self._recent.append(ino)
+    def show(self, ino: int, *, of_locks: bool = False) -> None:
+        """Make `cfs status` show a loss of changes, or of locks."""
+        loss = self.recent[ino] = self.recent.pop(ino, Loss(()))
+        loss.route, loss.at = self.route_to(ino) or loss.route, trio.current_time()
+        loss.changes, loss.locks = loss.changes or not of_locks, loss.locks or of_locks
+        if len(self.recent) > RECENT_MAX:
+            del self.recent[next(iter(self.recent))]
 
     def summary(self) -> LossReport | None:
         """Return the totals for `cfs status`, or None if nothing was lost recently."""
-        age_s = trio.current_time() - self._last_at
-        if age_s >= LOSSES_SHOWN_S:
+        inos = tuple(islice(reversed(self.recent), EXAMPLES))[::-1]
+        if not inos or (age_s := trio.current_time() - self.recent[inos[-1]].at) >= LOSSES_SHOWN_S:
             return None
-        return LossReport(
-            changed=len(self), locked=self._locked_files, age_s=int(age_s), inos=tuple(self._recent)
-        )
+        return LossReport(changed=len(self), locked=self._locked_files, age_s=int(age_s), inos=inos)

@@ -10,6 +10,8 @@ failed_writes  keeps a failed direct write from truncating the file
 inode_limit    limits the number of inodes that the kernel caches
 invalidate     invalidates the kernel's attribute and page caches
 known_inodes   tracks the inodes and pages that the kernel has cached
+loss_queries   what `cfs status` and `cfs explain` read about a mount's losses
+loss_reports   answers them with paths and programs
 mount_table    parses /proc/self/mountinfo and resolves mount point paths
 control_requests  the requests that `cfs` commands send to a mount
 control_service   executes those requests within their caller's view of the mount

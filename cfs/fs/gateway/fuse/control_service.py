@@ -37,6 +37,8 @@ from cfs.fs.client.tree_copy import copy_file
 from cfs.fs.gateway.fuse import comparisons, mount_table
 from cfs.fs.gateway.fuse.callers import Capability, read_thread
 from cfs.fs.gateway.fuse.control_requests import BITMAP_BYTES, ControlRequest, bit_of
+from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.fs.gateway.fuse.loss_reports import report_losses
 from cfs.fs.gateway.fuse.page_writes import PageWrites
 from cfs.fs.gateway.fuse.permissions import Origin, Permissions
 from cfs.fs.gateway.fuse.warmup import warm_up
@@ -64,12 +66,15 @@ class _Sender:
 class ControlService:
     """Serves the control requests of one mount."""
 
-    def __init__(self, files: Files, permissions: Permissions, page_writes: PageWrites) -> None:
+    def __init__(
+        self, files: Files, inodes: Inodes, permissions: Permissions, page_writes: PageWrites
+    ) -> None:
         self.enabled = True
         self.root: int = ROOT_INO
         self.device: str | None = None
         """The mount's device number, as `major:minor`."""
         self._files = files
+        self._inodes = inodes
         self._permissions = permissions
         self._page_writes = page_writes
         self._key = secrets.token_bytes(32)
@@ -80,6 +85,11 @@ class ControlService:
         """Return the value of an inode's `HANDLE_ATTRIBUTE`."""
         body = _HANDLE.pack(ino, trio.current_time() + HANDLE_S)
         return body + hmac.digest(self._key, body, "sha256")
+
+    async def losses(self, origin: Origin, ino: int) -> bytes:
+        """Return the value of an inode's `loss_queries.ATTRIBUTE`."""
+        caller, is_root = self._caller(origin), ino == self.root
+        return await report_losses(self._files, self._inodes, ino, caller, is_root=is_root)
 
     async def submit(self, origin: Origin, directory: int, body: bytes) -> None:
         """Execute a request that was written to `ATTRIBUTE`, and keep the reply."""

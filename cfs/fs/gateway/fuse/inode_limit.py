@@ -19,7 +19,7 @@ from cfs.net.caches import cache_limit
 from cfs.net.periodic import run_periodically
 
 INODES_MAX = cache_limit(1 << 17)
-"""About 40 MB here. The client has leases on an eighth of them, and no other cache is valid."""
+"""About 60 MB here. The client has leases on an eighth of them, and no other cache is valid."""
 CHECK_S = 1.0
 _RECONFIGURE = (
     "import ctypes; call = ctypes.CDLL(None).syscall; "

@@ -22,7 +22,9 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 
 from cfs.core.api.meta import Attr
-from cfs.fs.client.buffers.unlinked import Unlinked
+from cfs.core.meta.entries import DOTS
+from cfs.fs.client.buffers.losses import Route
+from cfs.fs.client.client import Client
 
 UNKNOWN_COUNT = 1 << 62
 """The lookup count of an inode that is inherited from a killed daemon; it never reaches zero."""
@@ -34,6 +36,7 @@ class Inodes:
     __slots__ = (
         "_counts",
         "_kept",
+        "_names",
         "_owners",
         "_readers",
         "_root",
@@ -51,6 +54,8 @@ class Inodes:
     def __init__(self, root: int = 1) -> None:
         self._root = root
         self._counts: dict[int, int] = {}
+        self._names: dict[int, tuple[int, bytes]] = {}
+        """The directory and name under which the kernel last got each inode."""
         self._kept: dict[int, int | None] = {}
         """The inodes that have been opened, each with the lease of its last open."""
         self.set_here: set[int] = set()
@@ -77,10 +82,10 @@ class Inodes:
         self.on_forget: list[Callable[[int], None]] = []
         """Called with each inode that the kernel no longer refers to."""
 
-    def report_to(self, unlinked: Unlinked) -> None:
-        """Let a client know which of its unlinked files the kernel still refers to."""
-        unlinked.referenced = self.is_cached
-        self.on_forget.append(unlinked.forgotten)
+    def report_to(self, client: Client) -> None:
+        """Let a client know which unlinked files the kernel refers to, and where lost ones are."""
+        client.unlinked.referenced, client.ownership.losses.route_to = self.is_cached, self.route_to
+        self.on_forget.append(client.unlinked.forgotten)
 
     def __len__(self) -> int:
         return len(self._counts)
@@ -91,6 +96,19 @@ class Inodes:
         if count == 1:
             self.on_cache(ino)
 
+    def named(self, ino: int, parent: int, name: bytes) -> None:
+        """Record the name of an inode that the kernel has."""
+        if name and name not in DOTS and ino in self._counts:
+            self._names[ino] = parent, name
+
+    def route_to(self, ino: int) -> Route:
+        """Return the last known steps to an inode, from the root if all of them are known."""
+        steps: dict[int, tuple[int, bytes]] = {}
+        while ino in self._names and ino not in steps and ino != self._root:
+            steps[ino] = self._names[ino]
+            ino = steps[ino][0]
+        return tuple(reversed(steps.values()))
+
     def forget(self, forgotten: Iterable[tuple[int, int]]) -> None:
         """Decrement lookup counts, and discard the state of inodes that reach zero."""
         for ino, count in forgotten:
@@ -99,6 +117,7 @@ class Inodes:
                 self._counts[ino] = left
             else:
                 self._counts.pop(ino, None)
+                self._names.pop(ino, None)
                 self._kept.pop(ino, None)
                 self.tainted.discard(ino)
                 self.ends.pop(ino, None)

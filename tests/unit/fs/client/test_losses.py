@@ -173,7 +173,8 @@ def test_discarded_data_is_reported_by_the_next_fsync_and_in_the_status() -> Non
         (problem,) = await status()
         assert problem.startswith("client a lost unsynced changes to 1 file, most recently 2 min")
         assert f"inode {ino}" in problem
-        a.client.ownership.losses._last_at -= LOSSES_SHOWN_S
+        for loss in a.client.ownership.losses.recent.values():
+            loss.at -= LOSSES_SHOWN_S
         assert a.client.loss_report() is None
 
     run(scenario, seeds=1)

@@ -21,6 +21,7 @@ from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access
+from cfs.fs.gateway.fuse import loss_queries
 from cfs.fs.gateway.fuse.control_requests import ATTRIBUTE, HANDLE_ATTRIBUTE
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.flags import GETATTR_FH, SETXATTR_ACL_KILL_SGID, Fattr
@@ -218,6 +219,8 @@ class Attributes(Handlers):
         size, ino, name = request.fields[0], request.node, request.names[0]
         if name == _CONTROL:
             return _sized(self.replies.control.reply(request, ino), size)
+        if name == loss_queries.ATTRIBUTE:
+            return _sized_later(self.replies.control.losses(request, ino), size)
         if name == _HANDLE:
             return _sized(self.replies.control.handle_of(ino), size)
         if (overlay := self.replies.overlay) is not None and name in overlay.readable:

@@ -141,7 +141,7 @@ def build(
 ) -> tuple[Operations, Relay, Notifier]:
     """Build the handlers, session and notifier for a FUSE connection."""
     inodes = Inodes(options.root)
-    inodes.report_to(files.client.unlinked)
+    inodes.report_to(files.client)
     files.handles.is_elsewhere = is_elsewhere
     inodes.on_cache = files.client.recovery_log.cached
     notifier, device = Notifier(shared), shared.number

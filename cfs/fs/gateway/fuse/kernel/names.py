@@ -210,8 +210,7 @@ class Names(Handlers):
             moving = functools.partial(self.files.rename, *move, flags)
             return self._move(request, moving, names, flags)
         self.entries.moved(*move)
-        self.aliases.renamed(*names, exchange=bool(flags & RENAME_EXCHANGE))
-        return DONE
+        return self._renamed(names, flags)
 
     async def _move(
         self,
@@ -221,5 +220,10 @@ class Names(Handlers):
         flags: int,
     ) -> bytes:
         await self._remove(request, move, *names)
+        return self._renamed(names, flags)
+
+    def _renamed(self, names: tuple[Name, Name], flags: int) -> bytes:
         self.aliases.renamed(*names, exchange=bool(flags & RENAME_EXCHANGE))
+        for name in names:
+            self.inodes.named(self.files.said(*name) or 0, *name)
         return DONE

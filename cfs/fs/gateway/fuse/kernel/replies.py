@@ -55,7 +55,7 @@ class Replies:
         self.prefetcher = RegionPrefetcher(files, invalidator)
         self.permissions = Permissions(files, inodes, Callers())
         self.page_writes = PageWrites(files, inodes, invalidator)
-        self.control = ControlService(files, self.permissions, self.page_writes)
+        self.control = ControlService(files, inodes, self.permissions, self.page_writes)
         self.journals = Journals(files)
         self.failed_writes = FailedWrites(files)
         self.aliases = Aliases()
@@ -152,6 +152,7 @@ class Replies:
         if is_new_file and (lease := self.files.lease_epoch(ino)) is not None:
             self.inodes.sized[ino] = lease
         self.inodes.looked_up(ino)
+        self.inodes.named(ino, parent, name)
         self.inodes.reported(attr)
         self.aliases.given(attr, parent, name)
 

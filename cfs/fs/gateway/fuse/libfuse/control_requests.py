@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from cfs.fs.gateway.fuse import loss_queries
 from cfs.fs.gateway.fuse.control_requests import ATTRIBUTE, HANDLE_ATTRIBUTE
 from cfs.fs.gateway.fuse.control_service import ControlService
 from cfs.fs.gateway.fuse.libfuse.handlers import FuseHandlers, translate_errors
@@ -14,7 +15,7 @@ class ControlHandlers(FuseHandlers):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self.control = ControlService(self.files, self.permissions, self.page_writes)
+        self.control = ControlService(self.files, self.inodes, self.permissions, self.page_writes)
         self.control.root = self.root
 
     @translate_errors
@@ -30,6 +31,8 @@ class ControlHandlers(FuseHandlers):
         """Return the reply to a control request, a handle, or an ordinary extended attribute."""
         if name == ATTRIBUTE.encode():
             return self.control.reply(ctx, self._inode_of(inode))
+        if name == loss_queries.ATTRIBUTE:
+            return await self.control.losses(ctx, self._inode_of(inode))
         if name == HANDLE_ATTRIBUTE.encode():
             return self.control.handle_of(self._inode_of(inode))
         return await super().getxattr(inode, name, ctx)

@@ -116,7 +116,7 @@ class FuseHandlers(pyfuse3.Operations):
         self.files = files
         self.root = root
         self.inodes = Inodes(root)
-        self.inodes.report_to(files.client.unlinked)
+        self.inodes.report_to(files.client)
         self.permissions = Permissions(files, self.inodes, Callers(squash=squash))
         self._caller, self._creator = self.permissions.caller, self.permissions.creator
         self.invalidator = Invalidator(self.inodes, with_root_node(root, self._invalidate))
@@ -195,7 +195,7 @@ class FuseHandlers(pyfuse3.Operations):
         else:
             attr = await self.files.lookup(parent, name, caller=self._caller(ctx))
         entry = await self._entry(attr)
-        self._note_name(attr.ino, name)
+        self._note_name(attr.ino, parent, name)
         if attr.ino == self.root != pyfuse3.ROOT_INODE:  # `..`, for a file handle
             entry.st_ino, entry.generation, entry.attr_timeout = pyfuse3.ROOT_INODE, 0, 0
         return entry
@@ -207,7 +207,8 @@ class FuseHandlers(pyfuse3.Operations):
         self._directories.difference_update(forgotten)
         self._shared_memory.difference_update(forgotten)
 
-    def _note_name(self, ino: int, name: bytes) -> None:
+    def _note_name(self, ino: int, parent: int, name: bytes) -> None:
+        self.inodes.named(ino, parent, name)
         if name.endswith(SHARED_MEMORY_SUFFIXES):
             self._shared_memory.add(ino)
 
@@ -450,8 +451,9 @@ class FuseHandlers(pyfuse3.Operations):
         fh, attr = await self.permissions.create_file(
             ctx, (self._inode_of(parent_inode), name), mode, flags, ctx.umask
         )
-        self._note_name(attr.ino, name)
-        return self._info(fh, attr.ino, flags), await self._entry(attr)
+        info, entry = self._info(fh, attr.ino, flags), await self._entry(attr)
+        self._note_name(attr.ino, self._inode_of(parent_inode), name)
+        return info, entry
 
     @translate_errors
     async def read(self, fh: int, off: int, size: int) -> bytes:

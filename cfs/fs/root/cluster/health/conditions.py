@@ -617,7 +617,8 @@ def client_losses(shards: Iterable[Mapping[str, LossReport]]) -> tuple[Problem, 
         lost = " and ".join(f"{what} {n} file{'s' * (n > 1)}" for what, n in counts.items() if n)
         messages.append(
             f"client {name} lost {lost}, most recently {report.age_s // 60} min ago (inode "
-            f"{', '.join(map(str, report.inos))}): its log lists them all; check those files"
+            f"{', '.join(map(str, report.inos))}): run `cfs status` on its machine for the "
+            "paths and the stopped programs; its log lists them all"
         )
     if others := names[NAMES_MAX:]:
         messages.append(f"{join_names(others)} also lost changes or locks: see their logs")

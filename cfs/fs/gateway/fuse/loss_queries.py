@@ -1,0 +1,42 @@
+"""The answer of a mount daemon to `cfs status` and `cfs explain`: what it has lost, and for whom.
+
+Any user reads it from `ATTRIBUTE` of a file or directory, which needs neither an identity nor the
+cluster. `loss_reports` is the daemon's side. The value is a `MountLosses` in msgpack.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+ATTRIBUTE = b"system.cfs.losses"
+
+
+class LostFile(msgspec.Struct, frozen=True, kw_only=True):
+    """A file or directory that has recently lost changes or locks."""
+
+    ino: int
+    path: bytes | None
+    """Its last known path from the inode that was asked, if any."""
+    changes: bool
+    locks: bool
+    age_s: int
+    remedy: str = ""
+    """What the programs must do that have it open, if their descriptors fail."""
+
+
+class StoppedProgram(msgspec.Struct, frozen=True, kw_only=True):
+    """A program that may change nothing on the mount."""
+
+    session: int
+    """Its process session, or 0 for all processes that the daemon cannot identify."""
+    locks: tuple[int, ...]
+    """The inodes that it must close. If there are none, it has lost a name and must end."""
+
+
+class MountLosses(msgspec.Struct, frozen=True, kw_only=True):
+    """The losses in a tree, the latest first, and the stopped programs of the whole mount."""
+
+    cluster_id: bytes
+    files: tuple[LostFile, ...] = ()
+    programs: tuple[StoppedProgram, ...] = ()
+    has_more: bool = False
