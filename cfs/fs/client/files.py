@@ -5,6 +5,7 @@ Each operation is declared and documented here, and forwards to the component th
 
 from __future__ import annotations
 
+import functools
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from typing import Any
 
@@ -702,7 +703,14 @@ class Files:
             parent, mode, flags, uid=uid, gid=gid, umask=umask, caller=caller
         )
 
-    async def keep(self, ino: int, until: Callable[[], Awaitable[object]]) -> None:
+    async def keep(self, ino: int, seconds: float) -> None:
+        """Keep a file's inode from being freed for some seconds, even if it is unlinked.
+
+        Raises ENOENT.
+        """
+        await self._contents.keep(ino, functools.partial(trio.sleep, seconds))
+
+    async def keep_until(self, ino: int, until: Callable[[], Awaitable[object]]) -> None:
         """Keep a file's inode, even if it is unlinked, while `until` runs in the background.
 
         Raises ENOENT.
@@ -773,6 +781,10 @@ class Files:
     async def store_pages(self, fh: int) -> None:
         """Make a file's dirty data durable, but leave the report of a loss to the next fsync."""
         await self._contents.store_pages(fh)
+
+    def fence_database(self, ino: int) -> None:
+        """If a file that has lost data belongs to a running database, stop its connections."""
+        self._locks.fence_database(ino)
 
     async def sync(self) -> None:
         """Make all of this client's data and metadata changes durable."""

@@ -84,5 +84,5 @@ class BoundFiles:
         for ino in bound - self._unbound.keys():
             unbound = trio.Event()
             with suppress_errno(errno.ENOENT):
-                await self._files.keep(ino, unbound.wait)
+                await self._files.keep_until(ino, unbound.wait)
             self._unbound[ino] = unbound

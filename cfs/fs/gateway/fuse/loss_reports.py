@@ -78,7 +78,7 @@ async def report_losses(
         for program, fhs in islice(ledger.stopped.items(), PROGRAMS_MAX)
     )
     report = MountLosses(
-        cluster_id=client.router.map.cluster_id,
+        cluster_id=client.router.cluster_map().cluster_id,
         files=tuple(found[:FILES_MAX]),
         programs=programs,
         has_more=len(found) > FILES_MAX or len(ledger.stopped) > PROGRAMS_MAX,

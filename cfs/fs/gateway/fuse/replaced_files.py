@@ -15,7 +15,6 @@ import errno
 import stat
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from functools import partial
 
 import trio
 
@@ -78,7 +77,7 @@ class ReplacedFiles:
             if stat.S_ISDIR(attr.mode) or attr.ino >= SNAPSHOT_BIT:
                 break
             with suppress_errno(errno.ENOENT):
-                await self._files.keep(attr.ino, partial(trio.sleep, RETRY_S))
+                await self._files.keep(attr.ino, RETRY_S)
                 if (retry := self._retries.get(thread)) is not None:
                     retry.pins_left -= 1
                 return await self._files.getattr(attr.ino)
