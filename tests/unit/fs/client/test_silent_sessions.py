@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api.locking import LOCK_GRACE_S, OFFSET_MAX
 from cfs.core.errors import FsError, NotFound, Refused, Unavailable
+from cfs.core.ledger import UNIDENTIFIED
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
-from cfs.fs.client.programs import UNIDENTIFIED
 from cfs.fs.meta.leases import revocations, silent_sessions
 from cfs.fs.meta.shard.leader import ShardLeader
 from tests.unit.fs.client.test_stalls import READ, WRITE, is_free, no_journals  # noqa: F401
