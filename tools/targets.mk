@@ -28,6 +28,7 @@ seaweedfs: setup
 
 minio: setup
 	@sh packaging/conda-tool.sh minio 2025.01.20.14.49.07 minio-server
+	@sh packaging/conda-tool.sh mc 2025.08.13.08.35.41 minio-client
 
 # The second browser of the console's tests.
 firefox: setup

@@ -36,6 +36,7 @@ Nodes
     aws_keys        finds the key for an S3 service
     backup_options  the shared arguments of `cfs backup`
     repository      opens the destination of `cfs backup`, with its keys
+    secret_input    reads the secret of an S3 key
     saved_key       reads a saved master key or its shares
     cache_options   the --cache-dir and --cache-size options
     metrics_option  the shared --metrics option

@@ -445,6 +445,8 @@ cfs s3 key create --volume physics --user 1001
 cfs s3 key import photo-app --user ann --secret-file secret.txt
 # Let a web application upload from the browser, to any bucket
 cfs s3 origins https://app.example.com
+# Copy the users, buckets and versions of a MinIO; asks for its root password
+cfs s3 import http://minio:9000 --root-user admin
 # List the keys and their users
 cfs s3 key list
 # Revoke a leaked key

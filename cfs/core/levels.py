@@ -136,6 +136,8 @@ S3_LOCK_CONDITIONS = 6
 """From this level, bucket policies can have conditions on Object Lock and on the time."""
 S3_KEY_IMPORT = 6
 """The feature level for adding S3 access keys with a given id and secret."""
+S3_IMPORT = 9
+"""The feature level for imported S3 versions, which keep their id of another service."""
 S3_ORIGINS = 9
 """The feature level for the origins from which browsers may use all buckets."""
 VIRTUAL_HOSTED_TIER = 9

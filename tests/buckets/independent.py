@@ -57,7 +57,7 @@ def seaweedfs(directory: Path) -> Iterator[Service]:
 
 
 @contextlib.contextmanager
-def minio(directory: Path) -> Iterator[Service]:
+def minio(directory: Path, **variables: str) -> Iterator[Service]:
     """Like `seaweedfs`, with MinIO on a single drive."""
     if not MINIO.exists():
         pytest.skip("MinIO is missing: run make minio")
@@ -72,6 +72,7 @@ def minio(directory: Path) -> Iterator[Service]:
         MINIO_ROOT_PASSWORD=service.secret,
         MINIO_BROWSER="off",
         MINIO_UPDATE="off",
+        **variables,
     ):
         yield service
 

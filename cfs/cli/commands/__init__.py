@@ -44,6 +44,7 @@ restore           admin restore, node recover-meta
 review            admin review
 s3                s3 ca, defaults, key
 s3_bucket         s3 bucket
+s3_import         s3 import
 s3_origins        s3 origins
 scrub             admin scrub, fsck, findings
 serve             serve meta, storage, gateway

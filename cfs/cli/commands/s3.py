@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import getpass
 import json
-import sys
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
@@ -14,30 +12,29 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
 from cfs.cli.calls import call_root
-from cfs.cli.commands import s3_bucket, s3_origins
+from cfs.cli.commands import s3_bucket, s3_import, s3_origins
 from cfs.cli.commands.snapshot import WIDTH, call_admin
 from cfs.cli.gateway_volumes import OnlyVolume, warn_about_gateways, with_volume
 from cfs.cli.location import ADMIN, Administrator
 from cfs.cli.output.report import Json, report
 from cfs.cli.output.screen import Console
 from cfs.cli.propagation import wait_for_gateways
+from cfs.cli.secret_input import SecretFile, read_secret_key
 from cfs.core.api import admin
 from cfs.core.api.methods import ROOT_MAP
 from cfs.core.api.root import GetMap
 from cfs.core.api.s3 import READ, WRITE
-from cfs.core.errors import Malformed
 from cfs.fs.display.escaping import one_line
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.s3_identity import identity_of
-from cfs.fs.node.saved_text import encoding_of
 
 app = typer.Typer(help="Manage S3 access keys and buckets.", no_args_is_help=True)
 keys = typer.Typer(help="Create, import, list and remove S3 access keys.", no_args_is_help=True)
 app.add_typer(keys, name="key")
 app.add_typer(s3_bucket.app, name="bucket")
 app.command()(s3_origins.origins)
+app.command("import")(s3_import.import_minio)
 
-SECRET_BYTES_MAX = 4096
 User = Annotated[
     str, typer.Option("--user", help="User name or uid that the key acts as. Default: you.")
 ]
@@ -134,10 +131,7 @@ def new_key(
 @keys.command("import")
 def import_key(
     access: Annotated[str, typer.Argument(help="The access key; in MinIO, the user's name.")],
-    secret_file: Annotated[
-        Path,
-        typer.Option(help="File that holds the secret key; - is standard input.", parser=Path),
-    ] = Path("-"),
+    secret_file: SecretFile = Path("-"),
     user: User = "",
     group: Group = "",
     read: Read = None,
@@ -152,7 +146,7 @@ def import_key(
     options are those of `cfs s3 key create`. Importing the same key again changes nothing.
     """
     identity, grants = identity_of(user, group), _grants(read, write)
-    secret = _read_secret(secret_file)
+    secret = read_secret_key(secret_file)
     call_admin(
         directory,
         admin.S3KeyImport(access=access, secret=secret, **identity, grants=grants, volume=volume),
@@ -164,21 +158,6 @@ def import_key(
 
 def _grants(read: list[str] | None, write: list[str] | None) -> dict[str, str]:
     return dict.fromkeys(read or [], READ) | dict.fromkeys(write or [], WRITE)
-
-
-def _read_secret(file: Path) -> str:
-    """Read a secret key, of which only the line ending is not a part."""
-    if file != Path("-"):
-        with file.open("rb") as stream:
-            data = stream.read(SECRET_BYTES_MAX)
-    elif sys.stdin.isatty():
-        return getpass.getpass("secret key: ")
-    else:
-        data = sys.stdin.buffer.read(SECRET_BYTES_MAX)
-    try:
-        return data.decode(encoding_of(data)).rstrip("\r\n")
-    except UnicodeDecodeError:
-        raise Malformed("the secret key is not text; save it as one line of UTF-8") from None
 
 
 @keys.command("list")

@@ -4,6 +4,7 @@ protocol/   HTTP and XML wire formats, checksums and error codes
 auth/       signatures, bucket policies and ACLs
 objects/    stores buckets, objects, versions and uploads in the file system
 api/        the handlers of the S3 operations
+minio/      imports the users, buckets and versions of a MinIO
 gateway     authenticates and dispatches requests, and formats errors
 metering    request metrics
 manual      generates the manual's table of supported operations

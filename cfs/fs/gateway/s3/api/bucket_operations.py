@@ -5,16 +5,19 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from urllib.parse import quote
 
+from cfs.core.errors import Corrupt
 from cfs.fs.gateway.s3.api.described_listings import description
 from cfs.fs.gateway.s3.api.new_buckets import DEFAULT_REGION, NewBucket
-from cfs.fs.gateway.s3.auth import canned, guests, publication
+from cfs.fs.gateway.s3.auth import canned, guests, policy, publication
 from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.auth.authorization import AccessRequest, Authorization
 from cfs.fs.gateway.s3.auth.condition_keys import value_of
 from cfs.fs.gateway.s3.auth.namespace import SEPARATOR, Namespace
+from cfs.fs.gateway.s3.auth.users import names_of
 from cfs.fs.gateway.s3.objects import locks
 from cfs.fs.gateway.s3.objects.buckets import Buckets, principal_of
 from cfs.fs.gateway.s3.objects.listing import KEYS_MAX, ListedObject, Lister, ListQuery, Page
@@ -43,7 +46,9 @@ class BucketOperations:
         if request.user is None:
             raise S3Error("AccessDenied", "anonymous users cannot list buckets; sign the request")
         prefix, after = request.query.get("prefix", ""), request.query.get("continuation-token", "")
-        buckets = await self._buckets.open_to(request.user, request.access)
+        buckets = await self._buckets.open_to(
+            request.user, request.access, partial(self._is_granted, request, "ListBucket")
+        )
         buckets = [
             candidate
             for candidate in buckets
@@ -76,7 +81,17 @@ class BucketOperations:
             raise S3Error("AccessDenied", "anonymous users cannot create buckets; sign the request")
         body = await Payload(request.http, request.signed).read(XATTR_BYTES_MAX)
         new = NewBucket.of(self._files, request, request.user, body)
-        created = await self._buckets.create(request.bucket, request.user, request.access, new.mode)
+        name = request.bucket
+        try:
+            created = await self._buckets.create(name, request.user, request.access, new.mode)
+        except S3Error as error:
+            # Applications create their bucket at each start, and expect this answer if it exists.
+            if error.name == "BucketAlreadyExists" and await self._is_granted(
+                request, "CreateBucket", name
+            ):
+                message = f"bucket {name} exists, and its policy lets you use it"
+                raise S3Error("BucketAlreadyOwnedByYou", message, BucketName=name) from None
+            raise
         bucket = await self._buckets.open(
             request.bucket, request.access, principal_of(request.user)
         )
@@ -99,6 +114,15 @@ class BucketOperations:
     async def location(self, request: S3Request) -> Response:
         """Handle the S3 `GetBucketLocation` request."""
         return xml("LocationConstraint", (await self.open(request)).settings.region)
+
+    async def _is_granted(self, request: S3Request, action: str, name: str) -> bool:
+        """Return whether a bucket's policy names the requester for an action."""
+        assert request.user is not None
+        names = names_of(request.user, request.access)
+        with suppress(Corrupt):  # one damaged setting must not fail the list of all buckets
+            text = (await self.settings(name, request.access)).policy
+            return policy.grants_by_name(text, name, action, names)
+        return False
 
     async def _region(self, name: str, access: Namespace) -> str:
         return (await self.settings(name, access)).region or DEFAULT_REGION
@@ -226,7 +250,7 @@ def _object(
     attr, metadata = entry.attr, entry.metadata
     elements: list[tuple[str, Content]] = [
         ("Key", encode(entry.key)),
-        ("LastModified", xml_date(attr.mtime_ns)),
+        ("LastModified", xml_date(attr.mtime_ns, exact=metadata.imported)),
         ("ETag", f'"{metadata.etag}"'),
         ("Size", entry.size),
         ("StorageClass", "STANDARD"),

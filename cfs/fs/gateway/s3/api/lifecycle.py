@@ -24,7 +24,7 @@ ID_CHARACTERS_MAX = 255
 
 def read_rules(tree: Tree) -> list[ExpiryRule]:
     """Parse the rules of a lifecycle configuration. Raises S3Error."""
-    rules = [_rule(element) for element in tree.all("Rule")]
+    rules = [read_rule(element) for element in tree.all("Rule")]
     if not 0 < len(rules) <= RULES_MAX:
         raise S3Error("MalformedXML", f"a lifecycle configuration must have 1 to {RULES_MAX} rules")
     if len({rule.id for rule in rules}) < len(rules):
@@ -32,7 +32,8 @@ def read_rules(tree: Tree) -> list[ExpiryRule]:
     return rules
 
 
-def _rule(tree: Tree) -> ExpiryRule:
+def read_rule(tree: Tree) -> ExpiryRule:
+    """Parse one lifecycle rule. Raises S3Error."""
     _check_filter(tree)
     if tree.get("Status").strip() not in {"Enabled", "Disabled"}:
         raise S3Error("MalformedXML", "Status must be Enabled or Disabled")

@@ -56,7 +56,9 @@ class LockOperations:
 
     async def put_configuration(self, request: S3Request) -> Response:
         """`PutObjectLockConfiguration`: Object Lock can be enabled, but never disabled."""
-        lock = _configuration(parse(await self._buckets.body(request), "ObjectLockConfiguration"))
+        lock = read_configuration(
+            parse(await self._buckets.body(request), "ObjectLockConfiguration")
+        )
         locks.check_available(self._files)
         bucket = await self._buckets.open(request, writes=True)
         if bucket.settings.versioning != ENABLED:
@@ -167,7 +169,8 @@ class LockOperations:
         return bucket, file.attr
 
 
-def _configuration(document: Tree) -> LockConfiguration:
+def read_configuration(document: Tree) -> LockConfiguration:
+    """Parse a bucket's Object Lock configuration. Raises S3Error."""
     if document.get("ObjectLockEnabled").strip() != ENABLED:
         raise S3Error("MalformedXML", f"ObjectLockEnabled can only be {ENABLED}")
     defaults = [element for rule in document.all("Rule") for element in rule.all()]

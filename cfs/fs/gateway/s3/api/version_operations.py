@@ -243,7 +243,7 @@ def _element(
         ("Key", key),
         ("VersionId", version.id),
         ("IsLatest", version.latest),
-        ("LastModified", xml_date(version.attr.mtime_ns)),
+        ("LastModified", xml_date(version.attr.mtime_ns, exact=version.metadata.imported)),
         ("Owner", request.user_elements(version.attr.uid)),
     ]
     if version.metadata.deleted:

@@ -108,6 +108,7 @@ ON_BUCKETS = frozenset(
     {
         *LISTINGS,
         *(verb + name for verb in ("Get", "Put") for name in _CONFIGURATIONS),
+        "CreateBucket",
         "DeleteBucket",
         "DeleteBucketPolicy",
         "DeleteBucketWebsite",

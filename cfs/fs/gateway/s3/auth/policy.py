@@ -168,6 +168,21 @@ def evaluate(
     return Verdict.EVERYBODY if matching else Verdict.SILENT
 
 
+def grants_by_name(policy: str, bucket: str, action: str, names: set[str]) -> bool:
+    """Return whether a bucket policy allows a named user an action under some conditions."""
+    try:
+        statements = parse_policy(policy, bucket) if policy else ()
+    except S3Error:
+        return False
+    return any(
+        statement.allows
+        and statement._replace(conditions=()).applies_to(
+            names - {"*"}, f"s3:{action}", ARN + bucket, lambda _key: None
+        )
+        for statement in statements
+    )
+
+
 def signed(policy: str, uid: int) -> PolicyAuthor:
     """Return the authorship record of a bucket policy: a uid and the policy's digest."""
     return PolicyAuthor(uid=uid, sha256=hashlib.sha256(policy.encode()).hexdigest())

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import re
 import stat
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from typing import NamedTuple
 
 from cfs.core.api import s3
@@ -89,20 +89,25 @@ class Buckets:
     async def _resolve(self, access: Namespace, name: str) -> Resolved | None:
         if path := _settings(access, name).path:
             return await resolve(self._files, access.root, path)
-        if not access.root or not _is_bucket_name(name):
+        if not access.root or not is_bucket_name(name):
             return None
         return await resolve(self._files, access.root, name, follow=False)
 
-    async def open_to(self, key: s3.Key, access: Namespace) -> list[Listed]:
+    async def open_to(
+        self, key: s3.Key, access: Namespace, is_shared: Callable[[str], Awaitable[bool]]
+    ) -> list[Listed]:
         """List the buckets granted to an access key, or else those its user may write, by name.
 
-        Buckets that the user can only read are not listed, but are accessible by name.
+        Of those that the user can only read, the list has those that `is_shared` accepts. The
+        others are accessible by name.
         """
         caller = principal_of(key).caller
         want = SEARCH | (READ if key.grants else WRITE)
         buckets = await self.all(access, set(key.grants))
         return [
-            bucket for bucket in buckets if caller is None or permits(bucket.attr, caller, want)
+            bucket
+            for bucket in buckets
+            if caller is None or permits(bucket.attr, caller, want) or await is_shared(bucket.name)
         ]
 
     async def all(self, access: Namespace, names: Collection[str] = ()) -> list[Listed]:
@@ -186,7 +191,7 @@ def _settings(access: Namespace, name: str) -> s3.Bucket:
     return next((b for b in access.buckets if b.name == name), s3.Bucket(name=name))
 
 
-def _is_bucket_name(name: str) -> bool:
+def is_bucket_name(name: str) -> bool:
     """Return whether a top-level directory with this name is automatically a bucket."""
     return (
         bool(_ADDRESSABLE.fullmatch(name))

@@ -32,6 +32,9 @@ See `folders`.
 """
 PARTS_MAX = 10_000
 DERIVED_ID_CHARACTERS = 32
+_IMPORTED_ID_CHARACTERS = 36
+FOREIGN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+"""Matches MinIO's version ids, which applications may have recorded before an import."""
 _ASSIGNED_ID = re.compile(r"[0-9a-f]{24}")
 _TIME_MAX = (1 << 64) - 1
 _LENGTH_BYTES = 5
@@ -76,6 +79,8 @@ class ObjectMetadata(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A hash of the S3 key under which the object was stored; 0 if by an older release."""
     upload: str = ""
     """The id of the multipart upload that created the S3 object."""
+    imported: bool = False
+    """Whether `cfs s3 import` has stored these bytes, and so may replace or delete them."""
 
     def of_part(self, number: int) -> ObjectMetadata:
         """Return the checksums of one part, counted from 1. A plain object has a single part."""
@@ -121,7 +126,7 @@ def decode_metadata(attr: Attr, value: bytes | None) -> ObjectMetadata:
     """
     metadata = stored_metadata(value)
     if not _describes(metadata, attr):
-        metadata.id = metadata.id and derived_id(attr)
+        metadata.id, metadata.imported = metadata.id and derived_id(attr), False
     elif _is_consistent(metadata, attr):
         return metadata
     metadata.etag, metadata.version = _plain_etag(attr), 0
@@ -159,6 +164,19 @@ def derived_id(attr: Attr) -> str:
     """
     digest = hashlib.blake2b(b"%d %d" % (attr.ino, attr.data_version), digest_size=8)
     return newest_first(attr.btime_ns) + digest.hexdigest()
+
+
+def imported_id(time_ns: int, foreign: str) -> str:
+    """Return the id of a version that has another id in another service."""
+    digest = hashlib.blake2b(foreign.encode("utf-8", "surrogateescape"), digest_size=10)
+    return newest_first(time_ns) + digest.hexdigest()
+
+
+def origin_of(version: str) -> str:
+    """Return what identifies a version, given its id here or, if it is imported, in MinIO."""
+    if FOREIGN_ID.fullmatch(version):
+        version = imported_id(0, version)
+    return version[16:] if len(version) == _IMPORTED_ID_CHARACTERS else version
 
 
 def _describes(metadata: ObjectMetadata, attr: Attr) -> bool:

@@ -81,6 +81,8 @@ class Destination(NamedTuple):
     """
     finish: Callable[[Attr], Awaitable[None]] | None = None
     """Callback that applies Object Lock once the file is durable under its name."""
+    modified_ns: int | None = None
+    """The modification time of an imported object."""
 
 
 class ObjectFile(NamedTuple):

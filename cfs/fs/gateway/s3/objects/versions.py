@@ -38,6 +38,7 @@ from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.metadata import (
     DERIVED_ID_CHARACTERS,
     EMPTY,
+    FOREIGN_ID,
     XATTR,
     ObjectMetadata,
     decode_metadata,
@@ -45,6 +46,7 @@ from cfs.fs.gateway.s3.objects.metadata import (
     is_word,
     key_digest,
     newest_first,
+    origin_of,
     read_metadata,
     stored_metadata,
 )
@@ -141,8 +143,44 @@ class Versions:
         """
         versioning = (await read_settings(self._files, bucket.ino)).versioning
         metadata.id = self.new_id() if versioning == ENABLED else ""
-        metadata.key, metadata.upload = key_digest(bucket.name, key), ""
+        metadata.key, metadata.upload, metadata.imported = key_digest(bucket.name, key), "", False
+        return self._current_destination(bucket, key, versioning)
 
+    async def begin_imported(
+        self,
+        bucket: Bucket,
+        key: bytes,
+        metadata: ObjectMetadata,
+        version: str,
+        modified_ns: int,
+        *,
+        is_current: bool,
+    ) -> Destination:
+        """Return where to store a version with a given id, or "" for `null`, and a given time."""
+        metadata.id, metadata.key, metadata.imported = version, key_digest(bucket.name, key), True
+        if is_current:
+            is_versioned = (await read_settings(self._files, bucket.ino)).versioning
+            versioning = ENABLED if version else SUSPENDED if is_versioned else ""
+            destination = self._current_destination(bucket, key, versioning)
+        else:
+            name = version or newest_first(modified_ns) + NULL
+            destination = self._noncurrent_destination(bucket, key, name)
+        return destination._replace(modified_ns=modified_ns)
+
+    async def retire(self, bucket: Bucket, key: bytes) -> None:
+        """Make a key's current version, if it has one, noncurrent behind an imported marker."""
+        if await self._tree.lookup(bucket, key) is not None:
+            await self._displace(bucket, key, ENABLED, None)
+            await self._relocation.unblock(bucket, key)
+
+    def _noncurrent_destination(self, bucket: Bucket, key: bytes, name: str) -> Destination:
+        async def find() -> Location:
+            directory, caller = await self._enter(bucket, key)
+            return Location(directory, name.encode(), bucket.principal, caller)
+
+        return Destination(find)
+
+    def _current_destination(self, bucket: Bucket, key: bytes, versioning: str) -> Destination:
         async def keep(attr: Attr | None) -> None:
             if attr is not None:
                 await self._keep(bucket, key, attr, versioning)
@@ -258,6 +296,8 @@ class Versions:
         The current version is checked first, so that one becoming noncurrent is not missed. If two
         files claim the id, it is the noncurrent one's.
         """
+        if FOREIGN_ID.fullmatch(version):
+            version = await self._own_id(bucket, key, version)
         current = await self._current(bucket, key, version)
         if current is not None and version != NULL and not await self._has(bucket, key, version):
             return current
@@ -265,6 +305,16 @@ class Versions:
         return (
             current if older is None or (current and current.attr.ino == older.attr.ino) else older
         )
+
+    async def _own_id(self, bucket: Bucket, key: bytes, foreign: str) -> str:
+        """Return the id of the version that was imported with another, or else that one."""
+        ids = []
+        with suppress_errno(errno.ENOENT):
+            if (file := await self._tree.lookup(bucket, key)) is not None:
+                ids.append((await read_metadata(self._files, file.attr)).id)
+        ids += [entry.id for entry in await self._kept(bucket, key)]
+        origin = origin_of(foreign)
+        return next((version for version in ids if origin_of(version) == origin), foreign)
 
     async def _current(self, bucket: Bucket, key: bytes, version: str) -> ObjectFile | None:
         file = await self._tree.lookup(bucket, key)
@@ -360,13 +410,10 @@ class Versions:
             await self._remove_null(bucket, key)  # a key has at most one `null` version
         version = self.new_id() if versioning == ENABLED else ""
         name = version or f"{self.new_id()[:16]}{NULL}"
-
-        async def find() -> Location:
-            directory, caller = await self._enter(bucket, key)
-            return Location(directory, name.encode(), bucket.principal, caller)
-
         marker = ObjectMetadata(id=version, deleted=True, etag=EMPTY)
-        await self._writer.put_bytes(Destination(find), b"", marker, {})
+        await self._writer.put_bytes(
+            self._noncurrent_destination(bucket, key, name), b"", marker, {}
+        )
         return version or NULL
 
     async def _displace(

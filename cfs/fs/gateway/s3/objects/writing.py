@@ -155,6 +155,7 @@ class Writer:
             await self._prepare(destination, location, attr, existing)
             if data:
                 await files.write(handle, 0, data)
+            await self._date(destination, attr)
             metadata.ino, metadata.version = attr.ino, attr.data_version + bool(data)
             await files.setxattr(attr.ino, XATTR, metadata.encoded())
             await self._rename(location, name, existing, conditions)
@@ -191,6 +192,7 @@ class Writer:
         handle, attr = await retry_on_enoent(begin)
         try:
             metadata = await fill(handle)
+            await self._date(destination, attr)
             await files.fsync(handle)
             attr = await files.getattr(attr.ino)
             metadata.ino, metadata.version = attr.ino, attr.data_version
@@ -206,6 +208,10 @@ class Writer:
         finally:
             with trio.CancelScope(shield=True):
                 await files.release(handle)
+
+    async def _date(self, destination: Destination, attr: Attr) -> None:
+        if destination.modified_ns is not None:
+            await self._files.setattr(attr.ino, mtime_ns=destination.modified_ns)
 
     async def _prepare(
         self, destination: Destination, location: Location, attr: Attr, existing: Attr | None
@@ -334,9 +340,12 @@ async def _fill(payload: Payload, buffer: memoryview) -> int:
 
 
 def summed(metadata: ObjectMetadata, payload: Payload) -> ObjectMetadata:
-    """Record the ETag and checksum of a fully received body in the S3 object's metadata."""
+    """Record the ETag and checksum of a fully received body in the S3 object's metadata.
+
+    An imported object keeps the ETag that it has.
+    """
     assert payload.md5 is not None
-    metadata.etag = payload.md5.digest().hex()
+    metadata.etag = metadata.etag or payload.md5.digest().hex()
     if payload.sums:
         metadata.checksum = {n: digests.encode(sum_.digest()) for n, sum_ in payload.sums.items()}
     return metadata

@@ -98,7 +98,11 @@ def http_date(mtime_ns: int) -> str:
     return formatdate(mtime_ns // 1_000_000_000, usegmt=True)
 
 
-def xml_date(mtime_ns: int) -> str:
-    """Format a timestamp for S3 XML, in whole seconds like the `last-modified` header."""
+def xml_date(mtime_ns: int, *, exact: bool = False) -> str:
+    """Format a timestamp for S3 XML, in whole seconds like the `last-modified` header.
+
+    `exact` keeps the milliseconds, without which an imported object looks older than its original.
+    """
     seconds = min(max(mtime_ns // 1_000_000_000, FIRST_S), LAST_S)
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.000Z"
+    fraction = mtime_ns // 1_000_000 % 1000 if exact else 0
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{fraction:03}Z"

@@ -88,10 +88,13 @@ class Tree:
         return text == "true"
 
 
-def parse(data: bytes, name: str) -> Tree:
-    """Parse an XML document with root element `name`. Raises MalformedXML, NotImplemented."""
+def parse(data: bytes, name: str, *, strict: bool = True) -> Tree:
+    """Parse an XML document with root element `name`. Raises MalformedXML, NotImplemented.
+
+    Unless `strict`, it may have elements that no request may have.
+    """
     builder, parser = ET.TreeBuilder(), expat.ParserCreate()
-    check = ShapeCheck(name) if name in SHAPES else None
+    check = ShapeCheck(name) if strict and name in SHAPES else None
 
     def start(tag: str, attributes: dict[str, str]) -> None:
         if check is not None:

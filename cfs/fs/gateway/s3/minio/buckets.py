@@ -1,0 +1,184 @@
+"""Creates the buckets of a MinIO in CFS, and gives them its settings and objects.
+
+As in MinIO, all objects of a bucket have one owner and no ACLs, so only its policy gives access.
+
+    user.s3.imported   an attribute of the bucket's directory: the id of the MinIO deployment
+
+A pass replaces the settings, so it takes over only a directory that is empty or has this mark.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import stat
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from cfs.core.errors import CfsError, Refused, suppress_errno
+from cfs.fs.gateway.s3.api.lifecycle import read_rule
+from cfs.fs.gateway.s3.api.lock_operations import read_configuration
+from cfs.fs.gateway.s3.auth import grants, policy
+from cfs.fs.gateway.s3.auth.admitted import ENFORCED, Admitted
+from cfs.fs.gateway.s3.minio.identities import Deployment
+from cfs.fs.gateway.s3.minio.objects import Copier
+from cfs.fs.gateway.s3.minio.policies import bucket_policy
+from cfs.fs.gateway.s3.minio.source import Rejected
+from cfs.fs.gateway.s3.objects.buckets import is_bucket_name
+from cfs.fs.gateway.s3.objects.settings import (
+    XATTR_BYTES_MAX,
+    BucketConfiguration,
+    ExpiryRule,
+    write_setting,
+)
+from cfs.fs.gateway.s3.objects.tree import Principal, busy
+from cfs.fs.gateway.s3.protocol.documents import Tree, parse
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.shapes import SHAPES, Shape
+from cfs.fs.gateway.s3.protocol.tagging import BUCKET_TAGS_MAX, read_tags
+
+MARK = b"user.s3.imported"
+_NARROWING = {"Filter", "Prefix"}
+"""The elements of a lifecycle rule that must be understood whole, or it would delete too much."""
+
+
+class BucketImport:
+    """Imports buckets into the directory `root`, for one owner."""
+
+    def __init__(
+        self,
+        copier: Copier,
+        deployment: Deployment,
+        uids: Mapping[str, int],
+        root: int,
+        owner: Principal,
+    ) -> None:
+        self._copier = copier
+        self._files, self._source, self._tally = copier.files, copier.source, copier.tally
+        self._deployment = deployment
+        self._uids = uids
+        self._root = root
+        self._owner = owner
+
+    async def run(self, name: str) -> None:
+        """Bring a bucket up to date, and report a failure to the tally."""
+        try:
+            bucket = await self._directory(name)
+            await self._write(bucket, {"ownership": ENFORCED, **await self._policy(name)})
+            await self._write(bucket, await self._settings(name))
+            await self._copier.copy_bucket(bucket)
+            # Last, since a rule may act on a version whose newer or older ones are still missing.
+            await self._write(bucket, {"expiry": await self._expiry(name)})
+            await self._report_others(name)
+        except CfsError as error:
+            self._tally.fail(f"bucket {name}: {error}")
+        else:
+            self._tally.counts.buckets += 1
+
+    async def _directory(self, name: str) -> Admitted:
+        files, owner, mark = self._files, self._owner, self._deployment.id.encode()
+        if not is_bucket_name(name):
+            raise Refused("this name is reserved in CFS")
+        with suppress_errno(errno.EEXIST):
+            await files.mkdir(self._root, name.encode(), 0o700, uid=owner.uid, gid=owner.gid)
+        attr = await files.lookup(self._root, name.encode())
+        if await files.find_xattr(attr.ino, MARK) != mark:
+            if attr.size or not stat.S_ISDIR(attr.mode):
+                raise Refused(
+                    "CFS has other files under this name; rename them, or import into a --volume"
+                )
+            attr = await files.setattr(attr.ino, uid=owner.uid, gid=owner.gid)
+            if not await grants.apply(files, attr, grants.PRIVATE, None):
+                raise busy()
+            await files.setxattr(attr.ino, MARK, mark)
+        elif attr.uid != owner.uid:
+            raise Refused(f"it belongs to user {attr.uid}; repeat the first pass's --user")
+        return Admitted(
+            name,
+            attr.ino,
+            owner,
+            attr=await files.getattr(attr.ino),
+            settings=BucketConfiguration(ownership=ENFORCED),  # no default retention applies
+            private=True,
+            legacy=False,
+        )
+
+    async def _write(self, bucket: Admitted, settings: Mapping[str, Any]) -> None:
+        for name, value in settings.items():
+            await write_setting(self._files, bucket, name, value)
+
+    async def _document(self, name: str, subresource: str) -> bytes:
+        return await self._copier.ask(self._source.setting, name, subresource)
+
+    async def _policy(self, name: str) -> dict[str, Any]:
+        own = json.loads(await self._document(name, "policy") or "{}")
+        text = bucket_policy(name, own, self._deployment.identities, self._uids, self._tally.omit)
+        if len(json.dumps(text)) > XATTR_BYTES_MAX:
+            self._tally.fail(
+                f"bucket {name}: the rights of its users need a policy of over 64 KiB, so only its "
+                "owner has access; give the users fewer different policies in MinIO"
+            )
+            text = ""
+        return {"author": policy.signed(text, self._owner.uid) if text else None, "policy": text}
+
+    async def _settings(self, name: str) -> dict[str, Any]:
+        settings: dict[str, Any] = {"tags": {}}
+        if document := await self._document(name, "versioning"):
+            versioning = parse(document, "VersioningConfiguration", strict=False)
+            if status := versioning.get("Status", ""):
+                settings["versioning"] = status
+            if versioning.all("ExcludedPrefixes") or versioning.flag("ExcludeFolders"):
+                self._tally.omit(f"bucket {name}: the exclusions from versioning")
+        if document := await self._document(name, "object-lock"):
+            settings["lock"] = read_configuration(parse(document, "ObjectLockConfiguration"))
+        if document := await self._document(name, "tagging"):
+            settings["tags"] = read_tags(document, BUCKET_TAGS_MAX)
+        return settings
+
+    async def _expiry(self, name: str) -> list[ExpiryRule]:
+        document = await self._document(name, "lifecycle")
+        if not document:
+            return []
+        rules, shape = [], SHAPES["LifecycleConfiguration"]["Rule"][1]
+        for rule in parse(document, "LifecycleConfiguration", strict=False).all("Rule"):
+            where = f"bucket {name}: lifecycle rule {rule.get('ID', '')}"
+            unknown = _unknown(rule, shape)
+            if any(path.partition("/")[0] in _NARROWING for path in unknown):
+                self._tally.omit(f"{where} ({', '.join(unknown)})")
+                continue
+            try:
+                rules.append(read_rule(rule))
+            except S3Error as error:
+                self._tally.omit(f"{where} ({', '.join(unknown) or error})")
+            else:
+                if unknown:
+                    self._tally.omit(f"{where}: only its {', '.join(unknown)}")
+        return rules
+
+    async def _report_others(self, name: str) -> None:
+        omit = self._tally.omit
+        notification = await self._document(name, "notification")
+        if notification and parse(notification, "NotificationConfiguration").all():
+            omit(f"bucket {name}: its event notifications")
+        if await self._document(name, "replication"):
+            omit(f"bucket {name}: its replication rules; see docs/sites.md")
+        with suppress(Rejected):
+            quota = await self._copier.ask(
+                lambda: self._source.admin("get-bucket-quota", bucket=name)
+            )
+            if size := max(json.loads(quota).get(field) or 0 for field in ("size", "quota")):
+                omit(f"bucket {name}: its quota of {size} bytes; see cfs quota set")
+
+
+def _unknown(element: Tree, shape: Shape) -> list[str]:
+    """Return the paths of the elements that CFS does not apply."""
+    return [
+        path
+        for child in element.all()
+        for path in (
+            [f"{child.name}/{inner}" for inner in _unknown(child, shape[child.name][1])]
+            if child.name in shape
+            else [child.name]
+        )
+    ]

@@ -1,0 +1,286 @@
+"""A read-only client of MinIO's S3 and admin APIs. Calls block, and may come from any thread.
+
+obstore, which `cfs.fs.bucket` uses, has no requests for versions, tags or bucket settings.
+"""
+
+from __future__ import annotations
+
+import http.client
+import re
+import ssl
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
+from functools import partial
+from typing import NamedTuple
+from urllib.parse import parse_qsl, quote, unquote_to_bytes, urlencode, urlsplit
+
+from awscrt import auth
+from awscrt.http import HttpHeaders, HttpRequest
+
+from cfs.core.errors import Refused, Unavailable
+from cfs.fs.gateway.s3.protocol.documents import Tree, parse
+from cfs.fs.gateway.s3.protocol.errors import S3Error
+from cfs.fs.gateway.s3.protocol.scalars import read_decimal, read_iso_date
+
+TIMEOUT_S = 120.0
+DOCUMENT_BYTES_MAX = 64 << 20
+"""More than a page of 1,000 versions with their metadata, or the export of 1,000 users."""
+PAGE_MAX = 1000
+_DETAIL = r"<{0}>([^<]*)</{0}>|\"{0}\":\s*\"([^\"]*)\""
+"""Matches a field of an error, which is XML in the S3 API and JSON in the admin API."""
+
+
+class Rejected(Refused):
+    """MinIO has answered a request with an error that a repetition would not cure."""
+
+    def __init__(self, message: str, status: int, name: str = "") -> None:
+        super().__init__(message)
+        self.status = status
+        self.name = name
+        """The S3 error code."""
+
+
+class Version(NamedTuple):
+    """A version, a delete marker or an unversioned object in MinIO's listing."""
+
+    key: bytes
+    id: str
+    modified_ns: int
+    is_marker: bool
+    etag: str
+    size: int
+    headers: Mapping[str, str] | None
+    """The stored headers, which include its lock; None if the listing does not have them."""
+    tags: Mapping[str, str]
+
+
+class VersionPage(NamedTuple):
+    """Versions by key, newest first."""
+
+    versions: list[Version]
+    after: dict[str, str] | None
+    """The parameters that select the next page; None after the last."""
+
+
+class Download:
+    """A response whose body has not been read yet. Closing it frees its connection."""
+
+    def __init__(self, source: Source, connection: http.client.HTTPConnection) -> None:
+        self._source, self._connection = source, connection
+        self._response = connection.getresponse()
+        self.status = self._response.status
+        self.headers = {name.lower(): value for name, value in self._response.getheaders()}
+
+    def read_into(self, buffer: memoryview) -> int:
+        """Read a part of the body; return 0 at its end. Raises Unavailable."""
+        with self._source.reaching():
+            count = self._response.readinto(buffer)
+            if not count and self._response.length:
+                raise http.client.IncompleteRead(b"", self._response.length)
+            return count
+
+    def read(self) -> bytes:
+        """Read a body that is a document. Raises Unavailable, Refused."""
+        with self._source.reaching():
+            data = self._response.read(DOCUMENT_BYTES_MAX)
+            if len(data) < DOCUMENT_BYTES_MAX and self._response.length:
+                raise http.client.IncompleteRead(b"", self._response.length)
+        if len(data) == DOCUMENT_BYTES_MAX:
+            raise Refused(f"{self._source.url} sends a document of {len(data)} bytes or more")
+        return data
+
+    def close(self) -> None:
+        """Keep the connection for another request if the body was read, or else end it."""
+        if self._response.isclosed() and not self._response.length:
+            self._source.idle.append(self._connection)
+        else:
+            self._connection.close()
+
+
+class Source:
+    """One MinIO deployment. Every call raises Unavailable, or Rejected. No proxy is used."""
+
+    def __init__(self, url: str, access: str, secret: str, ca_certificate: str = "") -> None:
+        """Prepare the client, without a request. Raises Refused."""
+        self.url, self.access, self.secret = url.rstrip("/"), access, secret
+        self.idle: list[http.client.HTTPConnection] = []
+        """Connections to use again: no more than there have been concurrent calls."""
+        self._region = "us-east-1"
+        if not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-f:.]+\])(:\d{1,5})?", self.url, re.ASCII):
+            raise Refused(f"{url!r} is not MinIO's S3 address; write one like http://minio:9000")
+        if not re.fullmatch(r"[!-~]+", access):
+            raise Refused(f"{access!r} is not an access key; give the name of MinIO's root user")
+        self._host = urlsplit(self.url).netloc
+        self._connect = partial(http.client.HTTPConnection, self._host, timeout=TIMEOUT_S)
+        if url.startswith("https"):
+            context = ssl.create_default_context(cadata=ca_certificate or None)
+            self._connect = partial(
+                http.client.HTTPSConnection, self._host, timeout=TIMEOUT_S, context=context
+            )
+        elif ca_certificate:
+            raise Refused(f"{url} does not use TLS; omit --ca, or write https://")
+
+    def admin(self, name: str, **query: str) -> bytes:
+        """Return the answer to a request of the admin API."""
+        with closing(self._open("GET", f"/minio/admin/v3/{name}", query)) as response:
+            return response.read()
+
+    def buckets(self) -> list[str]:
+        """Return the names of all buckets."""
+        with closing(self._open("GET", "/", {})) as response:
+            listing = parse(response.read(), "ListAllMyBucketsResult")
+        return [bucket.get("Name") for group in listing.all("Buckets") for bucket in group.all()]
+
+    def setting(self, bucket: str, subresource: str) -> bytes:
+        """Return the document of a bucket's setting; an empty one if it is not set."""
+        try:
+            with closing(self._open("GET", f"/{bucket}", {subresource: ""})) as response:
+                return response.read()
+        except Rejected as error:
+            if error.status in {404, 501} and error.name != "NoSuchBucket":
+                return b""
+            raise
+
+    def versions(
+        self, bucket: str, after: Mapping[str, str], *, described: bool = True
+    ) -> VersionPage:
+        """List a page of versions. `after` may also have a prefix."""
+        query = {"versions": "", "encoding-type": "url", "max-keys": str(PAGE_MAX), **after}
+        query |= {"metadata": "true"} if described else {}
+        with closing(self._open("GET", f"/{bucket}", query)) as response:
+            data = response.read()
+        try:
+            listing = parse(data, "ListVersionsResult")
+        except S3Error:
+            if described:  # MinIO uses the names of metadata as XML tags, whether valid or not
+                return self.versions(bucket, after, described=False)
+            raise
+        versions = [
+            _version(one) for one in listing.all() if one.name in {"Version", "DeleteMarker"}
+        ]
+        if not listing.flag("IsTruncated"):
+            return VersionPage(versions, None)
+        following = {**after, "version-id-marker": listing.get("NextVersionIdMarker", "")}
+        following["key-marker"] = _text(_key(listing.get("NextKeyMarker")))
+        if following == after:
+            raise Refused(f"{self.url} repeats a page of the listing of {bucket}")
+        return VersionPage(versions, following)
+
+    def described(self, bucket: str, version: Version) -> Version:
+        """Return a version with the headers and tags that its listing did not have."""
+        path, query = _path(bucket, version.key), {"versionId": version.id}
+        with closing(self._open("HEAD", path, query)) as response:
+            response.read()
+            headers = response.headers
+        with closing(self._open("GET", path, {**query, "tagging": ""})) as response:
+            sets = parse(response.read(), "Tagging").all("TagSet")
+        tags = {tag.get("Key"): tag.get("Value") for each in sets for tag in each.all("Tag")}
+        return version._replace(headers=headers, tags=tags)
+
+    def download(self, bucket: str, version: Version) -> Download:
+        """Start to read a version. Its replacement or deletion since the listing is Rejected."""
+        headers = {"if-match": f'"{version.etag}"', "x-amz-checksum-mode": "ENABLED"}
+        return self._open("GET", _path(bucket, version.key), {"versionId": version.id}, headers)
+
+    def close(self) -> None:
+        """End the idle connections."""
+        while self.idle:
+            self.idle.pop().close()
+
+    @contextmanager
+    def reaching(self) -> Iterator[None]:
+        """Translate the errors of a connection."""
+        try:
+            yield
+        except ssl.SSLCertVerificationError as error:
+            raise Refused(
+                f"the certificate of {self.url} is not trusted ({error.verify_message}); check its "
+                "name, or give its CA with --ca"
+            ) from None
+        except (OSError, OverflowError, UnicodeError, http.client.HTTPException) as error:
+            raise Unavailable(f"{self.url} cannot be reached: {error}") from None
+
+    def _open(
+        self, method: str, path: str, query: Mapping[str, str], headers: Mapping[str, str] = {}
+    ) -> Download:
+        target = f"{path}?{urlencode(query, quote_via=quote, errors='surrogateescape')}".rstrip("?")
+        for _ in range(2):  # the second time in the region that the first refusal names
+            region = self._region
+            response = self._send(method, target, self._signed(method, target, headers, region))
+            if response.status == 200:
+                return response
+            with closing(response):
+                text = response.read().decode(errors="replace")
+            code, message, named = (_detail(text, name) for name in ("Code", "Message", "Region"))
+            if code != "AuthorizationHeaderMalformed" or named in {"", region}:
+                break
+            self._region = named
+        message = message or ("" if "<" in text else text.strip()[:100])
+        answer = f"{self.url} answers HTTP {response.status} {code}".rstrip()
+        answer += f": {message.rstrip('.')}" if message else ""
+        if response.status in {408, 429} or (response.status >= 500 and response.status != 501):
+            raise Unavailable(answer)
+        raise Rejected(answer, response.status, code)
+
+    def _send(self, method: str, target: str, headers: Mapping[str, str]) -> Download:
+        while True:
+            try:
+                connection, is_reused = self.idle.pop(), True
+            except IndexError:
+                connection, is_reused = self._connect(), False
+            try:
+                with self.reaching():
+                    connection.request(method, target, headers=headers)
+                    return Download(self, connection)
+            except Unavailable:
+                connection.close()
+                if not is_reused:  # MinIO closes idle connections
+                    raise
+
+    def _signed(
+        self, method: str, target: str, headers: Mapping[str, str], region: str
+    ) -> dict[str, str]:
+        configuration = auth.AwsSigningConfig(
+            credentials_provider=auth.AwsCredentialsProvider.new_static(self.access, self.secret),
+            region=region,
+            service="s3",
+            use_double_uri_encode=False,
+            should_normalize_uri_path=False,
+            signed_body_header_type=auth.AwsSignedBodyHeaderType.X_AMZ_CONTENT_SHA_256,
+        )
+        request = HttpRequest(method, target, HttpHeaders([("host", self._host), *headers.items()]))
+        return dict(auth.aws_sign_request(request, configuration).result().headers)
+
+
+def _version(element: Tree) -> Version:
+    modified = read_iso_date(element.get("LastModified"))
+    if modified is None:
+        raise S3Error("MalformedXML", f"{element.get('LastModified')} is not a time")
+    described = element.all("UserMetadata")
+    return Version(
+        key=_key(element.get("Key")),
+        id=element.get("VersionId"),
+        modified_ns=round(modified.timestamp() * 1000) * 1_000_000,
+        is_marker=element.name == "DeleteMarker",
+        etag=element.get("ETag", "").strip('"'),
+        size=read_decimal(element.get("Size", "")) or 0,
+        headers={one.name.lower(): one.text for one in described[0].all()} if described else None,
+        tags=dict(parse_qsl(element.get("UserTags", ""), keep_blank_values=True)),
+    )
+
+
+def _key(encoded: str) -> bytes:
+    return unquote_to_bytes(encoded.replace("+", " "))
+
+
+def _text(key: bytes) -> str:
+    return key.decode("utf-8", "surrogateescape")
+
+
+def _path(bucket: str, key: bytes) -> str:
+    return f"/{bucket}/{quote(key)}"
+
+
+def _detail(error: str, name: str) -> str:
+    match = re.search(_DETAIL.format(name), error)
+    return (match[1] or match[2] or "")[:300] if match else ""

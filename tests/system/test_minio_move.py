@@ -1,0 +1,405 @@
+"""Follows `docs/minio.md` from a real MinIO with the real `mc`, and compares the copy.
+
+`cfs up` stands in for the first step, which needs systemd. MinIO is the oracle: every identity
+sends the same requests to both servers, and must get the same verdicts.
+"""
+
+import datetime as dt
+import hashlib
+import io
+import json
+import os
+import random
+import re
+import signal
+import subprocess
+import sys
+from collections import deque
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import boto3
+import pytest
+from boto3.s3.transfer import TransferConfig
+from botocore import UNSIGNED
+from botocore.config import Config
+from botocore.exceptions import ClientError
+
+from cfs.fs.gateway.s3.minio import source
+from tests.buckets.independent import MINIO, minio
+from tests.buckets.service import Service
+from tests.system.cluster import until
+from tests.system.runbook import DOCS, compare
+from tests.unit.fs.gateway.s3.served import http_request
+
+pytestmark = pytest.mark.acceptance
+
+OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 1)
+EXAMPLE = re.compile(r"^( {4,})\$ (.*)\n((?:\1(?!\$ ).*\n)*)", re.MULTILINE)
+BUCKETS = ("bucket", "home", "locked", "paused", "photos")
+CLOSE = {"Connection": "close"}
+KMS_KEY = "key:" + "A" * 43 + "="
+LATER = dt.datetime.now(dt.UTC).replace(microsecond=0) + dt.timedelta(days=30)
+
+
+def allow(actions, *resources, effect="Allow", **more):
+    names = [f"s3:{action}" for action in actions.split()]
+    arns = [f"arn:aws:s3:::{resource}" for resource in resources]
+    return {"Effect": effect, "Action": names, "Resource": arns, **more}
+
+
+OWN_PREFIX = {"StringLike": {"s3:prefix": ["${aws:username}/*"]}}
+POLICIES = {
+    "homes": [
+        allow("ListBucket", "home", Condition=OWN_PREFIX),
+        allow("GetObject PutObject DeleteObject", "home/${aws:username}/*"),
+    ],
+    "viewers": [allow("Get* ListBucket", "pho*"), allow("*", "photos/private/*", effect="Deny")],
+    "own-pictures": [allow("GetObject PutObject ListBucket", "photos/*", "home/ann/in/*")],
+}
+USERS = {
+    "ann": "homes",
+    "bob": "homes",
+    "app": "readwrite",
+    "reader": "readonly",
+    "dropbox": "writeonly",
+    "nobody": "",
+    "former-employee": "readwrite",
+}
+ACCOUNTS = {
+    "ann-laptop": ("ann", ""),
+    "ann-camera": ("ann", "own-pictures"),
+    "root-script": ("test-key", ""),
+    "root-pictures": ("test-key", "own-pictures"),
+}
+
+
+def client(url, access, secret):
+    config = Config(retries={"total_max_attempts": 1}, s3={"addressing_style": "path"}, proxies={})
+    if not access:
+        config = config.merge(Config(signature_version=UNSIGNED))
+    keys = {"aws_access_key_id": access or "none", "aws_secret_access_key": secret}
+    s3 = boto3.client("s3", endpoint_url=url, region_name="us-east-1", config=config, **keys)
+    # After some refusals, MinIO drops a connection without saying so.
+    s3.meta.events.register("before-send", lambda request, **_: request.headers.update(CLOSE))
+    return s3
+
+
+@pytest.fixture(scope="module")
+def move(cluster, tmp_path_factory):
+    """A MinIO with users and objects, an empty cluster, and a shell that reaches both."""
+    if not MINIO.with_name("mc").exists():
+        pytest.skip("mc is missing: run make minio")
+    home = tmp_path_factory.mktemp("minio")
+    with minio(home / "server", MINIO_KMS_SECRET_KEY=KMS_KEY) as service:
+        url = json.loads((cluster.state / "admin" / "s3-key.json").read_text())["address"]
+        environment = {
+            "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
+            "HOME": str(home),
+            "CFS_DIR": str(cluster.state / "admin"),
+            "MC_HOST_setup": service.endpoint.replace(
+                "//", f"//{service.key_id}:{service.secret}@"
+            ),
+            "MC_UPDATE": "off",
+        }
+
+        def shell(command, exit_code=0):
+            command = re.sub(r"(9000|--root-user) admin\b", rf"\1 {service.key_id}", command)
+            command = command.replace("http://minio:9000", service.endpoint)
+            command = command.replace("http://a.example:9000", url)
+            done = subprocess.run(
+                ["sh", "-c", command], cwd=home, env=environment, capture_output=True, text=True,
+                timeout=300, check=False,
+            )  # fmt: skip
+            assert done.returncode == exit_code, f"{command}\n{done.stdout}{done.stderr}"
+            return done.stdout + done.stderr
+
+        (home / "password.txt").write_text(f"{service.secret}\n")
+        old, new = (client(at, service.key_id, service.secret) for at in (service.endpoint, url))
+        fill(old)
+        add_users(shell, home)
+        yield SimpleNamespace(old=old, new=new, shell=shell, urls=(service.endpoint, url))
+
+
+def fill(s3):
+    for name in BUCKETS[1:]:
+        s3.create_bucket(Bucket=name, ObjectLockEnabledForBucket=name == "locked")
+
+    def versioning(name, status):
+        s3.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": status})
+
+    def put(bucket, key, body, **more):
+        return s3.put_object(Bucket=bucket, Key=key, Body=body, **more)
+
+    put("photos", "cat.jpg", b"before versioning")
+    versioning("photos", "Enabled")
+    described = {"Metadata": {"camera": "x100"}, "Tagging": "kind=cat&at=a%20b%2Bc"}
+    put(
+        "photos",
+        "cat.jpg",
+        b"second",
+        ContentType="image/jpeg",
+        CacheControl="no-cache",
+        **described,
+    )
+    put("photos", "cat.jpg", b"third", ChecksumAlgorithm="SHA256", ContentEncoding="br")
+    for key in ("gone", "back", "a", "a/b", "folder/", "é +%&?#.txt", "private/x", "undone"):
+        put("photos", key, b"" if key.endswith("/") else key.encode())
+    for key in ("gone", "back", "undone"):
+        s3.delete_object(Bucket="photos", Key=key)
+    put("photos", "back", b"again", ServerSideEncryption="AES256")
+    film = random.Random(1).randbytes(12 << 20)
+    parts = TransferConfig(multipart_threshold=1 << 20, multipart_chunksize=5 << 20)
+    with io.BytesIO(film) as file:
+        s3.upload_fileobj(file, "photos", "film.mp4", Config=parts)
+    rule = {
+        "ID": "old",
+        "Status": "Enabled",
+        "Filter": {"Prefix": "tmp/"},
+        "Expiration": {"Days": 7},
+    }
+    s3.put_bucket_lifecycle_configuration(Bucket="photos", LifecycleConfiguration={"Rules": [rule]})
+    s3.put_bucket_tagging(Bucket="photos", Tagging={"TagSet": [{"Key": "team", "Value": "web"}]})
+
+    versioning("paused", "Enabled")
+    for key in ("object", "marker"):
+        put("paused", key, b"versioned")
+    versioning("paused", "Suspended")
+    put("paused", "object", b"null")
+    s3.delete_object(Bucket="paused", Key="marker")
+
+    put("locked", "free", b"older than the default retention")
+    default = {"DefaultRetention": {"Mode": "GOVERNANCE", "Days": 3}}
+    configuration = {"ObjectLockEnabled": "Enabled", "Rule": default}
+    s3.put_object_lock_configuration(Bucket="locked", ObjectLockConfiguration=configuration)
+    put("locked", "kept", b"1", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=LATER)
+    put("locked", "kept", b"2")
+    put("locked", "held", b"3", ObjectLockLegalHoldStatus="ON")
+    put("locked", "bypassed", b"4")
+
+    for key in ("ann/x", "ann/in/x", "bob/x"):
+        put("home", key, key.encode())
+    for key in ("x", "private/x", "replaced", "deleted"):
+        put("bucket", key, key.encode())
+    put("bucket", "odd", b"", Metadata={"no+xml": "name"}, Tagging="listed=apart")
+    everybody = {"Principal": {"AWS": ["*"]}}
+    public = [
+        allow("GetObject", "bucket/*", **everybody),
+        allow("GetObject", "bucket/private/*", effect="Deny", **everybody),
+    ]
+    s3.put_bucket_policy(Bucket="bucket", Policy=document(public))
+
+
+def document(statements):
+    return json.dumps({"Version": "2012-10-17", "Statement": statements})
+
+
+def add_users(shell, home):
+    for name, statements in POLICIES.items():
+        (home / name).write_text(document(statements))
+    commands = [f"admin policy create setup {name} {name}" for name in ("homes", "viewers")]
+    for user, policy in USERS.items():
+        commands.append(f"admin user add setup {user} {user}-secret")
+        commands += [f"admin policy attach setup {policy} --user {user}"] if policy else []
+    commands += [
+        "admin group add setup staff ann",
+        "admin policy attach setup viewers --group staff",
+    ]
+    for access, (user, policy) in ACCOUNTS.items():
+        keys = f"--access-key {access} --secret-key {access}-secret"
+        commands.append(
+            f"admin user svcacct add setup {user} {keys} {policy and '--policy'} {policy}"
+        )
+    commands += ["admin user disable setup former-employee", "quota set setup/photos --size 10GiB"]
+    shell(" && ".join(f"mc {command}" for command in commands))
+
+
+def change(s3):
+    """Do what applications do between two passes."""
+
+    def newest(bucket, key):
+        listing = s3.list_object_versions(Bucket=bucket, Prefix=key)
+        found = listing.get("Versions", []) + listing.get("DeleteMarkers", [])
+        version = next(one for one in found if one["IsLatest"])["VersionId"]
+        return {"Bucket": bucket, "Key": key, "VersionId": version}
+
+    for bucket, key in (("bucket", "replaced"), ("photos", "gone"), ("paused", "marker")):
+        s3.put_object(Bucket=bucket, Key=key, Body=b"changed later")
+    for bucket, key in (("bucket", "deleted"), ("photos", "a"), ("paused", "object")):
+        s3.delete_object(Bucket=bucket, Key=key)
+    s3.delete_object(**newest("photos", "undone"))
+    s3.delete_object(**newest("photos", "back"))
+    s3.delete_object(**newest("locked", "bypassed"), BypassGovernanceRetention=True)
+    tags = {"TagSet": [{"Key": "new", "Value": "tag"}]}
+    s3.put_object_tagging(Bucket="photos", Key="film.mp4", Tagging=tags)
+    s3.put_object_legal_hold(Bucket="locked", Key="held", LegalHold={"Status": "OFF"})
+    retention = {"Mode": "GOVERNANCE", "RetainUntilDate": LATER}
+    s3.put_object_retention(Bucket="locked", Key="kept", Retention=retention)
+
+
+def outcome(call, **arguments):
+    try:
+        return call(**arguments)
+    except ClientError as error:
+        return error.response["ResponseMetadata"]["HTTPStatusCode"]
+
+
+def history(s3, bucket):
+    """Return the versions and the delete markers of a bucket, each in the order of its listing."""
+    listing = s3.list_object_versions(Bucket=bucket)
+    return listing.get("Versions", []) + listing.get("DeleteMarkers", [])
+
+
+def described(s3, bucket, listed, version):
+    fields = {name: listed.get(name) for name in ("Key", "IsLatest", "LastModified")}
+    target = {"Bucket": bucket, "Key": listed["Key"], "VersionId": version}
+    if "Size" not in listed:
+        return fields
+    got = s3.get_object(**target, ChecksumMode="ENABLED")
+    names = (
+        "ETag ContentType ContentEncoding CacheControl Metadata ChecksumSHA256 ObjectLockMode "
+        "ObjectLockRetainUntilDate"
+    )
+    fields |= {name: got.get(name) for name in names.split()}
+    fields["hold"] = got.get("ObjectLockLegalHoldStatus") == "ON"
+    tags = {tag["Key"]: tag["Value"] for tag in s3.get_object_tagging(**target)["TagSet"]}
+    return fields | {"tags": tags, "bytes": hashlib.sha256(got["Body"].read()).hexdigest()}
+
+
+def assert_same(old, new):
+    assert [bucket["Name"] for bucket in new.list_buckets()["Buckets"]] == list(BUCKETS)
+    for bucket in BUCKETS:
+        theirs, ours = history(old, bucket), history(new, bucket)
+        assert [one["Key"] for one in ours] == [one["Key"] for one in theirs]
+        for their, our in zip(theirs, ours, strict=True):
+            expected = described(old, bucket, their, their["VersionId"])
+            assert described(new, bucket, our, our["VersionId"]) == expected
+            assert described(new, bucket, our, their["VersionId"]) == expected
+        for name, field in (
+            ("get_bucket_versioning", "Status"),
+            ("get_bucket_tagging", "TagSet"),
+            ("get_object_lock_configuration", "ObjectLockConfiguration"),
+            ("get_bucket_lifecycle_configuration", "Rules"),
+        ):
+            answers = [outcome(getattr(s3, name), Bucket=bucket) for s3 in (old, new)]
+            their, our = (one if one == 404 else one.get(field) for one in answers)
+            assert our == their, (bucket, name)
+
+
+def test_the_page_leads_to_an_equal_copy(move):
+    examples = deque(EXAMPLE.findall((DOCS / "minio.md").read_text()))
+
+    def step():
+        _, command, documented = examples.popleft()
+        printed = move.shell(command)
+        if documented:
+            compare(command, documented, printed)
+        else:
+            assert not printed
+
+    step()
+    assert_same(move.old, move.new)
+    change(move.old)
+    step()
+    assert_same(move.old, move.new)
+    while examples:
+        step()
+    again = move.shell("cfs s3 import http://minio:9000 --root-user admin --delete <password.txt")
+    assert "0 copied (0 B), 0 updated, 0 deleted" in again
+    assert "cat.jpg" in move.shell("mc find new/photos --versions --tags kind=cat")
+    assert "admin API is not implemented" in move.shell("mc admin user list new", exit_code=1)
+
+
+def test_short_pages_of_minio_hold_every_version(move, monkeypatch):
+    def listed():
+        after, versions = {}, []
+        while after is not None:
+            page, after = minio_client.versions("photos", after)
+            versions += page
+        return versions
+
+    with closing(source.Source(move.urls[0], Service.key_id, Service.secret)) as minio_client:
+        whole = listed()
+        monkeypatch.setattr(source, "PAGE_MAX", 1)
+        assert listed() == whole
+    assert len(whole) == len(history(move.old, "photos"))
+
+
+def verdicts(s3):
+    """Return the status of each of many requests; they leave the current objects as they are."""
+    found = {}
+
+    def note(call, **arguments):
+        answer = outcome(call, **arguments)
+        if not isinstance(answer, int) and "Body" in answer:
+            answer["Body"].read()
+        found[call.__name__, *arguments.values()] = answer if isinstance(answer, int) else 200
+
+    for bucket, prefixes in (
+        ("photos", ("", "private/")),
+        ("bucket", ("", "private/")),
+        ("home", ("ann/", "ann/in/", "bob/")),
+    ):
+        note(s3.get_bucket_versioning, Bucket=bucket)
+        for prefix in prefixes:
+            note(s3.list_objects_v2, Bucket=bucket, Prefix=prefix)
+            key = "cat.jpg" if (bucket, prefix) == ("photos", "") else f"{prefix}x"
+            note(s3.get_object, Bucket=bucket, Key=key)
+            note(s3.get_object, Bucket=bucket, Key=key, VersionId="null")
+            note(s3.get_object_tagging, Bucket=bucket, Key=key)
+            note(s3.put_object, Bucket=bucket, Key=f"{prefix}probe")
+            note(s3.delete_object, Bucket=bucket, Key=f"{prefix}probe")
+    return found
+
+
+@pytest.mark.parametrize("access", ["", *USERS, *ACCOUNTS])
+def test_each_identity_has_the_access_that_it_had(move, access):
+    theirs, ours = (verdicts(client(url, access, f"{access}-secret")) for url in move.urls)
+    assert {request: ours[request] for request in theirs if ours[request] != theirs[request]} == {}
+
+
+def test_applications_find_their_buckets_and_locks_hold(move):
+    app = client(move.urls[1], "app", "app-secret")
+    assert [bucket["Name"] for bucket in app.list_buckets()["Buckets"]] == list(BUCKETS)
+    with pytest.raises(ClientError, match="BucketAlreadyOwnedByYou"):
+        app.create_bucket(Bucket="photos")
+    bob = client(move.urls[1], "bob", "bob-secret")
+    assert [bucket["Name"] for bucket in bob.list_buckets()["Buckets"]] == ["home"]
+    for version in move.old.list_object_versions(Bucket="locked", Prefix="kept")["Versions"]:
+        target = {"Bucket": "locked", "Key": "kept", "VersionId": version["VersionId"]}
+        assert outcome(move.new.delete_object, **target) == 403
+
+
+def test_an_import_spares_what_was_written_in_cfs(move, cluster):
+    command = (
+        "cfs s3 import http://minio:9000 --root-user admin --secret-file password.txt --delete"
+    )
+    for key in ("ann/x", "only-here"):
+        move.new.put_object(Bucket="home", Key=key, Body=b"written in CFS")
+    move.old.create_bucket(Bucket="taken")
+    (cluster.mount / "taken").mkdir()
+    (cluster.mount / "taken" / "file").write_text("not MinIO's")
+    move.shell("mc admin user add setup bob another-secret")
+    printed = move.shell(f"{command} --bucket home --bucket taken", exit_code=1)
+    assert "failed: home/ann/x: it was written in CFS" in printed
+    assert "failed: bucket taken: CFS has other files" in printed
+    for key in ("ann/x", "only-here"):
+        assert (cluster.mount / "home" / key).read_bytes() == b"written in CFS"
+    bob = client(move.urls[1], "bob", "another-secret")
+    until(
+        lambda: outcome(bob.head_object, Bucket="home", Key="bob/x") != 403, seconds=30, what="key"
+    )
+    wrong = "echo app-secret | cfs s3 import http://minio:9000 --root-user app"
+    assert "MINIO_ROOT_USER" in move.shell(wrong, exit_code=1)
+
+
+def test_health_checks_notice_a_dead_storage_node(move, cluster):
+    def status(path):
+        return http_request(f"{move.urls[1]}/minio/health/{path}")[0]
+
+    paths = ("live", "cluster", "cluster/read", "cluster?maintenance=true")
+    assert [status(path) for path in paths] == [200, 200, 200, 412]
+    cluster.kill("storage1", signal.SIGKILL)
+    until(lambda: status("cluster") == 503, seconds=120, what="a failing check")
+    assert [status(path) for path in paths] == [200, 503, 503, 412]
