@@ -49,6 +49,12 @@ def test_a_grant_outlasts_a_recall_of_read_unless_the_client_has_made_a_change(c
     assert lease.granted(1, 0, WRITE, 1) is action
 
 
+def test_a_change_alone_does_not_outdate_a_grant():
+    lease = ClientLease()
+    lease.changed(1)
+    assert lease.granted(1, 0, WRITE, 1) is Action.CACHE
+
+
 # --- the client
 
 
@@ -224,6 +230,7 @@ def test_a_recall_and_a_change_leave_nothing_but_a_downgraded_lease(downgrades):
     lease.begin_recall(OWN)
     lease.drop(OTHER)
     assert (lease.is_recalled(OWN), lease.is_recalled(OTHER)) == (True, False)
+    assert (lease.forfeited(OWN), lease.forfeited(OTHER)) == (READ | WRITE, READ)
     lease.answered(OWN, OWN, writes=True, downgrades=downgrades)
     lease.end_recall(OWN)
     lease.end_change(OTHER)

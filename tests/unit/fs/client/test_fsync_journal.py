@@ -240,6 +240,7 @@ def test_a_rename_follows_the_data_of_an_open_journal(state):
         if state == "sending":
             log.world.nursery.start_soon(log.a.fsync, log.fh)
             await trio.testing.wait_all_tasks_blocked()
+            assert not log.a.client.writeback.queue_commit(log.a.handle(log.fh).file, awaited=True)
         await log.a.rename(log.work, b"log", log.work, b"moved")
         await until(lambda: read.lookup(log.world.shared.state, log.work, b"moved"))
         assert log.committed_size() == len(log.written)
@@ -372,6 +373,16 @@ def test_an_fsync_times_out_while_its_journal_cannot_be_committed():
         await trio.sleep(1)
 
     with_log(test, timeout_s=0.5)
+
+
+def test_an_open_journal_whose_commit_is_refused_for_space_keeps_its_data():
+    async def test(log):
+        await log.sync()
+        with refusing_commits(errno.ENOSPC):
+            await trio.sleep(2 * AGE_S_MAX)
+        assert await log.a.read(log.fh, 0, 100) == log.written
+
+    with_log(test, **NO_TIMER)
 
 
 def test_no_journal_builds_on_a_flush_that_failed():

@@ -419,6 +419,7 @@ def test_the_commands_that_can_end_a_journal():
         ([releasing((3,), ())], Selection(SESSION)),
         ([releasing((3,)), expiry], Selection(SESSION)),
         ([releasing((3,), session=SESSION + 1), expiry], EVERY_JOURNAL),
+        ([commands.RevokeLocks(session=SESSION, ino=3)], Selection(SESSION)),
         ([commands.RetireKeys(below=2)], EVERY_JOURNAL),
     ):
         assert ended_by(batch) == selection

@@ -8,6 +8,8 @@ import trio
 import trio.testing
 
 from cfs.core import levels
+from cfs.core.api.meta import Lease
+from cfs.core.errors import SessionExpired, SessionUnknown
 from cfs.fs.meta.leases.leases import TERM_MS, LeaseTable
 from cfs.fs.meta.leases.revocations import Revocations
 
@@ -47,8 +49,68 @@ def run(test, level=levels.WRITE_GRACE):
 @pytest.mark.parametrize("level", [levels.STALLS - 1, levels.STALLS])
 def test_leases_are_revoked_only_after_the_client_has_stopped_trusting_them(level):
     async def test(leader):
-        await leader.revocations.revoke(SESSION, (INO,))
-        [(proposed_at, _)] = leader.log
+        leader.table.begin_recall(SESSION, INO)
+        await leader.revocations.revoke(SESSION, (INO, INO + 1))
+        [(proposed_at, command)] = leader.log
         assert proposed_at > TERM_S
+        assert level < levels.STALLS or command.inos == (INO,)
 
     run(test, level)
+
+
+async def start(nursery, function, *arguments):
+    nursery.start_soon(function, *arguments)
+    await trio.testing.wait_all_tasks_blocked()
+
+
+@pytest.mark.parametrize("level", [levels.STALLS - 1, levels.STALLS])
+def test_a_session_is_not_served_and_keeps_its_leases_until_its_revocation_is_applied(level):
+    async def test(leader):
+        table, revocations = leader.table, leader.revocations
+        table.grant(leader.entry, INO, None, Lease.READ | Lease.OPEN)
+        table.unasserted.add(SESSION)
+        async with trio.open_nursery() as nursery:
+            await start(nursery, revocations.revoke, SESSION, (INO,))
+            with pytest.raises((SessionUnknown, SessionExpired)):
+                table.require_session(SESSION, leader.peer)
+            assert table.of(INO).readers == (SESSION,)
+            await revocations.concluded(SESSION)
+            assert (table.of(INO).readers, table.unasserted) == ((), set())
+        assert len(leader.log) == 1
+        assert bool(leader.unpinned) == (SESSION not in table.sessions) == (level < levels.STALLS)
+
+    run(test, level)
+
+
+def test_a_session_that_this_leader_has_never_heard_is_revoked_or_expired_at_once():
+    async def test(leader):
+        leader.table.absent.add(SESSION + 1)
+        await leader.revocations.revoke(SESSION + 1, ())
+        await leader.revocations.expire(SESSION + 1)
+        await leader.revocations.expire(SESSION)
+        assert ([entry[0] for entry in leader.log], leader.unpinned) == ([0, 1, 2], [2])
+
+    run(test)
+
+
+def test_a_failed_proposal_is_concluded_by_a_later_entry():
+    async def test(leader):
+        with trio.move_on_after(0.5) as scope:
+            await leader.revocations.expire(SESSION)
+        assert scope.cancelled_caught
+        for _ in range(2):
+            await leader.revocations.concluded(SESSION)
+        assert leader.log[1:] == [(0.5,)]
+
+    run(test)
+
+
+def test_a_session_is_concluded_after_the_last_of_two_revocations():
+    async def test(leader):
+        async with trio.open_nursery() as nursery:
+            await start(nursery, leader.revocations.revoke, SESSION, ())
+            await leader.revocations.expire(SESSION)
+            await leader.revocations.concluded(SESSION)
+            assert trio.current_time() > TERM_S + 1
+
+    run(test)
