@@ -401,6 +401,15 @@ def folder(tmp_path):
     return tmp_path / "album"
 
 
+def drop(page, target, path):
+    """Drop a file or a folder on an element, as from a file manager."""
+    box, browser = target.bounding_box(), page.context.new_cdp_session(page)
+    data = {"items": [], "files": [str(path)], "dragOperationsMask": 1}
+    for kind in ("dragEnter", "dragOver", "drop"):
+        event = {"type": kind, "x": box["x"] + 5, "y": box["y"] + 5, "data": data}
+        browser.send("Input.dispatchDragEvent", event)
+
+
 @pytest.mark.acceptance
 def test_chromium_serves_an_administrator_and_two_users(cluster, api, folder):
     def button(page, name):
@@ -469,6 +478,31 @@ def test_chromium_serves_an_administrator_and_two_users(cluster, api, folder):
         owner.locator(".tabs").get_by_text("Versions").click()
         confirm(owner, button(owner, "Restore").first)
         assert (cluster.mount / "chromium/album/inner" / NAMES[0]).read_bytes() == PAGE
+        owner.goto(f"{api.url}/#/files?bucket=chromium")
+        button(owner, "New folder").click()
+        owner.locator("dialog [name=name]").fill("dropped")
+        button(owner, "Create").click()
+        owner.get_by_role("link", name="dropped").click()
+        owner.get_by_text("This folder is empty").wait_for()
+        (folder / "empty").mkdir()
+        drop(owner, owner.locator(".empty"), folder)
+        owner.get_by_text("Done · 3 of 3 files").wait_for()
+        api.post("/snapshots", name="chromium", path="/chromium")
+        dropped = cluster.mount / "chromium/dropped/album"
+        confirm(owner, button(owner, "Delete"))
+        owner.get_by_text("Done · 3 files").wait_for()
+        assert not (dropped / "large").exists()
+        owner.locator(".tabs").get_by_text("Snapshots").click()
+        owner.locator("a.file", has_text="chromium").click()
+        confirm(owner, button(owner, "Restore"))
+        owner.locator("#tasks li", has_text="Restore").get_by_text("Done · 3 files").wait_for()
+        assert (dropped / "large").read_bytes() == (folder / "large").read_bytes()
+        for number in range(101):
+            (dropped / f"z{number:03}").touch()
+        root.goto(f"{api.url}/#/files?bucket=chromium&folder=dropped/album/")
+        root.get_by_role("link", name="Next page").click()
+        root.get_by_text("z100").wait_for()
+        show(root, "keys")
         confirm(root, root.locator("tr", has_text="41011").get_by_role("button"))
         owner.get_by_text("was removed").wait_for()
 
