@@ -49,6 +49,7 @@ Parts of `cfs up`
     embedded_s3     the S3 gateway inside the mount daemon
     up_metrics      the Prometheus configuration
     up_gateway      the gateway for NFS, SMB and a chosen S3 address
+    up_disks        the data disks
     up_key          the S3 access key
     up_foreground   stops the cluster when the command is told to end
     up_smb          the SMB share and its user

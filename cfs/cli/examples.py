@@ -607,6 +607,8 @@ cfs undelete /cfs/home/ann/thesis
 cfs up
 # Start the smallest cluster, without redundancy
 cfs up --meta 1 --storage 1 --mount /tmp/cfs
+# Survive the loss of any one of three disks
+cfs up --meta 1 --disk /srv/a --disk /srv/b --disk /srv/c
 # Serve only S3, without FUSE, until Ctrl-C
 cfs up --no-mount --s3 127.0.0.1:9000 --foreground
 """.strip().split("\n")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -104,7 +105,8 @@ def _used_disks(token: Token, disks: Iterable[Path]) -> list[Identity]:
     """Return the identities of the disks with data. Raises Refused unless one node wrote them."""
     found: dict[Path, Identity] = {}
     for disk in filter(Path.is_dir, disks):
-        identity = read_identity(RealDirectory(disk, make=False), str(disk))
+        with closing(RealDirectory(disk, make=False)) as directory:  # its lock would bar the node
+            identity = read_identity(directory, str(disk))
         if identity is None:
             continue
         if identity.cluster_id != token.cluster_id.hex():

@@ -45,6 +45,8 @@ TABLE = {
     8: "the protections against stalls and unnoticed losses that docs/upgrade.md lists",
     9: "the features of release 1.2 that docs/upgrade.md lists",
 }
+STACKS = 9
+"""From this level, a placement group may name a storage node once for each of its devices."""
 DISK_WEIGHTS = 9
 """From this level, the weights of storage nodes follow the sizes of their disks."""
 LARGE_DISKS = 9

@@ -438,7 +438,10 @@ class Cluster:
                 return f"{machine.name} to refuse a disk that is not its own"
             if states.get(machine.name) != NodeState.IN:
                 return f"{machine.name} is {states.get(machine.name)}"
-        if any(len(p) < cluster_map.profile.total for p in cluster_map.placement):
+        width = cluster_map.profile.total
+        if shape.disks:  # stacks need a feature level that the cluster does not begin with
+            width = min(width, shape.storages)
+        if any(len(members) < width for members in cluster_map.placement):
             return "placement"
         if (why := self._pending_data_work()) is not None:
             return why

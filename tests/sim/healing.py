@@ -11,9 +11,11 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 import trio
 
 from cfs.core.api.cluster import Profile
+from cfs.core.errors import Refused
 from cfs.core.root import commands
 from tests.sim.cluster import Shape
 from tests.sim.copies import leader_of, record_of, run_scenario, stopped
@@ -213,8 +215,171 @@ async def unequal_machines_fill_alike(scene: Scene) -> None:
     assert (await settled(scene)).writable > 5 * status.writable
 
 
+def assert_separated(scene: Scene) -> None:
+    """Check on the disks themselves that none has two fragments of a segment."""
+    for machine in (machine for machine in scene.cluster.storages() if machine.node):
+        for committer in machine.node.service._committers:
+            if committer.disk.usable:
+                segments = [segment for segment, _, _ in committer.disk.index.after(b"", 0)]
+                assert len(segments) == len(set(segments)), committer.disk.name
+
+
+async def write_mixed(scene: Scene, prefix: str) -> None:
+    """Write erasure-coded files, and smaller ones that are replicated."""
+    await write(scene, prefix, 3)
+    await write(scene, f"{prefix}-small", 3, 40_000)
+
+
+async def can_lose(scene: Scene, machines: int, disks: int | None, *notes: str) -> None:
+    """Wait for a claim of the status, and check it against the fragments and `cfs explain`."""
+    status = await settled(scene, *notes)
+    assert (status.survives, status.disks_survive) == (machines, disks)
+    assert_separated(scene)
+    for path in scene.files:
+        for row in (await scene.command("explain", path=path))["segments"]:
+            assert row["survives"] >= machines, row
+            assert row.get("disks_survive", row["survives"]) == (disks or machines), row
+
+
+async def readable_without(scene: Scene, *disks: tuple[str, int]) -> None:
+    """Read everything while some disks fail, and then restart their nodes with them."""
+    for name, number in disks:
+        kill_disk(scene, name, number)
+    await scene.verify()
+    machines = [scene.cluster.machines[name] for name in dict(disks)]
+    async with stopped(scene.cluster, *machines):
+        for disk in (disk for machine in machines for disk in machine._all_disks()):
+            disk.heal()
+    await trio.sleep(3)
+
+
+async def add_disk(scene: Scene, name: str) -> None:
+    async with stopped(scene.cluster, machine := scene.cluster.machines[name]):
+        machine.add_disk(*LARGE)
+
+
+async def one_machine_heals(scene: Scene) -> None:
+    await begin(scene, 1)
+    await write_mixed(scene, "before")
+    await can_lose(scene, 0, 1)
+    kill_disk(scene, "storage1", 1)
+    await write_mixed(scene, "meanwhile")
+    await scene.verify()
+    await reported(scene, "because too few devices are left for the profile")
+    await add_disk(scene, "storage1")
+    await can_lose(scene, 0, 1, "disk_complaint")
+    await readable_without(scene, ("storage1", 2))
+
+
+async def one_copy_becomes_redundant(scene: Scene) -> None:
+    await write_mixed(scene, "before")
+    with pytest.raises(Refused, match="add storage nodes first, or disks"):
+        await scene.command("profile_set", data=4, parity=2)
+    await scene.command("profile_set", data=2, parity=1)
+    await can_lose(scene, 0, 1)
+    await scene.do("disk_drain", node="storage1", disk="storage1/4")
+    with pytest.raises(Refused, match="add a disk first"):
+        await scene.command("disk_drain", node="storage1", disk="storage1/3")
+    await can_lose(scene, 0, 1)
+    await scene.do("job_start", kind="scrub", spec={"deep": True})
+    await readable_without(scene, ("storage1", 0))
+
+
+async def three_machines_take_two_parities(scene: Scene) -> None:
+    await write_mixed(scene, "before")
+    with pytest.raises(Refused, match="no longer survive the loss of a machine"):
+        await scene.command("profile_set", data=4, parity=1)
+    await scene.command("profile_set", data=4, parity=2)
+    await status_with(scene, lambda status: status.survives != 1 or status.health == "ok")
+    await can_lose(scene, 1, 2)
+    await readable_without(scene, ("storage1", 0), ("storage2", 1))
+    await readable_without(scene, ("storage3", 0), ("storage3", 1))
+    await settled(scene, "reads_refused")
+    await scene.command("maintenance_start", node="storage1", duration_s=600)
+    async with stopped(scene.cluster, scene.cluster.machines["storage1"]):
+        await write_mixed(scene, "meanwhile")
+        await scene.verify()
+    await scene.command("maintenance_end", node="storage1")
+    await can_lose(scene, 1, 2, "reads_refused")
+    await scene.command("profile_set", data=2, parity=1)
+    await until(lambda: groups_on(scene, "storage1") == scene.cluster.shape.groups)
+    await can_lose(scene, 1, None, "reads_refused")
+
+
+async def short_lists_keep_their_copies(scene: Scene) -> None:
+    """Stacks would lower the redundancy of existing data, so they wait for the operator."""
+    await write_mixed(scene, "before")
+    for machine in scene.cluster.storages():
+        await add_disk(scene, machine.name)
+    await reported(scene, "(cfs admin profile set 4+2)")
+    await trio.sleep(5)
+    assert (await scene.cluster.operator.status()).survives == 2
+    await scene.command("profile_set", data=4, parity=2)
+    await can_lose(scene, 1, 2)
+
+
+async def one_machine_grows_to_four(scene: Scene) -> None:
+    cluster, notes = scene.cluster, ("disk_complaint", "space_unused", "node_empty")
+    await begin(scene, 1)
+    await write_mixed(scene, "alone")
+    kill_disk(scene, "storage1", 3)
+    await reported(scene, "storage1 lacks")
+    await can_lose(scene, 0, 1, *notes)
+    await cluster.admit("storage", "storage2", LARGE * 2)
+    await cluster.admit("storage", "storage3", LARGE * 3)
+    await reported(scene, "more fragments on one machine than necessary")
+    await can_lose(scene, 1, None, *notes)
+    await scene.command("profile_set", data=4, parity=2)
+    await write_mixed(scene, "three")
+    await can_lose(scene, 1, 2, *notes)
+    await cluster.admit("storage", "storage4", LARGE * 4)
+    await scene.do("job_start", kind="rebalance", spec={})
+    kill_disk(scene, "storage2", 1)
+    await write_mixed(scene, "four")
+    await reported(scene, "storage2 lacks")
+    await can_lose(scene, 1, 2, *notes)
+    cluster.lose(cluster.machines["storage4"])
+    await write_mixed(scene, "fewer")
+    await reported(scene, "storage4 is out and its data was rebuilt")
+    await can_lose(scene, 0, 2, *notes)
+
+
+async def a_stack_moves_to_a_replacement(scene: Scene) -> None:
+    await write_mixed(scene, "before")
+    with pytest.raises(Refused, match="add storage nodes first"):
+        await scene.command("drain_check", node="storage1")
+    await scene.cluster.admit("storage", "storage4", LARGE * 2)
+    await trio.sleep(2)
+    await scene.do("job_start", kind="drain", spec={"node": "storage1"})
+    await scene.command("node_remove", node="storage1")
+    scene.cluster.remove(scene.cluster.machines["storage1"])
+    await can_lose(scene, 1, 2)
+
+
+async def a_stack_is_tiered_and_classed(scene: Scene) -> None:
+    await write_mixed(scene, "dir/")
+    await scene.command("class_create", name="safe", disks="any", profile=(2, 2))
+    await scene.do("class_assign", path="/dir", name="safe")
+    assert (await scene.command("explain", path="/dir/0"))["segments"][0]["disks_survive"] == 2
+    await scene.add()
+    await scene.do("tier_evict", path="/dir")
+    assert await scene.is_tiered("/dir/0")
+    await readable_without(scene, ("storage1", 0))
+    await scene.do("tier_recall", path="/dir")
+    assert not await scene.is_tiered("/dir/0")
+    assert_separated(scene)
+    await readable_without(scene, ("storage1", 1), ("storage1", 2))
+
+
 LARGE = (64 * MIB,)
 SHAPES = {
+    one_machine_heals: shape(LARGE * 3),
+    one_copy_becomes_redundant: shape(LARGE * 4, profile="1+0"),
+    three_machines_take_two_parities: shape(*[LARGE * 2] * 3),
+    short_lists_keep_their_copies: shape(*[LARGE] * 3, profile="4+2"),
+    one_machine_grows_to_four: shape(LARGE * 4),
+    a_stack_moves_to_a_replacement: shape(*[LARGE * 2] * 3, profile="4+2"),
+    a_stack_is_tiered_and_classed: shape(LARGE * 4),
     only_disk_dies: shape(*[LARGE] * 4),
     only_disk_hangs: shape(*[LARGE] * 4),
     no_machine_is_spare: shape(*[LARGE] * 3),

@@ -377,7 +377,7 @@ class Machine:
         self._cancel()
 
     def add_disk(self, size: int) -> None:
-        """Give a storage node another disk, which it finds at its next start."""
+        """Add a disk to a storage node, which it finds at its next start."""
         name = f"{self.name}/{len(self.more_disks) + 2}"
         self.more_disks[name] = SimDisk(name, capacity=size), Pairs()
 

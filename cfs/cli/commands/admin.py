@@ -165,7 +165,8 @@ def set_profile(
     """Change the erasure coding profile.
 
     New data uses the profile immediately, and a background job re-encodes existing data. The change
-    is refused if the cluster has too few failure domains.
+    is refused if the cluster has too few failure domains, unless its machines have enough disks to
+    hold several fragments each.
     """
     wanted = parse_profile(profile)
     call_admin(directory, admin.ProfileSet(data=wanted.data, parity=wanted.parity))

@@ -126,6 +126,8 @@ def _segments(console: Console, rows: Sequence[admin.SegmentRow]) -> None:
         safe = (
             _count(spare, "node") if spare > 0 else styled("none" if spare == 0 else "LOST", "red")
         )
+        if row.disks_survive and row.disks_survive > spare:
+            safe = f"{_count(spare, 'node')} or " * (spare > 0) + _count(row.disks_survive, "disk")
         names = (row.segment, row.storage_class) if row.storage_class else (row.segment,)
         table.add_row(*names, "tiered" if row.tiered else row.form, size(row.bytes), places, safe)
     console.print(table)

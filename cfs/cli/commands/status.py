@@ -111,6 +111,9 @@ def as_plain(cluster: Status) -> dict[str, Any]:
         "health": cluster.health,
         "problems": list(cluster.problems),
         "survives": {"storage_nodes": cluster.survives, "metadata_nodes": cluster.meta_survives},
+        "survives_disks": cluster.survives
+        if cluster.disks_survive is None
+        else cluster.disks_survive,
         "weaker": cluster.weaker,
         "profile": f"{cluster.map.profile.data}+{cluster.map.profile.parity}",
         "shards": cluster.map.shard_count,

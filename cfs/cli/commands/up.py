@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated
 import trio
 import typer
 
-from cfs.cli import embedded_s3, up_foreground, up_gateway, up_key
+from cfs.cli import embedded_s3, up_disks, up_foreground, up_gateway, up_key
 from cfs.cli.commands import cluster, members, mount
 from cfs.cli.commands.down import down
 from cfs.cli.commands.status import fetch, show
@@ -74,8 +74,17 @@ Metas = Annotated[
 Storages = Annotated[
     int, typer.Option("--storage", help="Storage nodes; the default is for a new cluster.")
 ]
+Disks = Annotated[
+    list[Path] | None,
+    typer.Option(
+        "--disk",
+        help="A directory for data; repeat for each disk. They belong to one storage node, or are "
+        "dealt to the --storage nodes in turn.",
+        parser=Path,
+    ),
+]
 ProfileText = Annotated[
-    str, typer.Option(help="Erasure coding profile. Default: 2+1, or 4+2 from six storage nodes.")
+    str, typer.Option(help="Erasure coding profile. Default: 2+1, or 4+2 from six nodes or disks.")
 ]
 Shards = Annotated[
     int | None, typer.Option(help=f"Initial metadata shards. Default: {SHARD_COUNT}.")
@@ -123,6 +132,7 @@ def up(
     mountpoint: Mountpoint = Path("mnt"),
     metas: Metas = 3,
     storages: Storages = 3,
+    disks: Disks = None,
     profile: ProfileText = "",
     shards: Shards = None,
     groups: Groups = None,
@@ -149,15 +159,15 @@ def up(
     protocols = up_gateway.protocols(nfs=nfs, smb=smb)
     key = up_key.requested()
     exists = (state / "admin" / FILE_NAME).exists()
-    requested = parse_profile(profile) if profile else profile_for(storages)
+    storages = 1 if disks and not _is_given(context, "storages") else storages
+    dealt = up_disks.deal(state, disks or [], storages)
+    places = up_disks.count_devices(dealt) or storages
+    requested = parse_profile(profile) if profile else profile_for(places)
     asked, mounted = requested if profile else None, None if no_mount else mountpoint.absolute()
-    if no_mount:
-        _check_no_mount(context)
-    else:
-        _check_mount(state, mountpoint)
-    _check_s3(state, s3)
+    _check_outlets(context, state, None if no_mount else mountpoint, s3)
     if not exists:
-        _check_counts(metas, storages, requested)
+        up_disks.check_profile(dealt, requested, level)
+        _check_counts(metas, storages, requested, places)
         chosen = _level(level, newest=newest_level, protocols=protocols)
         _create(state, requested, shards, groups, name, follow, chosen)
     elif follow is not None:
@@ -165,14 +175,14 @@ def up(
     remember(state)
     if (state / PLANNED_FILE).exists() or any(state.glob(f"storage*/{FILE_NAME}")):
         metas = _explicit_count(context, "metas", metas)
-        storages = _explicit_count(context, "storages", storages)
+        storages = storages if disks else _explicit_count(context, "storages", storages)
     wanted = _plan(state, metas, storages)
 
     def start() -> None:
         present = _present(state, wanted)
         addresses = _addresses(state) if metrics else NoMetrics()
         since_ms, stopped = time.time_ns() // 1_000_000, list(_missing(state, present))
-        running = _start_cluster(state, wanted, present, addresses, exists=exists)
+        running = _start_cluster(state, wanted, present, addresses, dealt, exists=exists)
         if not no_mount:
             _mount(state, mountpoint, addresses)
         hints = _gateway(state, protocols, s3, addresses)
@@ -194,6 +204,7 @@ def _start_cluster(
     wanted: list[tuple[str, str]],
     present: list[tuple[str, str]],
     addresses: Addresses | NoMetrics,
+    disks: up_disks.Dealt,
     *,
     exists: bool,
 ) -> list[tuple[str, str]]:
@@ -208,7 +219,7 @@ def _start_cluster(
     if joining:
         _until_answering(state)
     for role, node_name in joining:  # before the new processes keep the machine busy
-        _join(state, role, node_name)
+        _join(state, role, node_name, disks.get(node_name, ()))
     for problem in _start_all(state, new, addresses).values():
         raise problem
     _until_ready(state, new)
@@ -346,13 +357,13 @@ def _level(level: int | None, *, newest: bool, protocols: list[str]) -> int | No
     return level or (levels.newest() if newest or protocols else None)
 
 
-def _check_counts(metas: int, storages: int, profile: Profile) -> None:
+def _check_counts(metas: int, storages: int, profile: Profile, places: int) -> None:
     """Raise ConfigurationError if there are too few nodes for a working cluster."""
     if metas < 1 or storages < 1:
         raise ConfigurationError(
             "a cluster needs more nodes; use at least one metadata node and one storage node"
         )
-    if profile.total > storages:
+    if profile.total > places:
         best = profile_for(storages)
         raise ConfigurationError(
             f"the profile {profile.data}+{profile.parity} needs {profile.total} storage nodes: "
@@ -373,6 +384,15 @@ def _check_followed(state: Path, invitation: Path) -> None:
             f"{invitation}: a secondary must be a new cluster, so choose another "
             "--state, or omit --follow"
         )
+
+
+def _check_outlets(context: typer.Context, state: Path, mountpoint: Path | None, s3: str) -> None:
+    """Raise CfsError unless the cluster can be mounted and serve S3 as requested."""
+    if mountpoint is None:
+        _check_no_mount(context)
+    else:
+        _check_mount(state, mountpoint)
+    _check_s3(state, s3)
 
 
 def _check_mount(state: Path, mountpoint: Path) -> None:
@@ -476,7 +496,7 @@ def _create(
         (state / UNOWNED_FILE).touch()
 
 
-def _join(state: Path, role: str, name: str) -> None:
+def _join(state: Path, role: str, name: str, disks: tuple[Path, ...] = ()) -> None:
     everywhere = role == "client" and fetch(state / "admin").map.level >= levels.VOLUMES
     token = members.make_token(state / "admin", role, all_volumes=everywhere)
     listens = role in {"meta", "storage"}
@@ -488,7 +508,7 @@ def _join(state: Path, role: str, name: str) -> None:
         host=HOST if listens else "",
         port=free_port(_ports(state)) if listens else 0,
         domain=name if listens else "",
-        disks=(),
+        disks=disks,
         log_file=LOG_FILE,
     )
 

@@ -159,11 +159,17 @@ def _survives(status: Status) -> Text | None:
         return Text(
             "more fragments are lost, offline or unverified than the redundancy covers", style="red"
         )
+    storage = _count(status.survives, "storage node")
+    if disks := status.disks_survive:
+        word = "or" if status.survives else "but"
+        storage = f"{_count(status.survives, 'machine')}, {word} any {_count(disks, 'disk')},"
+    elif disks is not None:
+        storage = "no disk"
     return Text(
-        f"can lose {_count(status.survives, 'storage node')} and "
+        f"can lose {storage} and "
         f"{_count(status.meta_survives, 'metadata node')} now"
         + (f"; {status.weaker} is the weaker" if status.weaker else ""),
-        style="" if status.survives else "yellow",
+        style="" if status.survives or disks else "yellow",
     )
 
 

@@ -106,7 +106,7 @@ class Node(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     host: str
     port: int
     domain: str
-    """Failure domain; two members of a placement group never share one."""
+    """Failure domain; two nodes of a placement group never share one."""
     state: NodeState
     weight: float = 1.0
     """The node's relative capacity, which weights its share of data placement."""
@@ -178,8 +178,9 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     placement: tuple[tuple[int, ...], ...]
     """The storage nodes of each placement group, in fragment order.
 
-    A list has `profile.total` nodes, or fewer while there are fewer failure domains. Empty before
-    any storage node is in. Every storage class has an equal part of the groups, with its own
+    A list has `profile.total` nodes, or fewer while there are fewer failure domains. It may then
+    name a node several times instead (`cfs.core.place.stacking`). Empty before any storage node is
+    in. Every storage class has an equal part of the groups, with its own
     profile; see `cfs.core.place.classes`.
     """
     revoked: tuple[int, ...] = ()

@@ -379,6 +379,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """For a tenant, the name of its volume, which the totals then describe."""
     writable: int | None = None
     """The new data that fits the default storage class, as `df` shows it; None if unknown."""
+    disks_survive: int | None = None
+    """How many more disks can fail, if nodes hold stacks. Otherwise `survives` applies to both."""
 
     @property
     def weaker(self) -> str:

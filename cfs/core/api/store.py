@@ -11,6 +11,7 @@ from typing import Annotated
 
 import msgspec
 
+from cfs.core.api.cluster import FRAGMENTS_MAX
 from cfs.core.api.scrub import ScrubStat
 from cfs.core.api.tier import TierStat
 from cfs.core.ids import segment_before
@@ -123,7 +124,7 @@ class ListFragments(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     @classmethod
     def of_segment(cls, segment: bytes) -> ListFragments:
         """Return the request for one segment's fragments; the reply may include later segments."""
-        return cls(after=segment_before(segment), after_index=65535, limit=16)
+        return cls(after=segment_before(segment), after_index=65535, limit=FRAGMENTS_MAX)
 
 
 class ListFragmentsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -194,6 +195,15 @@ class DiskStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """How long a slow or hung disk takes to answer; 0 for any other."""
     hung: bool = False
     """Whether the node serves without the disk. Its space still counts, so writers wait."""
+    lost_ms: int = 0
+    """The wall-clock time at which a loss of fragments was last noted on this disk, or 0."""
+    drive: str = ""
+    """Identifies the physical device, if the file system is only a part of one."""
+
+    @property
+    def hardware(self) -> str:
+        """Identifies what fails together. Disks that have the same count as one."""
+        return self.drive or self.device
 
 
 class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -2,28 +2,38 @@
 
 Free space is the amount of new data that still fits: erasure-coded until one storage node is full,
 given its share of the placement groups, and then as `m + 1` replicas in the failure domains that
-have space. Each storage class is measured by its own groups, disks and profile. Classes that share
+have space. In a stack (`stacking`), devices take the place of failure domains.
+
+Each storage class is measured by its own groups, disks and profile. Classes that share
 disks therefore count the same free space.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Profile, StorageClass
 from cfs.core.api.root import ClassSpace, FreeSpace, NodeStatus
 from cfs.core.api.store import StoreStat
-from cfs.core.place import classes
+from cfs.core.place import classes, stacking
 
 _SERVING = frozenset({NodeState.IN, NodeState.DRAINING})
+
+
+class _Shares(NamedTuple):
+    """How a storage class's fragments are divided between the nodes."""
+
+    fractions: dict[int, float]
+    depths: dict[int, int]
 
 
 class Capacity:
     """Sums the free space of storage nodes, caching their shares of the data for each map epoch."""
 
     def __init__(self) -> None:
-        self._shares: tuple[int, dict[int, dict[int, float]]] = (-1, {})
+        self._shares: tuple[int, dict[int, _Shares]] = (-1, {})
 
     def measure(self, cluster: ClusterMap, nodes: Sequence[NodeStatus], inodes: int) -> FreeSpace:
         """Return the cluster's capacity and free space according to the nodes' last heartbeats."""
@@ -34,7 +44,9 @@ class Capacity:
             for each in classes.all_classes(cluster)
         )
         serving = {n.node_id for n in cluster.nodes if n.state in _SERVING}
-        counted = serving & stores.keys() & {node for pool in shares.values() for node in pool}
+        counted = (
+            serving & stores.keys() & {node for pool in shares.values() for node in pool.fractions}
+        )
         full = {node for node, store in stores.items() if store.full or store.has_no_disk}
         return FreeSpace(
             capacity=default.capacity,
@@ -46,14 +58,17 @@ class Capacity:
             classes=tuple(others),
         )
 
-    def _shares_of(self, cluster: ClusterMap) -> dict[int, dict[int, float]]:
+    def _shares_of(self, cluster: ClusterMap) -> dict[int, _Shares]:
         """Return each storage node's fraction of the fragments of each class, by class number."""
         if self._shares[0] != cluster.epoch:
             shares = {}
             for pool in classes.pools(cluster, len(cluster.placement)):
                 counts = Counter(n for members in cluster.placement[pool.part] for n in members)
                 total = counts.total()
-                shares[pool.storage_class.number] = {n: c / total for n, c in counts.items()}
+                shares[pool.storage_class.number] = _Shares(
+                    {n: c / total for n, c in counts.items()},
+                    stacking.depths(cluster.placement[pool.part]),
+                )
             self._shares = (cluster.epoch, shares)
         return self._shares[1]
 
@@ -79,7 +94,7 @@ def slow_nodes(cluster: ClusterMap, stores: Mapping[int, StoreStat]) -> set[int]
 def _measure(
     cluster: ClusterMap,
     storage_class: StorageClass,
-    shares: Mapping[int, float],
+    shares: _Shares,
     stores: Mapping[int, StoreStat],
 ) -> ClassSpace:
     """Measure one storage class. Disks that share a file system each count an equal part of it."""
@@ -89,13 +104,17 @@ def _measure(
         if node.node_id in stores
     }
     sharing = Counter(disk.device for of_node in disks.values() for disk in of_node)
-    members = [node for node in cluster.nodes if node.node_id in shares]
+    members = [node for node in cluster.nodes if node.node_id in shares.fractions]
     serving = [node for node in members if node.state in _SERVING]
-    free = dict.fromkeys((node.node_id for node in members), 0.0)
+    free: dict[int, dict[str, float]] = {node.node_id: {} for node in members}
     for node_id in (node.node_id for node in serving):
         if (store := stores.get(node_id)) is not None and not store.full:
-            parts = (disk.free / sharing[disk.device] for disk in disks[node_id])
-            free[node_id] = sum(parts) if store.disks else store.free
+            by_device = free[node_id]
+            if not store.disks:
+                by_device[""] = store.free
+            for disk in disks[node_id]:
+                part = disk.free / sharing[disk.device]
+                by_device[disk.hardware] = by_device.get(disk.hardware, 0) + part
     allocated = sum(
         sum(disk.stored for disk in disks[n]) if storage_class.disks else stores[n].allocated
         for n in free
@@ -109,30 +128,34 @@ def _measure(
         free=left,
         # Too few failure domains that are up is not the same as full.
         known=all(node.node_id in stores for node in serving)
-        and len({node.domain for node in serving}) > profile.parity,
+        and sum({n.domain: shares.depths.get(n.node_id, 1) for n in serving}.values())
+        > profile.parity,
     )
 
 
 def _logical_free(
-    free: Mapping[int, float],
-    shares: Mapping[int, float],
+    free: Mapping[int, Mapping[str, float]],
+    shares: _Shares,
     domains: Mapping[int, str],
     profile: Profile,
 ) -> int:
-    """Return how many logical bytes fit, given the free space of each node.
+    """Return how many logical bytes fit, given the free space of each node's devices.
 
-    Data is erasure-coded until one node is full, then replicated. `n` replicas in different failure
-    domains fit as long as, for every `j < n`, the space outside the `j` largest domains holds the
-    other `n - j` replicas.
+    Data is erasure-coded until one node is full, then replicated.
     """
     if not free:
         return 0
-    coded = min(free[node] / shares[node] for node in free)
-    rest: dict[str, float] = {}
-    for node, count in free.items():
-        domain = domains[node]
-        rest[domain] = rest.get(domain, 0.0) + count - coded * shares[node]
-    remaining = sorted(rest.values(), reverse=True)
-    copies = profile.parity + 1
-    copied = min(sum(remaining[j:]) / (copies - j) for j in range(copies))
+    fractions, depths = shares.fractions, {node: shares.depths.get(node, 1) for node in free}
+    coded = min(
+        depth * stacking.spread(free[node].values(), depth) / fractions[node]
+        for node, depth in depths.items()
+    )
+    rest: defaultdict[tuple[str, int], float] = defaultdict(float)
+    for node, depth in depths.items():
+        used, spaces = coded * fractions[node], sorted(free[node].values(), reverse=True)
+        if depth == 1:
+            spaces = [sum(spaces)]
+        for at, space in enumerate(spaces):  # no device can have taken more than one part
+            rest[domains[node], at % depth] += max(0.0, space - used / depth)
+    copied = stacking.spread(rest.values(), profile.parity + 1)
     return int(coded * profile.data / profile.total + copied)

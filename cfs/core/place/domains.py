@@ -4,11 +4,12 @@ A node's *failure domain* is a path with the largest unit first: `zone1/rack2/ho
 is a path of one unit, so domains from before paths existed keep their meaning.
 
 A *list* is a set of nodes that must not fail together: the members of a placement group or the
-replicas of a Raft group. It has at most one member per full path. In each larger unit it has at
-most the unit's *limit*, the smallest number that still allows complete lists: six members in three
-zones means two per zone, and a zone of three racks then holds at most one per rack. Losing a unit
-therefore never costs a list more members than necessary. Within the limits, units are filled by
-weight.
+replicas of a Raft group. It has at most one member per full path, unless there are too few paths
+and a node that is alone in its own offers several *slots* (`stacking`). In each larger unit it has
+at most the unit's *limit*, the smallest number that still allows complete lists: six members in
+three zones means two per zone, and a zone of three racks then holds at most one per rack. Losing a
+unit therefore never costs a list more members than necessary. Within the limits, units are filled
+by weight.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 
 from cfs.core.errors import Malformed
+from cfs.core.place.stacking import least_depth
 
 SEPARATOR = "/"
 LEVELS_MAX = 8
@@ -46,17 +48,23 @@ class Unit:
         for part in self.parts.values():
             part.bound(min(part.capacity, most))
 
-    def measure(self) -> int:
+    def measure(self, slots: Mapping[int, int]) -> int:
         """Compute how many placement group members fit in this failure domain and each child."""
-        parts = sum(part.measure() for part in self.parts.values())
-        self.capacity = parts if self.parts else min(1, len(self.nodes))
+        parts = sum(part.measure(slots) for part in self.parts.values())
+        self.capacity = parts if self.parts else max((slots[n] for n in self.nodes), default=0)
         return self.capacity
 
 
 class Domains:
     """The failure domain tree of a set of nodes, for placement groups of up to `total` members."""
 
-    def __init__(self, paths: Mapping[int, str], usable: Collection[int], total: int) -> None:
+    def __init__(
+        self,
+        paths: Mapping[int, str],
+        usable: Collection[int],
+        total: int,
+        slots: Mapping[int, int] | None = None,
+    ) -> None:
         larger = {name for path in paths.values() for name in _above(path)}
         self.units = {node: _units_of(path, larger) for node, path in paths.items()}
         """Each node's enclosing failure domains, largest first; the last is its full path."""
@@ -69,7 +77,11 @@ class Domains:
                 unit = every[name] = unit.parts.setdefault(name, Unit(name))
             if node in usable:
                 unit.nodes.append(node)
-        self.length = min(total, self.root.measure())
+        self.slots = slots_within(paths, usable, slots or {})
+        """The most positions that each usable node's path may have in one list."""
+        depth = least_depth({paths[n]: count for n, count in self.slots.items()}.values(), total)
+        self.slots = {node: min(count, depth) for node, count in self.slots.items()}
+        self.length = min(total, self.root.measure(self.slots))
         """The most members that a placement group can have with these failure domains."""
         self.root.bound(self.length)
         self.limits = {name: unit.limit for name, unit in every.items()}
@@ -96,6 +108,14 @@ class Domains:
     def overfull(self, counts: Mapping[str, int]) -> set[str]:
         """Return the failure domains that hold too many members of a placement group."""
         return {unit for unit, count in counts.items() if count > self.limits[unit]}
+
+
+def slots_within(
+    paths: Mapping[int, str], usable: Collection[int], slots: Mapping[int, int]
+) -> dict[int, int]:
+    """Return the slots of the usable nodes. Those that share a failure domain have one."""
+    sharing = Counter(paths[node] for node in usable)
+    return {node: slots.get(node, 1) if sharing[paths[node]] == 1 else 1 for node in usable}
 
 
 def check(path: str) -> str:

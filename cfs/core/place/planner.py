@@ -1,8 +1,9 @@
 """Assigns storage nodes to placement groups, in fragment order.
 
 A group's *list* holds at most `total` nodes. A node's position is the index of the fragments that
-it stores, so a node that stays keeps its position. Two members never share a failure domain, and
-where possible no larger unit (rack, zone) exceeds its limit (`domains`).
+it stores, so a node that stays keeps its position. Two nodes never share a failure domain, and
+where possible no larger unit (rack, zone) exceeds its limit (`domains`). If the domains are too
+few, a node with several `slots` takes several positions (`stacking`).
 
 A node's *quota* is the number of slots that it should fill (`shares`). A plan moves only members in
 crowded units or above quota, and therefore the fewest groups.
@@ -23,7 +24,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from cfs.core.place import shares
+from cfs.core.place import shares, stacking
 from cfs.core.place.domains import Domains
 
 Lists = Sequence[tuple[int, ...]]
@@ -43,6 +44,8 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     node_id: int
     domain: str
     weight: float = 1.0
+    slots: int = 1
+    """The most positions that the node can have in one group."""
     load_max: int | None = None
     """The number of positions from which the node receives no more, because they would not fit."""
 
@@ -58,13 +61,14 @@ def domains_of(targets: Iterable[Target], total: int) -> Domains:
     """Build the failure domain tree of the target nodes; those of weight 0 take no data."""
     nodes = list(targets)
     usable = {t.node_id for t in nodes if t.weight > 0}
-    return Domains({t.node_id: t.domain for t in nodes}, usable, total)
+    slots = {t.node_id: t.slots for t in nodes}
+    return Domains({t.node_id: t.domain for t in nodes}, usable, total, slots)
 
 
 def fresh(targets: Sequence[Target], count: int, total: int) -> list[tuple[int, ...]]:
     """Assign nodes to all placement groups from scratch, giving each node its exact share.
 
-    Positions within a group are hashed.
+    Positions within a group are hashed. Every node has one before any has a second.
     """
     state = _State([()] * count, targets, total)
     for group in range(count):
@@ -77,7 +81,7 @@ def fresh(targets: Sequence[Target], count: int, total: int) -> list[tuple[int, 
     while _move_surplus(state, count):  # fix imbalance left by conflicting nested limits
         pass
     return [
-        tuple(sorted(members, key=lambda node: _hash(node, group, 1)))
+        stacking.distinct_first(sorted(members, key=lambda node: _hash(node, group, 1)))
         for group, members in enumerate(state.lists)
     ]
 
@@ -110,12 +114,13 @@ def replace(
     leaving: Collection[int],
     moves_max: int,
     silent: Collection[int] = (),
+    kept: int = 0,
 ) -> Moves:
     """Replace `leaving` nodes in at most `moves_max` placement groups, one member each.
 
     Pass the leaving nodes as targets of weight 0. Groups with the most leaving or unresponsive
     (`silent`) members go first, because they are most at risk. A group for which no target fits is
-    skipped.
+    skipped. A leaving node keeps up to `kept` positions in each group.
     """
     state = _State(list(lists), targets, total)
     gone = {*leaving, *silent}
@@ -125,8 +130,8 @@ def replace(
         members = state.lists[group]
         if len(moves) >= moves_max:
             break
-        for lost in (m for m in members if m in leaving):
-            node = state.best_candidate(group, [m for m in members if m != lost], 0)
+        for lost in (m for m in members if m in leaving and members.count(m) > kept):
+            node = state.best_candidate(group, replaced(members, lost), 0)
             if node:
                 state.replace(group, lost, node)
                 moves.append((group, lost, node))
@@ -146,27 +151,37 @@ def even(lists: Lists, targets: Sequence[Target], total: int, moves_max: int) ->
 
 
 def shortage(
-    lists: Lists, targets: Sequence[Target], total: int, leaving: Collection[int]
+    lists: Lists, targets: Sequence[Target], total: int, kept: Mapping[int, int]
 ) -> Shortage:
-    """Estimate what repeated calls of `replace` would leave, at a fraction of their cost."""
+    """Estimate what repeated calls of `replace` would leave, at a fraction of their cost.
+
+    `kept` has the leaving nodes, each with the positions that it keeps in a group.
+    """
     domain_of = {t.node_id: t.domain for t in targets}
+    slots = {domain_of[node]: count for node, count in domains_of(targets, total).slots.items()}
     loads = Counter(itertools.chain.from_iterable(lists))
     rooms: Counter[str] = Counter()
     for target in (t for t in targets if t.weight > 0):
         most = len(lists) * total if target.load_max is None else target.load_max
         rooms[target.domain] += max(0, most - loads[target.node_id])
-    gone = frozenset(leaving)
-    affected = [members for members in lists if not gone.isdisjoint(members)]
     taken: Counter[str] = Counter()
-    wanted = homeless = 0
-    for members in affected:
-        staying = {domain_of[m] for m in members if m not in gone} & rooms.keys()
-        needed = sum(m in gone for m in members)
-        wanted += needed
-        homeless += max(0, needed - (len(rooms) - len(staying)))
-        taken.update(staying)
-    fitting = sum(min(room, len(affected) - taken[domain]) for domain, room in rooms.items())
+    offered, affected, wanted, homeless = sum(slots.values()), 0, 0, 0
+    for members in itertools.filterfalse(kept.keys().isdisjoint, lists):
+        if needed := sum(max(0, members.count(node) - count) for node, count in kept.items()):
+            staying = Counter(domain_of[m] for m in members if m not in kept)
+            used = {domain: min(count, slots.get(domain, 0)) for domain, count in staying.items()}
+            affected += 1
+            wanted += needed
+            homeless += max(0, needed - offered + sum(used.values()))
+            taken.update(used)
+    fitting = sum(min(room, affected * slots[d] - taken[d]) for d, room in rooms.items())
     return Shortage(domains=homeless, room=max(0, wanted - homeless - fitting))
+
+
+def replaced(members: tuple[int, ...], leaving: int, *new: int) -> tuple[int, ...]:
+    """Return a group's list with a new node, or none, in one position of the leaving one."""
+    position = stacking.last_position(members, leaving)
+    return (*members[:position], *new, *members[position + 1 :])
 
 
 def crowded(lists: Lists, targets: Sequence[Target], total: int) -> int:
@@ -223,7 +238,7 @@ class _State:
 
     def replace(self, group: int, leaving: int, node: int) -> None:
         """Replace the member `leaving` of a placement group with `node`."""
-        self.put(group, tuple(node if m == leaving else m for m in self.lists[group]))
+        self.put(group, replaced(self.lists[group], leaving, node))
         self.take(node, 1)
         self.take(leaving, -1)
 
@@ -237,10 +252,11 @@ class _State:
         quota is better than none.
         """
         counts = self.domains.count(members)
-        best, best_rank = 0, (0, 0, 0.0, 0)
+        best, best_rank = 0, (0, 0, 0, 0.0, 0)
         for node in self.usable:
             units = self.domains.units[node]
-            if units[-1] in counts or self.is_full(node):
+            held = counts.get(units[-1], 0)
+            if held >= self.domains.slots[node] or self.is_full(node):
                 continue
             lacking = self.quota[node] - self.load[node]
             crowding = -self.domains.crowding(node, counts)
@@ -248,9 +264,9 @@ class _State:
             if groups_left:
                 urgent = int(lacking > 0 and self._is_urgent(units, groups_left))
                 draw = lacking / -math.log((chance + 1) / (_MASK + 2)) if lacking > 0 else -1.0
-                rank = (crowding, urgent, draw, chance)
+                rank = (crowding, urgent, -held if lacking > 0 else -len(members), draw, chance)
             else:
-                rank = (crowding, 0, lacking / max(1, self.quota[node]), chance)
+                rank = (crowding, 0, -held, lacking / max(1, self.quota[node]), chance)
             if best == 0 or rank > best_rank:
                 best, best_rank = node, rank
         return best
@@ -269,7 +285,7 @@ class _State:
         for unit in self.domains.units[node]:
             if counts.get(unit, 0) >= limits[unit] and unit not in self.domains.units[leaving]:
                 return False
-        return node not in self.lists[group] and not self.is_full(node)
+        return self.lists[group].count(node) < self.domains.slots[node] and not self.is_full(node)
 
 
 def _spread_crowded(state: _State, bound: int) -> Moves:
@@ -326,7 +342,7 @@ def _move_surplus(state: _State, bound: int, moved: Collection[int] = ()) -> Mov
                 if group in touched:
                     break  # one change per group; a later round finds the shorter remainder
                 touched.add(group)
-                for member in state.lists[group]:
+                for member in set(state.lists[group]):
                     del groups_of[member][group]
                 state.replace(group, node, successor)
                 moves.append((group, node, successor))

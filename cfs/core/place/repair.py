@@ -3,13 +3,16 @@
 Rules of a placement group with an ordered list of members:
 
     coded k+m     fragment i belongs to the member at position i
-    replicated    any m + 1 members hold a copy each, under distinct indexes 0..m
+    replicated    any m + 1 positions hold a copy each, under distinct indexes 0..m
+
+A node can have several positions (`stacking`), and then holds as many fragments or copies.
 
 The functions are pure: they take fragment listings and return the required actions.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 import msgspec
@@ -37,23 +40,32 @@ def lacking(
     """Return the indexes of a segment's fragments that the member at `position` is missing."""
     target = members[position]
     geometry = copies.held[0][1]
+    total = geometry.data + geometry.parity
     if geometry.data > 1:
-        if position >= geometry.data + geometry.parity or copies.sound(target, position):
-            return []
-        return [position]
-    kept = [row.index for node, row in copies.held if node == source] if source_answers else []
-    if kept:
-        return [i for i in kept if copies.sound(target, i) is None]
-    having = {node: row.index for node, row in copies.held if row.sound and node in members}
-    if len(having) > geometry.parity or target in having:
-        return []
-    free = [i for i in range(geometry.parity + 1) if i not in having.values()]
-    return free[:1]
+        own = (index for index, node in enumerate(members[:total]) if node == target)
+        return [index for index in own if not copies.sound(target, index)]
+    leaving = [row.index for row in misplaced(copies, members, source)] if source_answers else []
+    if leaving and members.count(target) == 1:
+        return [i for i in leaving if copies.sound(target, i) is None]
+    having = _counted(copies, members)
+    held = [index for node, index in having if node == target]
+    unused = [i for i in range(total) if all(i != index for _, index in having)]
+    count = min(members.count(target) - len(held), total - len(having))
+    return [i for i in dict.fromkeys((*leaving, *unused)) if i not in held][: max(0, count)]
 
 
-def owner_of(
-    copies: Copies, index: int, members: Sequence[int], non_member: int
-) -> tuple[int, int]:
+def misplaced(copies: Copies, members: Sequence[int], node: int) -> list[Held]:
+    """Return the fragments of a segment that a node has, but that do not belong there."""
+    rows = [row for holder, row in copies.held if holder == node]
+    if node not in members:
+        return rows
+    if copies.held[0][1].data > 1:
+        return [row for row in rows if row.sound and node not in members[row.index : row.index + 1]]
+    counted = _counted(copies, members)
+    return [row for row in rows if row.sound and (node, row.index) not in counted]
+
+
+def owner_of(copies: Copies, index: int, members: Sequence[int], holder: int) -> tuple[int, int]:
     """Return the node and fragment index to verify before a misplaced fragment may be deleted.
 
     `(0, 0)`: no member can hold it, so it stays.
@@ -61,17 +73,27 @@ def owner_of(
     geometry = copies.held[0][1]
     if geometry.data > 1:
         return (members[index], index) if index < len(members) else (0, 0)
-    having = [(n, row.index) for n, row in copies.held if n in members and row.sound]
-    for node, kept in having:
-        if kept == index:
-            return node, kept
-    if len({node for node, _ in having}) > geometry.parity:
-        return having[0]
-    holding = {node for node, _ in having}
-    for node in members:
-        if node not in holding and node != non_member:
+    others = [node for node in members if node != holder]
+    for node, row in copies.held:
+        if node in others and row.sound and row.index == index:
             return node, index
-    return (0, 0)
+    having = _counted(copies, members)
+    if len(having) > geometry.parity:
+        return having[0]
+    holding = Counter(node for node, _ in having)
+    vacant = [node for node in others if holding[node] < members.count(node)]
+    return (min(vacant, key=holding.__getitem__), index) if vacant else (0, 0)
+
+
+def _counted(copies: Copies, members: Sequence[int]) -> list[tuple[int, int]]:
+    """Return the sound copies on members, at most as many on each as it has positions."""
+    left = Counter(members)
+    counted = []
+    for node, row in copies.held:
+        if row.sound and left[node] > 0:
+            left[node] -= 1
+            counted.append((node, row.index))
+    return counted
 
 
 def is_unrecoverable(copies: Copies, index: int) -> bool:

@@ -84,7 +84,7 @@ def _round(
     result: dict[int, int],
 ) -> None:
     if not unit.parts:
-        own = [(shares[n], loads[n], count) for n in unit.nodes]
+        own = [(shares[n], loads[n], count * unit.capacity) for n in unit.nodes]
         result.update(zip(unit.nodes, _round_all(own, slots), strict=True))
         return
     parts = list(unit.parts.values())

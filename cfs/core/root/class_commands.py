@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 from cfs.core import levels
 from cfs.core.api.cluster import DiskLabel, StorageClass
@@ -17,6 +17,8 @@ class AddClass(Command, frozen=True, kw_only=True, tag="addclass"):
     placement_epoch: int
     storage_class: StorageClass
     lists: tuple[tuple[int, ...], ...]
+    stacked: Annotated[bool, levels.Since(levels.STACKS)] = False
+    """As in `SetProfile`."""
 
 
 class SetClass(Command, frozen=True, kw_only=True, tag="setclass"):
@@ -25,6 +27,8 @@ class SetClass(Command, frozen=True, kw_only=True, tag="setclass"):
     LEVEL: ClassVar[int] = levels.CLASSES
 
     storage_class: StorageClass
+    stacked: Annotated[bool, levels.Since(levels.STACKS)] = False
+    """As in `SetProfile`."""
 
 
 class DropClass(Command, frozen=True, kw_only=True, tag="dropclass"):

@@ -22,21 +22,21 @@ def add(kv: Writer, command: commands.AddClass) -> int:
     counters = nodes.check_plan(kv, command.placement_epoch)
     cluster = _cluster(kv)
     new = replace(command.storage_class, number=cluster.last_class + 1)
-    check_new(kv, new)
+    check_new(kv, new, stacked=command.stacked)
     if len(command.lists) != cluster.placement_count or any(
         len(members) != new.profile.total for members in command.lists
     ):
         raise Malformed(f"the placement groups of the storage class {new.name} are incomplete")
     known = {r.node.node_id: r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)}
     for number, members in enumerate(command.lists, cluster.group_count):
-        nodes.check_members(known, number, members, 0)
+        nodes.check_members(known, number, members, 0, may_stack=command.stacked)
     for number, members in enumerate(command.lists, cluster.group_count):
         records.put_list(kv, number, PlacementRecord(members=members, epoch=counters.epoch + 1))
     _store(kv, replace(cluster, classes=(*cluster.classes, new), last_class=new.number))
     return new.number
 
 
-def check_new(kv: Reader, new: StorageClass) -> None:
+def check_new(kv: Reader, new: StorageClass, *, stacked: bool) -> None:
     """Raise Refused or Malformed unless a storage class can be created."""
     cluster = _cluster(kv)
     classes.check_name(new.name, "storage class")
@@ -51,7 +51,7 @@ def check_new(kv: Reader, new: StorageClass) -> None:
             f"another storage class needs {cluster.placement_count} more placement groups, and the "
             f"limit for all classes is {splits.GROUPS_MAX}: remove a class first"
         )
-    _check_profile(kv, new)
+    _check_profile(kv, new, stacked=stacked)
     _check_descent((*cluster.classes, new))
 
 
@@ -67,12 +67,12 @@ def change(kv: Writer, command: commands.SetClass) -> int:
     changed = tuple(new if c is old else c for c in cluster.classes)
     _check_descent(changed)
     if new.profile != old.profile:
-        _check_profile(kv, new)
+        _check_profile(kv, new, stacked=command.stacked)
     if (new.profile, new.closed) != (old.profile, old.closed):
         nodes.fence_groups(kv, pool.groups)
     _store(kv, replace(cluster, classes=changed))
     if new.profile != old.profile:
-        nodes.note_new_profile(kv, new.number, old.profile, new.profile)
+        nodes.note_new_profile(kv, new.number, old.profile, new.profile, stacked=command.stacked)
     return new.number
 
 
@@ -110,12 +110,12 @@ def label(kv: Writer, command: commands.LabelDisks) -> int:
     return len(command.labels)
 
 
-def _check_profile(kv: Reader, storage_class: StorageClass) -> None:
+def _check_profile(kv: Reader, storage_class: StorageClass, *, stacked: bool) -> None:
     profile = storage_class.profile
     nodes.check_profile(profile)
     known = (r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX))
     count = len(classes.domains_for(known, storage_class, NodeState.IN))
-    if count < profile.total:
+    if count < profile.total and not stacked:
         disks = f" with {storage_class.disks} disks" if storage_class.disks else ""
         raise Refused(
             f"the profile {profile.data}+{profile.parity} needs {profile.total} failure "

@@ -22,6 +22,7 @@ from cfs.core.levels import (
     INCARNATIONS,
     INVENTORIES,
     SLOW_DISKS,
+    STACKS,
     VOLUMES,
     Since,
 )
@@ -208,7 +209,7 @@ class Weighing(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class SetWeights(Command, frozen=True, kw_only=True, tag="weights"):
-    """Give storage nodes the weights of their disks, unless any was weighed meanwhile."""
+    """Set the weights of storage nodes from their disks, unless any was weighed meanwhile."""
 
     LEVEL: ClassVar[int] = DISK_WEIGHTS
 
@@ -306,6 +307,8 @@ class SetProfile(Command, frozen=True, kw_only=True, tag="profile"):
 
     profile: Profile
     now_ms: int = 0
+    stacked: Annotated[bool, Since(STACKS)] = False
+    """Whether the leader has found enough devices instead; see `cfs.core.place.stacking`."""
 
 
 class Replacement(msgspec.Struct, frozen=True, array_like=True):

@@ -15,10 +15,11 @@ from __future__ import annotations
 
 import msgspec
 
+from cfs.core import levels
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.errors import NotFound, Refused, Retryable
 from cfs.core.kv import Reader, Writer
-from cfs.core.place import classes
+from cfs.core.place import classes, stacking
 from cfs.core.root import commands, records
 from cfs.core.root.records import MoveRecord, NodeRecord, PlacementRecord, get, number_key
 
@@ -26,6 +27,7 @@ from cfs.core.root.records import MoveRecord, NodeRecord, PlacementRecord, get, 
 def begin(kv: Writer, command: commands.BeginMoves) -> int:
     """Atomically start moves of placement group members."""
     nodes = {r.node.node_id: r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)}
+    level = records.get_counters(kv).level
     changed: dict[int, PlacementRecord] = {}
     for wanted in command.moves:
         record = _require(kv, wanted.group)
@@ -33,11 +35,11 @@ def begin(kv: Writer, command: commands.BeginMoves) -> int:
             raise Retryable(f"a member of placement group {wanted.group} is being moved already")
         if wanted.source not in record.members:
             raise Retryable(f"node {wanted.source} has left placement group {wanted.group}")
-        _check_target(nodes, record, wanted)
+        _check_target(nodes, record, wanted, may_stack=level >= levels.STACKS)
         changed[wanted.group] = msgspec.structs.replace(
             record,
             move=MoveRecord(
-                position=record.members.index(wanted.source),
+                position=stacking.last_position(record.members, wanted.source),
                 source=wanted.source,
                 target=wanted.target,
             ),
@@ -137,13 +139,21 @@ def _require(kv: Reader, number: int) -> PlacementRecord:
 
 
 def _check_target(
-    nodes: dict[int, Node], record: PlacementRecord, wanted: commands.Replacement
+    nodes: dict[int, Node],
+    record: PlacementRecord,
+    wanted: commands.Replacement,
+    *,
+    may_stack: bool,
 ) -> None:
     target = nodes.get(wanted.target)
     if target is None or target.role != Role.STORAGE:
         raise NotFound(f"there is no storage node {wanted.target}")
     if target.state != NodeState.IN:
         raise Retryable(f"{target.name} is {target.state} and cannot receive data")
+    domains = {nodes[m].domain for m in record.members if m in nodes}
+    is_stack = len(domains) < len(record.members) or wanted.target in record.members
+    if may_stack and is_stack and wanted.target != wanted.source:
+        return  # only the leader knows how many devices a node has
     others = [nodes.get(m) for m in record.members if m != wanted.source]
     if wanted.target in record.members or any(
         o is not None and o.domain == target.domain for o in others

@@ -111,7 +111,8 @@ def place(kv: Writer, command: commands.Place) -> int:
             raise Retryable(f"a member of placement group {number} is being moved")
         if len(members) > profiles[number].total:
             raise Malformed(f"placement group {number} would have {len(members)} members")
-        check_members(nodes, number, members, len(before.members) if counters.written else 0)
+        held = len(before.members) if counters.written else 0
+        check_members(nodes, number, members, held, may_stack=counters.level >= levels.STACKS)
     for number, members in command.lists:
         _put_members(kv, counters, number, members)
     if command.lists:
@@ -121,16 +122,21 @@ def place(kv: Writer, command: commands.Place) -> int:
     return len(command.lists)
 
 
-def check_members(by_id: dict[int, Node], number: int, members: tuple[int, ...], held: int) -> None:
+def check_members(
+    by_id: dict[int, Node], number: int, members: tuple[int, ...], held: int, *, may_stack: bool
+) -> None:
     """Check that a placement group's new members are storage nodes in distinct failure domains.
 
-    The first `held` members may have come to share a domain.
+    The first `held` members may have come to share a domain. With `may_stack`, a node may repeat.
     """
     nodes = [by_id.get(m) for m in members]
     if any(n is None or n.role != Role.STORAGE for n in nodes):
         raise NotFound(f"placement group {number} would hold an unknown storage node")
     domains = [n.domain for n in nodes if n is not None]
-    if any(domain in domains[:at] for at, domain in enumerate(domains) if at >= held):
+    new = (
+        at for at in range(held, len(members)) if not (may_stack and members[at] in members[:at])
+    )
+    if any(domains[at] in domains[:at] for at in new):
         raise Malformed(f"placement group {number} would have two members in one domain")
 
 
@@ -267,17 +273,18 @@ def set_profile(kv: Writer, command: commands.SetProfile) -> int:
     assert cluster is not None
     nodes = [r.node for r in records.get_all(kv, NodeRecord, records.NODE_PREFIX)]
     domains = {n.domain for n in nodes if n.role == Role.STORAGE and n.state == NodeState.IN}
-    if len(domains) < profile.total:
+    if len(domains) < profile.total and not command.stacked:
         raise Refused(
             f"the profile {profile.data}+{profile.parity} needs {profile.total} failure "
-            f"domains and {len(domains)} are in service: add storage nodes first"
+            f"domains and {len(domains)} are in service: add storage nodes first, or disks on "
+            "separate devices"
         )
     if profile != cluster.profile:
         changed = msgspec.structs.replace(cluster, profile=profile)
         kv.put(records.CLUSTER_KEY, records.encode(changed))
         fence_groups(kv, range(cluster.placement_count))
         records.bump(kv, placed=True)
-        note_new_profile(kv, 0, cluster.profile, profile)
+        note_new_profile(kv, 0, cluster.profile, profile, stacked=command.stacked)
     return profile.total
 
 
@@ -310,22 +317,45 @@ def earlier_parities(kv: Reader) -> dict[int, int]:
     return {} if record is None else dict(record.parities)
 
 
+def earlier_widths(kv: Reader) -> dict[int, tuple[int, int]]:
+    """Return `DegradedRecord.widths` by storage class."""
+    record = get(kv, records.DegradedRecord, records.DEGRADED_KEY)
+    return {number: (width, epoch) for number, width, epoch in (record.widths if record else ())}
+
+
 def note_degraded(kv: Writer) -> None:
     """Record that segments may deviate from their erasure profile from now on."""
-    _put_degraded(kv, earlier_parities(kv))
+    _put_degraded(kv, earlier_parities(kv), earlier_widths(kv))
 
 
-def note_new_profile(kv: Writer, storage_class: int, old: Profile, new: Profile) -> None:
+def note_new_profile(
+    kv: Writer, storage_class: int, old: Profile, new: Profile, *, stacked: bool
+) -> None:
     """Record that the segments of a storage class have an earlier profile from now on."""
-    parities, counters = earlier_parities(kv), get_counters(kv)
+    parities, widths, counters = earlier_parities(kv), earlier_widths(kv), get_counters(kv)
+    widths.pop(storage_class, None)
     if old.parity < new.parity and counters.written and counters.level >= levels.INVENTORIES:
+        if stacked and storage_class not in parities:
+            widths[storage_class] = _longest_list(kv, storage_class), counters.epoch
         parities[storage_class] = min(old.parity, parities.get(storage_class, old.parity))
-    _put_degraded(kv, parities)
+    _put_degraded(kv, parities, widths)
 
 
-def _put_degraded(kv: Writer, parities: dict[int, int]) -> None:
-    epoch = get_counters(kv).epoch
-    record = records.DegradedRecord(epoch=epoch, parities=tuple(sorted(parities.items())))
+def _longest_list(kv: Reader, storage_class: int) -> int:
+    cluster = get(kv, ClusterRecord, records.CLUSTER_KEY)
+    assert cluster is not None
+    lists = records.get_all(kv, PlacementRecord, records.PLACEMENT_PREFIX)
+    pools = classes.pools(cluster, len(lists))
+    (part,) = (pool.part for pool in pools if pool.storage_class.number == storage_class)
+    return max(len(record.members) for record in lists[part])
+
+
+def _put_degraded(kv: Writer, parities: dict[int, int], widths: dict[int, tuple[int, int]]) -> None:
+    record = records.DegradedRecord(
+        epoch=get_counters(kv).epoch,
+        parities=tuple(sorted(parities.items())),
+        widths=tuple((number, *widths[number]) for number in sorted(widths)),
+    )
     kv.put(records.DEGRADED_KEY, records.encode(record))
 
 

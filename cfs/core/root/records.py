@@ -252,6 +252,11 @@ class DegradedRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True)
     epoch: int
     parities: Annotated[tuple[tuple[int, int], ...], Since(levels.INVENTORIES)] = ()
     """The storage classes whose parity was raised, each with the lowest that its data may have."""
+    widths: Annotated[tuple[tuple[int, int, int], ...], Since(levels.STACKS)] = ()
+    """For some of them, the positions that hold that data, and the map epoch of the change.
+
+    This is known after a single change that needed stacks, and until a group's members move.
+    """
 
 
 class JobState(enum.StrEnum):

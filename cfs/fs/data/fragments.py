@@ -35,6 +35,7 @@ from cfs.core.errors import (
     Tiered,
     Unavailable,
 )
+from cfs.core.place import stacking
 from cfs.fs.data.fragment_client import Buffer, FragmentClient
 from cfs.fs.data.missing import MissingReporter
 from cfs.fs.data.nodes import Nodes
@@ -161,9 +162,9 @@ class Fragments:
         profile = segment.profile
         pieces = erasure.locate(at, length, profile, segment.length)
         if profile.data == 1:
-            for node in self._nodes.candidates(segment.segment_id):
+            for node, index in self._copies(segment):
                 copy = await self._try(
-                    node, _Range(segment, at, length), ANY, LAST_RESORT_TIMEOUT_S
+                    node, _Range(segment, at, length), index, LAST_RESORT_TIMEOUT_S
                 )
                 if not isinstance(copy, CfsError):
                     yield lambda whole=copy: bytes(whole)  # type: ignore[misc]
@@ -217,11 +218,11 @@ class Fragments:
         """Read a replicated segment from any node of its placement group."""
         failed: list[CfsError] = []
         for attempt in range(2):
-            members = self._nodes.candidates(span.segment.segment_id)
-            live = [node for node in members if self._nodes.live(node)]
-            for timeout_s, nodes in ((HEDGE_S, live), (LAST_RESORT_TIMEOUT_S, members)):
-                for node in nodes:
-                    result = await self._try(node, span, ANY, timeout_s)
+            copies = self._copies(span.segment)
+            live = [copy for copy in copies if self._nodes.live(copy[0])]
+            for timeout_s, places in ((HEDGE_S, live), (LAST_RESORT_TIMEOUT_S, copies)):
+                for node, index in places:
+                    result = await self._try(node, span, index, timeout_s)
                     if not isinstance(result, CfsError):
                         self.counters.degraded += not _only_absent(failed)
                         return result
@@ -231,6 +232,18 @@ class Fragments:
             if attempt == 0 and not await self._newer_map():
                 break
         raise _worst(failed)
+
+    def _copies(self, segment: Segment) -> list[tuple[int, int]]:
+        """Return the nodes and indexes under which a replicated segment may be found.
+
+        A node that is named twice may have several copies, and offer a damaged one as any.
+        """
+        nodes = self._nodes.candidates(segment.segment_id)
+        copies = [(node, ANY) for node in dict.fromkeys(nodes)]
+        if len(copies) < len(nodes):
+            indexes = range(segment.profile.total)
+            copies += [(node, index) for node in stacking.depths([nodes]) for index in indexes]
+        return copies
 
     async def _from_tier(self, span: _Range, index: int, failed: list[CfsError]) -> Buffer | None:
         """Read a range of a data fragment from the bucket, if a node has reported a stub.
@@ -296,7 +309,7 @@ class Fragments:
 
     async def _anywhere(self, span: _Range, index: int, failed: list[CfsError]) -> Buffer | None:
         """Try to read one fragment from each node that may hold it."""
-        for node in self._nodes.candidates(span.segment.segment_id):
+        for node in dict.fromkeys(self._nodes.candidates(span.segment.segment_id)):
             result = await self._try(node, span, index, HEDGE_S)
             if not isinstance(result, CfsError):
                 return result

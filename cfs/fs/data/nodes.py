@@ -5,6 +5,9 @@ enough to send pending data elsewhere, short enough to reuse a recovered node. N
 nearly full are *spared* while others have space, because a refused fragment would leave the
 segment's other fragments as garbage on the remaining disks.
 
+A node with a stack (`cfs.core.place.stacking`) may refuse a fragment because it has no further
+device for it. It is then *narrowed* to fewer fragments of a segment, for the same few seconds.
+
 These are only preferences: readers still try a suspect node if no other can serve them.
 """
 
@@ -12,16 +15,23 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
 
 import trio
 
 from cfs.core.api.cluster import ClusterMap, Move, Node, NodeState
-from cfs.core.place import classes
+from cfs.core.place import classes, stacking
 from cfs.core.place.group import placement_group_of
 
 SUSPECT_S = 3.0
 FULL_S = 5.0
 SERVING = frozenset({NodeState.IN, NodeState.DRAINING})
+
+
+class _Narrowed(NamedTuple):
+    until: float
+    fragments: int
+    is_full: bool
 
 
 class Nodes:
@@ -36,6 +46,8 @@ class Nodes:
         self._suspect_until: dict[int, float] = {}
         self._full_until: defaultdict[int, dict[int, float]] = defaultdict(dict)
         """By storage class and node: a node's other disks may have space."""
+        self._narrowed: dict[tuple[int, int], _Narrowed] = {}
+        """By storage class and node."""
         self._classes: list[int] = []
         self._spared: frozenset[int] = frozenset()
 
@@ -106,22 +118,44 @@ class Nodes:
         """Avoid writing to a node for a few seconds after it reported NoSpace."""
         self._full_until[storage_class][node] = trio.current_time() + FULL_S
 
+    def narrow(self, node: int, storage_class: int, fragments: int, *, is_full: bool) -> None:
+        """Limit a node to so many fragments of a segment, for a few seconds."""
+        until = trio.current_time() + (FULL_S if is_full else SUSPECT_S)
+        self._narrowed[storage_class, node] = _Narrowed(until, fragments, is_full)
+
+    def within_limits(self, members: tuple[int, ...], storage_class: int) -> tuple[int, ...]:
+        """Return members without the positions that narrowed nodes cannot fill."""
+        if not self._narrowed:
+            return members
+        limits = self._limits(storage_class)
+        turns = zip(members, stacking.turns(members), strict=True)
+        return tuple(n for n, turn in turns if n not in limits or turn < limits[n].fragments)
+
+    def _limits(self, storage_class: int) -> dict[int, _Narrowed]:
+        now = trio.current_time()
+        self._narrowed = {key: limit for key, limit in self._narrowed.items() if now < limit.until}
+        return {node: limit for (of, node), limit in self._narrowed.items() if of == storage_class}
+
     def live_domains(self, storage_class: int = 0) -> tuple[int, int]:
         """Return how many failure domains have a live node, and how many may have free space.
 
-        A suspect node counts towards the second number, because it is retried shortly.
+        A suspect node counts towards the second number, because it is retried shortly. A node with
+        a stack counts once for each position that it can fill.
         """
         placement = self.map.placement
         pools = classes.pools(self.map, len(placement))
         pool = next((p for p in pools if p.storage_class.number == storage_class), pools[0])
         placed = {node for group in placement[pool.part] for node in group}
-        live = {self._by_id[node].domain for node in placed if self.live(node)}
-        with_space = {
-            self._by_id[node].domain
-            for node in placed & self._serving
-            if not _marked(self._full_until[storage_class], node)
-        }
-        return len(live), len(with_space)
+        depths, limits = stacking.depths(placement[pool.part]), self._limits(storage_class)
+        live: dict[str, int] = {}
+        with_space: dict[str, int] = {}
+        for node in placed & self._serving:
+            domain, depth, limit = self._by_id[node].domain, depths.get(node, 1), limits.get(node)
+            if self.live(node):
+                live[domain] = limit.fragments if limit and not limit.is_full else depth
+            if not _marked(self._full_until[storage_class], node):
+                with_space[domain] = limit.fragments if limit else depth
+        return sum(live.values()), sum(with_space.values())
 
 
 def _marked(until: dict[int, float], node: int) -> bool:

@@ -2,7 +2,8 @@
 
 A segment is erasure-coded across all members of its placement group. If it is tiny, or no group
 tried has all members live and with free space, it is stored as `m + 1` replicas on the first live
-members. Either way it survives the loss of any `m` nodes once `send` returns.
+members. Either way it survives the loss of any `m` nodes once `send` returns. If a group names a
+node several times, its fragments are on distinct devices, and the segment survives `m` disks.
 
 A partly stored segment is left to the garbage collector and resent under a new id; ids (session,
 sequence) are never reused. Ids are free, so several are tried until one maps to a suitable group.
@@ -43,7 +44,7 @@ from cfs.core.ids import (
     make_segment_id,
     volume_of_key,
 )
-from cfs.core.place import classes
+from cfs.core.place import classes, stacking
 from cfs.core.segment import container
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.native_writer import Destination, NativeWriter
@@ -222,11 +223,13 @@ class Sender:
             segment = make_segment_id(session, sequence)
             members = nodes.members(segment)
             usable = tuple(node for node in members[: profile.total] if is_usable(node, number))
+            usable = nodes.within_limits(usable, number)
             if coded and len(usable) == profile.total:
                 self._sequences[prefix] = sequence
                 return Plan(segment, profile, usable, nodes.map.epoch)
             if fallback is None and len(usable) >= copies:
-                plan = Plan(segment, Profile(1, profile.parity), usable[:copies], nodes.map.epoch)
+                holders = stacking.distinct_first(usable)[:copies]
+                plan = Plan(segment, Profile(1, profile.parity), holders, nodes.map.epoch)
                 fallback = (sequence, plan)
                 if not coded:
                     break
@@ -244,7 +247,9 @@ class Sender:
             try:
                 try:
                     await self._client.put(node, header, fragment, timeout_s=PUT_TIMEOUT_S)
-                except Unavailable:
+                except Unavailable as error:
+                    if stacking.FITTING in error.detail:
+                        raise
                     await trio.sleep(PUT_RETRY_S)
                     await self._client.put(node, header, fragment, timeout_s=PUT_TIMEOUT_S)
             except CfsError as error:
@@ -272,6 +277,9 @@ class Sender:
 
     def _mark_node(self, node: int, plan: Plan, error: CfsError) -> None:
         match error:
+            case NoSpace() | Unavailable() if count := error.detail.get(stacking.FITTING):
+                is_full = isinstance(error, NoSpace)
+                self._nodes.narrow(node, class_of_segment(plan.segment), count, is_full=is_full)
             case NoSpace():
                 self._nodes.full(node, class_of_segment(plan.segment))
             case StaleEpoch() | Refused() | Malformed() | FsError():

@@ -1,6 +1,6 @@
-"""Detects where a directory's file system is mounted, and whether it is on an SSD or a hard disk.
+"""Detects where a directory's file system is mounted, and on which SSD or hard disk it is.
 
-Linux reports the latter for every block device, and passes it on through LVM, dm-crypt and RAID.
+Linux reports the kind for every block device, and passes it on through LVM, dm-crypt and RAID.
 Virtual disks and RAID controllers often report it wrongly, so operators can override the result.
 """
 
@@ -10,21 +10,34 @@ import os
 from pathlib import Path
 
 UNKNOWN = "unknown"
+_LAYERS_MAX = 8
 _BY_ROTATIONAL = {"0": "ssd", "1": "hdd"}
 
 
 def detect(device: int, root: Path = Path("/")) -> str:
     """Return `ssd`, `hdd` or `unknown` for the `st_dev` of a file. `root` has /sys and /proc."""
-    number = f"{os.major(device)}:{os.minor(device)}"
     try:
-        block = root / "sys/dev/block" / number
-        if not block.exists():  # btrfs has device numbers of its own
-            block = root / "sys/class/block" / _source(root, number)
-        block = block.resolve()
-        disk = block.parent if (block / "partition").exists() else block
+        disk = _whole(_block(device, root))
         return _BY_ROTATIONAL.get((disk / "queue/rotational").read_text().strip(), UNKNOWN)
     except OSError:
         return UNKNOWN
+
+
+def drive(device: int, root: Path = Path("/")) -> str:
+    """Return the kernel's name of the drive under a file's `st_dev`; empty if it is unknown.
+
+    Partitions, and LVM or dm-crypt volumes on one drive, have its name. A volume that spans
+    several has that of the first, because it fails with it.
+    """
+    try:
+        disk = _whole(_block(device, root))
+        for _ in range(_LAYERS_MAX):
+            if not (below := sorted(disk.glob("slaves/*"))):
+                break
+            disk = _whole(below[0])
+    except OSError:
+        return ""
+    return disk.name if disk.exists() else ""
 
 
 def mount_point(path: Path) -> str:
@@ -40,6 +53,18 @@ def mount_point(path: Path) -> str:
             break
         top = parent
     return str(top)
+
+
+def _block(device: int, root: Path) -> Path:
+    number = f"{os.major(device)}:{os.minor(device)}"
+    block = root / "sys/dev/block" / number
+    # btrfs has device numbers of its own.
+    return block if block.exists() else root / "sys/class/block" / _source(root, number)
+
+
+def _whole(block: Path) -> Path:
+    block = block.resolve()
+    return block.parent if (block / "partition").exists() else block
 
 
 def _source(root: Path, number: str) -> str:

@@ -176,6 +176,10 @@ class MemoryDirectory:
         """Return the identifier of the simulated file system."""
         return f"memory {id(self):x}"
 
+    def drive(self) -> str:
+        """Return no name, because a simulated file system is a drive of its own."""
+        return ""
+
     def disk_class(self) -> str:
         """Return the kind of the simulated device."""
         return "ssd"

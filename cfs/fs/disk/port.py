@@ -105,6 +105,10 @@ class Directory(Protocol):
         """Return a unique identifier of the underlying file system."""
         ...
 
+    def drive(self) -> str:
+        """Return the name of the drive that holds the file system; empty if it is unknown."""
+        ...
+
     def disk_class(self) -> str:
         """Return the kind of the underlying device: `ssd`, `hdd` or `unknown`."""
         ...

@@ -277,6 +277,11 @@ class RealDirectory:
             device, file_system = os.fstat(descriptor).st_dev, os.fstatvfs(descriptor).f_fsid
         return f"{_machine()} {device:x} {file_system:x}"
 
+    def drive(self) -> str:
+        """Return the name of the drive that holds the file system; empty if it is unknown."""
+        with self._descriptor as descriptor:
+            return media.drive(os.fstat(descriptor).st_dev)
+
     def disk_class(self) -> str:
         """Return the kind of the underlying device: `ssd`, `hdd` or `unknown`."""
         with self._descriptor as descriptor:

@@ -18,7 +18,7 @@ from cfs.core.api.root import Status
 from cfs.core.errors import CfsError
 from cfs.core.ids import volume_of_key
 from cfs.core.kv import Reader
-from cfs.core.place import classes
+from cfs.core.place import classes, stacking
 from cfs.core.place.domains import SEPARATOR
 from cfs.core.place.replicas import REPLICAS_MAX
 from cfs.core.root import records
@@ -141,7 +141,8 @@ def _domains(facts: Facts) -> Verdict:
             "add storage nodes on other machines, then run cfs admin profile set 2+1",
         )
     count = len({node.domain for node in _nodes(facts) if node.role == Role.STORAGE})
-    if count < cluster_map.profile.total:
+    is_stacked = stacking.is_stacked(cluster_map.placement)
+    if count < cluster_map.profile.total and not is_stacked:
         return Verdict(
             Result.FAIL,
             f"profile {profile} needs {cluster_map.profile.total} failure domains, and has {count}",
@@ -149,7 +150,7 @@ def _domains(facts: Facts) -> Verdict:
         )
     for each in classes.all_classes(cluster_map):
         count_of_class = len(classes.domains_for(_nodes(facts), each, *NodeState))
-        if count_of_class <= (copies := each.profile.parity + 1):
+        if count_of_class <= (copies := each.profile.parity + 1) and not is_stacked:
             return Verdict(
                 Result.FAIL,
                 f"one failure blocks the writes of the class {classes.shown(each.name)}: they "

@@ -1,6 +1,7 @@
 """The storage node: encrypted fragments on its disks, and its part of the dedupe index.
 
     service    serves `store.*` over all disks of the node and picks a disk for each put
+    separation  keeps the fragments of one segment on distinct devices
     confinement  confines callers to their volumes
     volume_space  keeps each volume within its limit of stored bytes
     fragment_server  lets the native engine serve reads and receive fragments

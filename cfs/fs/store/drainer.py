@@ -132,9 +132,6 @@ class Drainer:
         payload = entry.stub or await good_bytes(
             source.disk, segment, index, entry, peers=self._peers, threads=source.threads
         )
-        stored = await self._storage.held(segment)
-        if await source.read(source.disk.find, segment, index) != (index, entry):
-            raise Unavailable("it has changed meanwhile")
         put = Put(
             segment=SegmentId(segment),
             index=index,
@@ -148,7 +145,11 @@ class Drainer:
             replace=True,
             stub=bool(entry.stub),
         )
-        await self._storage.destination(source, put, entry.span, stored).submit(put)
+        with self._storage.claims.of(segment):
+            stored = await self._storage.held(segment)
+            if await source.read(source.disk.find, segment, index) != (index, entry):
+                raise Unavailable("it has changed meanwhile")
+            await self._storage.relocate(source, put, entry.span, stored)
         if not await self._has_copy(source, segment, index, entry):
             raise Unavailable("its copy cannot be read back: check the other disks")
 

@@ -96,6 +96,7 @@ class Measured(NamedTuple):
     index_bytes: int
     device: str
     detected_class: str
+    drive: str
 
 
 class Disk:
@@ -301,6 +302,7 @@ class Disk:
                 self._index.pairs.bytes_used() + self.dedupe.bytes_used(),
                 self._directory.device(),
                 self.detected_class,
+                self._drive,
             )
         except OSError as error:
             self.measured = error
@@ -320,6 +322,10 @@ class Disk:
     def detected_class(self) -> str:
         """The disk class according to the operating system."""
         return self._directory.disk_class()
+
+    @functools.cached_property
+    def _drive(self) -> str:
+        return self._directory.drive()
 
     def space(self) -> tuple[int, int]:
         """Return the total bytes and the free bytes above the reserve (may be negative).

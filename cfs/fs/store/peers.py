@@ -26,6 +26,7 @@ from cfs.core.api.store import GetFragment, PutFragment
 from cfs.core.api.tier import Restore
 from cfs.core.code import erasure
 from cfs.core.errors import CfsError, Corrupt, DeadlineExceeded, NotFound, Tiered, Unavailable
+from cfs.core.place import stacking
 from cfs.core.place.classes import group_of_segment
 from cfs.core.segment.stub import Stub
 from cfs.net.handlers import Handler
@@ -101,7 +102,7 @@ class Peers:
     async def rebuild(
         self, segment: bytes, index: int, profile: Profile, segment_length: int
     ) -> bytes:
-        """Reconstruct a fragment from the fragments on other nodes.
+        """Reconstruct a fragment from the segment's other fragments.
 
         Raises Unavailable (nodes did not answer), NotFound or Corrupt (too few good ones are left).
         """
@@ -109,9 +110,13 @@ class Peers:
         failed: list[CfsError] = []
         fragments: dict[int, Buffer] = {}
         others = [n for n in self.serving() if n != self.node_id]
-        wanted = [-1] if profile.data == 1 else [i for i in range(profile.total) if i != index]
+        stacks = list(stacking.depths([self.members(segment)]))
+        wanted = [i for i in range(profile.total) if i != index]
+        if profile.data == 1:  # any copy will do, but a node with a stack may offer a damaged one
+            wanted = [-1, *wanted] if stacks else [-1]
         for other in wanted:
-            for node in self._likely(segment, other, others):
+            nodes = others if other < 0 or self.node_id not in stacks else self.serving()
+            for node in self._likely(segment, other, nodes):
                 try:
                     fragment = await self.get(node, segment, other)
                 except CfsError as error:
@@ -123,7 +128,7 @@ class Peers:
             if len(fragments) >= profile.data:
                 break
         if profile.data == 1 and fragments:
-            return bytes(fragments[-1])
+            return bytes(fragments.popitem()[1])
         if len(fragments) < profile.data:
             if (stub := stub_among(failed)) is not None:
                 return bytes(erasure.encode(await self.download(segment, stub), profile)[index])

@@ -2,7 +2,7 @@
 
 A fragment goes to the disk that already has it, or else to one chosen by a hash weighted by free
 space, so that disks fill evenly and work in parallel. Only the disks of the segment's storage class
-are considered.
+are considered, and none on a device that has another of its fragments (`separation`).
 
 The node accepts a fragment if it is in the placement group, or if the put is a repair (a move
 copies data before the map changes). A failed disk is fenced or left out and reported in the
@@ -75,6 +75,7 @@ from cfs.fs.store.ledger import Ledger
 from cfs.fs.store.locator import Located, held, locate, locate_now
 from cfs.fs.store.opener import DiskOpener
 from cfs.fs.store.record_image import RecordImage
+from cfs.fs.store.separation import Claims, Place, Stack, device_of, devices_of, refusal
 from cfs.fs.store.stats import stat_of
 from cfs.fs.store.tier.heat import SegmentQueue
 from cfs.fs.store.volume_space import VolumeSpace
@@ -148,6 +149,8 @@ class StorageService:
         self._committers: list[Committer] = []
         self._removed: tuple[DiskStat, ...] = ()
         """A disk that is reported until its drain ends, or it would count as missing."""
+        self.claims = Claims()
+        """To be entered before the lookup that a caller passes to `put_stub` or `relocate`."""
         self._writers = Writers(is_writer or _is_no_writer)
         self.space = VolumeSpace(lambda: self._committers)
         self.handlers.update(DedupeService(self.committers, self.space).handlers)
@@ -206,17 +209,19 @@ class StorageService:
         )
 
     def disks_for(self, segment: bytes) -> list[Committer]:
-        """Return the usable disks of a segment's storage class, or all if the node has none."""
+        """Return the usable disks of a segment's storage class, or all if those are too few."""
         usable = [c for c in self.committers() if c.disk.usable]
         cluster_map = self._cluster_map()
         if cluster_map is None or not (wanted := classes.of_segment(cluster_map, segment).disks):
             return usable
         node = cluster_map.node(self._node_id)
-        return [
+        own = [
             c
             for c in usable
             if classes.disk_class_of(node, c.disk.disk_id, c.disk.detected_class) == wanted
-        ] or usable
+        ]
+        needed = len(self._stack(segment).positions) or 1
+        return own if len(devices_of(own)) >= needed else usable
 
     def stat(self) -> StoreStat:
         """Return the node's statistics, from memory."""
@@ -267,12 +272,15 @@ class StorageService:
             committer.leaving = committer is source
         self._committers = sorted(self._committers, key=_order)
 
-    def destination(
+    async def relocate(
         self, source: Committer, put: Put, span: int, stored: Sequence[Located]
-    ) -> Committer:
-        """Choose the disk for a fragment that leaves `source`. Raises NoSpace."""
-        others = [each for each in stored if each.committer is not source]
-        return self._choose(put.segment, put.index, span, others, repair=False)
+    ) -> None:
+        """Store a fragment that leaves `source` on another disk. Raises NoSpace, Unavailable."""
+        with self.claims.of(put.segment) as claimed:
+            places = [p for p in (*_places(stored), *claimed) if p != (source, put.index)]
+            committer = self._choose(put, span, places, repair=False)
+            claimed.append((committer, put.index))
+            await self._submit(committer, put)
 
     async def remove_disk(self, disk_id: bytes) -> None:
         """Take an empty disk out of service without yielding, then close it permanently.
@@ -349,13 +357,9 @@ class StorageService:
         if not request.repair or request.epoch:
             self._check_placement(segment, request.epoch)
         span = aligned(record_length(len(payload)))
-        stored = await self.held(segment) if stub_beside is None else stub_beside
-        committer = self._choose(segment, request.index, span, stored, repair=request.repair)
-        is_slow = bool(committer.latency.slow_ms)  # slow disks must not use up the others' queue
-        queued = (c.queued_bytes for c in self._committers if bool(c.latency.slow_ms) == is_slow)
-        has_share = committer.queued_bytes + len(payload) > DISK_QUEUE_BYTES
-        if has_share and sum(queued) + len(payload) > QUEUE_BYTES_MAX:
-            raise Unavailable("too many puts are queued for the disks: try again")
+        if request.epoch and request.data > 1:
+            total = request.data + request.parity
+            self._stack(segment).require_devices(total, self.disks_for(segment))
         image = None
         if isinstance(payload, RecordImage):
             image, payload = payload, payload.payload
@@ -373,7 +377,20 @@ class StorageService:
             replace=request.replace,
             stub=stub_beside is not None,
         )
-        return await self._stored(committer, put, request.epoch, requester)
+        with self.claims.of(segment) as claimed:
+            stored = await self.held(segment) if stub_beside is None else stub_beside
+            places = [*_places(stored), *claimed]
+            committer = self._choose(put, span, places, repair=request.repair)
+            self._check_queue(committer, len(payload))
+            claimed.append((committer, put.index))
+            return await self._stored(committer, put, request.epoch, requester)
+
+    def _check_queue(self, committer: Committer, size: int) -> None:
+        is_slow = bool(committer.latency.slow_ms)  # slow disks must not use up the others' queue
+        queued = (c.queued_bytes for c in self._committers if bool(c.latency.slow_ms) == is_slow)
+        has_share = committer.queued_bytes + size > DISK_QUEUE_BYTES
+        if has_share and sum(queued) + size > QUEUE_BYTES_MAX:
+            raise Unavailable("too many puts are queued for the disks: try again")
 
     def _get(self, context: Context | None, request: GetFragment, _payload: Buffer) -> Any:
         _check_segment(request.segment)
@@ -501,8 +518,16 @@ class StorageService:
         if not put.repair or epoch:  # check again: a move may have fenced the group
             self._check_placement(put.segment, epoch)
         self.client_calls += not put.repair
-        await committer.submit(put)
+        await self._submit(committer, put)
         return Empty()
+
+    async def _submit(self, committer: Committer, put: Put) -> None:
+        """Store a fragment. In a stack its claim outlasts a cancellation, as the write does."""
+        with trio.CancelScope(shield=len(self._stack(put.segment).positions) > 1):
+            await committer.submit(put)
+
+    def _stack(self, segment: bytes) -> Stack:
+        return Stack(self._cluster_map(), self._node_id, segment)
 
     def _check_placement(self, segment: SegmentId, epoch: int) -> None:
         """Reject a fragment write that is misdirected or placed by an outdated cluster map.
@@ -532,18 +557,22 @@ class StorageService:
             raise Unavailable("this node has no cluster map yet")
         return cluster_map
 
-    def _choose(
-        self, segment: bytes, index: int, span: int, stored: Sequence[Located], *, repair: bool
-    ) -> Committer:
-        """Choose the disk that has the fragment, else one with free space. Raises NoSpace."""
-        best: Committer | None = None
-        best_score = True, math.inf
-        for committer, number, _ in stored:
-            if number == index and committer.disk.usable:
+    def _choose(self, put: Put, span: int, places: Sequence[Place], *, repair: bool) -> Committer:
+        """Choose the disk that has the fragment, else one with free space. Raises NoSpace.
+
+        `places` are the segment's fragments that this node has or is storing.
+        """
+        segment = put.segment
+        for committer, index in places:
+            if index == put.index and committer.disk.usable and not committer.is_hung:
                 return committer
-        for committer in self.disks_for(segment):
+        barred = self._stack(segment).barred(put.index, put.data, places) if places else set()
+        beside = devices_of(committer for committer, _ in places)
+        best: Committer | None = None
+        best_score = True, True, math.inf
+        for committer in (disks := self.disks_for(segment)):
             disk = committer.disk
-            if isinstance(disk.measured, OSError):
+            if isinstance(disk.measured, OSError) or device_of(committer) in barred:
                 continue
             free = disk.space()[1] - committer.queued_bytes - span
             if repair:
@@ -552,11 +581,12 @@ class StorageService:
                 continue
             digest = blake2b(segment + disk.disk_id, digest_size=8).digest()
             chance = (int.from_bytes(digest, "big") + 1) / (1 << 64)
-            score = bool(committer.latency.slow_ms), -math.log(chance) / (free + 1)
+            is_slow = bool(committer.latency.slow_ms)
+            score = device_of(committer) in beside, is_slow, -math.log(chance) / (free + 1)
             if best is None or score < best_score:
                 best, best_score = committer, score
         if best is None:
-            raise self._no_disk_error()
+            raise refusal(barred, disks) if barred else self._no_disk_error()
         return best
 
     def _no_disk_error(self) -> CfsError:
@@ -592,6 +622,10 @@ class StorageService:
 def is_client(context: Context | None) -> bool:
     """Return whether a request is on behalf of a user, unlike those of repair or replication."""
     return context is not None and context.peer.role in _CLIENTS
+
+
+def _places(stored: Sequence[Located]) -> list[Place]:
+    return [(committer, index) for committer, index, _ in stored]
 
 
 def _order(committer: Committer) -> tuple[bool, bool, bytes]:

@@ -39,6 +39,8 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
                 detected=measured.detected_class,
                 slow_ms=committer.latency.slow_ms,
                 hung=committer.is_hung,
+                lost_ms=disk.counts().lost_ms,
+                drive=measured.drive,
             )
         )
         if committer.draining:

@@ -11,6 +11,7 @@ Only one segment's fragments are in memory at a time.
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Iterable, Mapping
 
 import msgspec
@@ -160,7 +161,7 @@ class StripeVerifier:
             if profile.data > 1:
                 nodes = list(members[index : index + 1])
             else:
-                nodes = [n for n in members if all(n != holder for holder, _ in stripe.holders)]
+                nodes = list(Counter(members) - Counter(node for node, _ in stripe.holders))
             locations |= dict.fromkeys((node, index) for node in nodes)
         return list(locations)
 
@@ -206,17 +207,18 @@ class StripeVerifier:
         present = {index for _, index in (*good, *bad)}
         serving = self._peers.serving()
         members = self._peers.members(stripe.segment)
-        taken = {node for node, _ in (*good, *bad, *unknown)}
+        taken = Counter(node for node, _ in {*good, *bad, *unknown})
         for index in range(profile.total):
             if index in present or any(index == i for _, i in unknown):
                 continue
             if profile.data > 1:
                 node = members[index] if index < len(members) else 0
             else:
-                node = next((n for n in members if n in serving and n not in taken), 0)
+                vacant = (n for n in members if n in serving and taken[n] < members.count(n))
+                node = min(vacant, key=taken.__getitem__, default=0)
             if node not in serving:
                 continue  # its node is offline: a matter for repair, not a scrub finding
-            taken.add(node)
+            taken[node] += 1
             detail = "it is missing from its stripe"
             await self._write(stripe, choice, (node, index), detail, result, repair=repair)
 

@@ -5,7 +5,7 @@ The root leader drives a move (`cfs.fs.root.storage.placement.mover`) in this or
     target   fetch     copy from a holder, or reconstruct -> store -> read back -> digest
     members  seal      fence: the map that names the target is durable, older writes are done
     target   fetch     copy the source's newer fragments; read every fragment back again
-    source   drop      only fragments that match the target's digest, and only as a non-member
+    source   drop      only fragments that match the target's digest, and are not its own
 
 Invariants: a node never drops a fragment that its own map assigns to it, nor one whose stored
 checksums differ from those that another node read back from its disk.
@@ -53,6 +53,7 @@ from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.jobs import Delete
 from cfs.fs.store.locator import locate
 from cfs.fs.store.peers import stub_among
+from cfs.fs.store.separation import Stack
 from cfs.net.handlers import Context, Handler, handles
 from cfs.net.ports import Calls, Threads
 from cfs.net.tasks import run_all, run_until_error
@@ -316,7 +317,7 @@ class Transfers:
 
     async def _drop(self, _context: Context, request: DropFragments, _payload: Buffer) -> DropReply:
         for proof in request.proofs:
-            self._check_not_member(proof.segment)
+            await self._check_surplus(proof, request.proofs)
         dropped = kept = 0
         for committer in self._committers():
             disk = committer.disk
@@ -334,15 +335,27 @@ class Transfers:
                 dropped += len(same)
         return DropReply(dropped=dropped, kept=kept)
 
-    def _check_not_member(self, segment: bytes) -> None:
+    async def _check_surplus(self, proof: Proof, proofs: Sequence[Proof]) -> None:
+        """Raise Refused if this node's map assigns a fragment to it."""
+        segment = proof.segment
         if len(segment) != SEGMENT_ID_BYTES:
             raise Malformed(f"a segment id has {SEGMENT_ID_BYTES} bytes")
         cluster_map = self._cluster_map()
         if cluster_map is None or not cluster_map.placement:
             raise Unavailable("this node has no cluster map yet")
-        group = group_of_segment(cluster_map, segment)
-        incoming = any(m.group == group and m.target == self._node_id for m in cluster_map.moves)
-        if incoming or self._node_id in cluster_map.placement[group]:
+        if not Stack(cluster_map, self._node_id, segment).positions:
+            return
+        held = {
+            index: entry
+            for committer in self._committers()
+            if committer.disk.usable
+            for index, entry in await committer.read(committer.disk.index.of_segment, segment)
+        }
+        staying = held.keys() - {other.index for other in proofs if other.segment == segment}
+        data = max((entry.data for entry in held.values()), default=0)
+        stack = Stack(self._cluster_map(), self._node_id, segment)
+        if not stack.is_surplus(proof.index, data, staying):
+            group = group_of_segment(cluster_map, segment)
             raise Refused(f"this node is a member of placement group {group}: nothing is dropped")
 
 

@@ -194,6 +194,8 @@ class SegmentRow(msgspec.Struct, frozen=True, kw_only=True):
     """The nodes whose fragments do not count, because they are outside the placement group."""
     damaged: tuple[str, ...] = ()
     """The nodes whose fragments do not count, because they have an open finding."""
+    disks_survive: int | msgspec.UnsetType = msgspec.UNSET
+    """How many more disks may be lost, if a node holds several of the fragments."""
 
 
 class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -83,6 +83,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     primary: str
     """The name of the primary site if this one is read-only."""
     storage_survives: int | None
+    disks_survive: int | None
+    """Set if storage nodes hold several fragments of a segment, on separate disks."""
     metadata_survives: int | None
     weaker: str
     """`data` or `metadata`, whichever survives fewer failures; empty if they are equal."""
@@ -118,6 +120,7 @@ async def get_status(call: Call, _request: Input) -> Status:
         profile=f"{status.map.profile.data}+{status.map.profile.parity}",
         primary=status.map.follows,
         storage_survives=status.survives,
+        disks_survive=status.disks_survive,
         metadata_survives=status.meta_survives,
         weaker=status.weaker,
         metadata_replicas=min((len(group.voters) for group in status.map.groups), default=0),

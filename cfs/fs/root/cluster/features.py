@@ -102,7 +102,7 @@ class Cluster:
 def _health(
     runtime: Runtime, detector: Detector, status: StatusBuilder, windows: Windows
 ) -> Feature:
-    watcher = NodeWatcher(runtime.replica, detector, windows.nodes)
+    watcher = NodeWatcher(runtime.replica, runtime.view, detector, windows.nodes)
     return Feature(
         commands=status.table,
         on_elected=[

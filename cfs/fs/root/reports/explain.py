@@ -12,7 +12,6 @@ from __future__ import annotations
 import stat
 from collections import Counter
 from collections.abc import Sequence
-from itertools import accumulate
 
 import msgspec
 import trio
@@ -23,7 +22,7 @@ from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.methods import META_LAYOUT, STORE_LIST
 from cfs.core.errors import CfsError
 from cfs.core.ids import Ino, group_of, shard_of
-from cfs.core.place import classes
+from cfs.core.place import classes, stacking
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.health.shortfalls import Shortfalls
@@ -183,7 +182,14 @@ class Explainer:
         holders = {node for nodes in state.held.values() for node in nodes}
         misplaced = holders.difference(cluster_map.holders(group))
         damaged = holders & known.damaged.get(segment, frozenset())
-        survives = _survives(state, holders - misplaced - damaged)
+        faults = known.faults.get(segment, frozenset())
+        usable = [
+            (node, index)
+            for index, nodes in state.held.items()
+            for node in nodes
+            if node not in misplaced and not {(node, index), (node, -1)} & faults
+        ]
+        disks, survives = _survives(state, usable, members)
         is_lost = segment in known.lost or segment in known.accepted
         return SegmentRow(
             segment=segment.hex(),
@@ -197,6 +203,9 @@ class Explainer:
             survives=min(survives, -1) if is_lost else survives,
             misplaced=tuple(map(self._name, sorted(misplaced))),
             damaged=tuple(map(self._name, sorted(damaged))),
+            disks_survive=disks
+            if stacking.is_stacked([members]) and not is_lost
+            else msgspec.UNSET,
             tiered=bool(state.stubs),
             storage_class=classes.shown(classes.of_segment(cluster_map, segment).name)
             if cluster_map.classes
@@ -212,14 +221,20 @@ class Explainer:
         return member.name if member is not None else f"node {node}"
 
 
-def _survives(state: _Segment, nodes: set[int]) -> int:
-    """Return how many of the nodes with usable fragments may fail; negative if too few are left."""
+def _survives(
+    state: _Segment, usable: Sequence[tuple[int, int]], members: Sequence[int]
+) -> tuple[int, int]:
+    """Return how many disks, and how many nodes, may fail; negative if too few are left.
+
+    `usable` has the fragments that count, as (node, index).
+    """
+    held = Counter(node for node, _ in usable)
+    copies = {node: min(count, members.count(node) or 1) for node, count in held.items()}
     if state.data == 1:
-        return len(nodes) - 1
-    usable = [min(found) for held in state.held.values() if (found := nodes.intersection(held))]
-    spare = len(usable) - state.data
-    if spare >= 0:  # in the worst case, the nodes with the most fragments fail first
-        lost = accumulate(sorted(Counter(usable).values(), reverse=True))
-        spare = sum(count <= spare for count in lost)
-    stubs = state.stubs & nodes
-    return max(spare, len(stubs) - 1) if stubs else spare
+        return sum(copies.values()) - 1, len(copies) - 1
+    holders = {index: node for node, index in sorted(usable, reverse=True)}
+    spare = len(holders) - state.data
+    nodes = stacking.nodes_survived(Counter(holders.values()), spare)
+    if stubs := [copies[node] for node in state.stubs & copies.keys()]:
+        return max(spare, sum(stubs) - 1), max(nodes, len(stubs) - 1)
+    return spare, nodes

@@ -21,8 +21,8 @@ from cfs.core.api.disks import DrainDisk, DrainedDisk
 from cfs.core.api.methods import STORE_DRAIN_DISK
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.errors import CfsError, Malformed, NotFound, Refused, Unavailable
-from cfs.core.place import classes
-from cfs.core.root import commands
+from cfs.core.place import classes, stacking
+from cfs.core.root import commands, records
 from cfs.core.root.rates import default_rate
 from cfs.core.root.records import JobState
 from cfs.core.root.settings import read_settings
@@ -96,8 +96,16 @@ class DiskDrains:
         disks = {disk.disk_id.hex(): disk for disk in self._report_of(node).disks}
         if (disk := disks.pop(str(spec.get("disk_id")), None)) is None:
             raise Malformed(f"{node.name} has no disk with that id: use cfs node drain --disk")
-        share_max = read_settings(self._replica.state).critical_share
+        state = self._replica.state
+        share_max = read_settings(state).critical_share
         check_room(node.name, disk, [d for d in disks.values() if d.usable], share_max)
+        placements = records.get_all(state, records.PlacementRecord, records.PLACEMENT_PREFIX)
+        depth = stacking.depths([record.members for record in placements]).get(node.node_id, 1)
+        if len({d.hardware for d in disks.values() if d.usable}) < depth:
+            raise Refused(
+                f"{node.name} holds {depth} fragments of some segments, each on another device, so "
+                f"it needs {disk.name}: add a disk first"
+            )
         for each in self._replica.cluster().classes:
             if each.disks and classes.disks_for(node, [disk], each):
                 if not (others := classes.disks_for(node, disks.values(), each)):

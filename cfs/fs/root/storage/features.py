@@ -87,6 +87,10 @@ class Storage:
         )
         self.census = Census(replica, view, detector)
         self._mover = Mover(replica=replica, fragments=self._fragments, judge=self._inventory())
+        self._plans = Plans(
+            replica=replica, mover=self._mover, detector=detector, threads=runtime.threads
+        )
+        self._placer = Placer(replica, Worker("placement"), runtime.threads, detector.stores)
         self.scheduler = RepairScheduler(
             replica=replica,
             jobs=runtime.jobs,
@@ -222,9 +226,7 @@ class Storage:
     def _placement(self) -> Feature:
         runtime, detector, mover = self._runtime, self._detector, self._mover
         replica, jobs, threads = runtime.replica, runtime.jobs, runtime.threads
-        placing = Worker("placement")
-        scheduler = self.scheduler
-        plans = Plans(replica=replica, mover=mover, detector=detector, threads=threads)
+        scheduler, plans, placer = self.scheduler, self._plans, self._placer
         redundancy = Redundancy(
             replica=replica,
             mover=mover,
@@ -240,12 +242,12 @@ class Storage:
         balancer = Balancer(replica=replica, plans=plans, scheduler=scheduler)
         splitter = Splitter(replica, jobs)
         processes = ProcessPlacer(replica, runtime.view, detector, runtime.calls)
-        commands = NodeCommands(replica, redundancy, plans, jobs, self.census)
+        commands = NodeCommands(replica, redundancy, plans, jobs, self.census, placer)
         return Feature(
             commands={**commands.table, **splitter.table},
             jobs=[*redundancy.kinds, shortener.kind],
             workers=[
-                Duty(placing, Placer(replica, placing, threads).run),
+                Duty(placer.worker, placer.run),
                 Duty(scheduler.worker, scheduler.run),
                 Duty(balancer.worker, balancer.run),
                 Duty(splitter.worker, splitter.run),
@@ -318,6 +320,8 @@ class Storage:
         return StorageClasses(
             self._runtime,
             detector=self._detector,
+            plans=self._plans,
+            placer=self._placer,
             mover=self._mover,
             fragments=self._fragments,
             relocator=Relocator(shards=self._runtime.shards, data=data),

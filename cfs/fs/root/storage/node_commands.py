@@ -7,9 +7,10 @@ import msgspec
 from cfs.core.api import admin
 from cfs.core.api.cluster import Node, NodeState, Profile, Role
 from cfs.core.errors import Malformed, Refused
-from cfs.core.place import domains
+from cfs.core.place import classes, domains
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import commands
+from cfs.core.root.nodes import check_profile
 from cfs.core.root.processes import PROCESSES_MAX
 from cfs.core.root.records import JobState, NodeRecord
 from cfs.fs.root.cluster.health.census import Census
@@ -18,6 +19,7 @@ from cfs.fs.root.cluster.rollout.progress import KIND as UPGRADE
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.storage.placement.placer import Placer
 from cfs.fs.root.storage.placement.plans import Plans
 from cfs.fs.root.storage.placement.redundancy import REPLACE_ADVICE, Redundancy
 
@@ -29,9 +31,16 @@ class NodeCommands:
     """Handles the node and profile commands on the root Raft leader."""
 
     def __init__(
-        self, replica: RootReplica, redundancy: Redundancy, plans: Plans, jobs: Jobs, census: Census
+        self,
+        replica: RootReplica,
+        redundancy: Redundancy,
+        plans: Plans,
+        jobs: Jobs,
+        census: Census,
+        placer: Placer,
     ) -> None:
         self._census = census
+        self._placer = placer
         self._replica = replica
         self._plans = plans
         self._redundancy = redundancy
@@ -84,7 +93,9 @@ class NodeCommands:
         if node.role == Role.META:
             count, needed, unit = len(left), REPLICAS, "metadata nodes"
         else:
-            count, unit = len({n.domain for n in left}), "failure domains"
+            supply = self._plans.supplies()[0]
+            count = supply.places(NodeState.IN)
+            unit = "devices" if supply.is_stacked else "failure domains"
             needed = self._replica.cluster().profile.total
         if count < needed:
             raise Refused(
@@ -203,7 +214,12 @@ class NodeCommands:
 
     async def _profile_set(self, request: admin.ProfileSet, _by: str) -> admin.CurrentProfile:
         profile = Profile(request.data, request.parity)
-        await self._replica.propose(commands.SetProfile(profile=profile))
+        check_profile(profile)
+        default = classes.all_classes(self._replica.cluster())[0]
+        stacked = self._plans.needs_stacks(msgspec.structs.replace(default, profile=profile))
+        await self._replica.propose(commands.SetProfile(profile=profile, stacked=stacked))
+        if stacked:
+            await self._placer.stack(default.name)
         return self._profile()
 
     def _profile(self) -> admin.CurrentProfile:

@@ -120,10 +120,11 @@ class TierService:
 
     async def adopt(self, header: PutFragment, stub: Stub) -> int:
         """Store a moved stub, or its data while the tier is being removed; return the bytes."""
-        stored = await self._storage.held(header.segment)
-        if await self.accepts(stub):
-            await self._storage.put_stub(header, stub.encode(), stored)
-            return len(stub.encode())
+        with self._storage.claims.of(header.segment):
+            stored = await self._storage.held(header.segment)
+            if await self.accepts(stub):
+                await self._storage.put_stub(header, stub.encode(), stored)
+                return len(stub.encode())
         data = await self.objects.read_whole(header.segment, stub)
         fragments = await self._threads.run(erasure.encode, data, stub.profile)
         await self._peers.put(self._peers.node_id, header, fragments[header.index])

@@ -170,7 +170,9 @@ class Root(Cluster):
 
     async def set(self, count, node="m1", **fields):
         jobs = Jobs(node="m1", replica=self.replica, clock=self.clock, busy=bool)
-        handler = NodeCommands(self.replica, None, None, jobs, None).table[admin.NodeProcesses]
+        handler = NodeCommands(self.replica, None, None, jobs, None, None).table[
+            admin.NodeProcesses
+        ]
         return (await handler(admin.NodeProcesses(node=node, count=count, **fields), "")).processes
 
     async def report(self, node_id, voters, age=0, sender=("meta", "m1")):

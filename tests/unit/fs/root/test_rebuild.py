@@ -75,7 +75,7 @@ class Rig:
         }
         self.mover, plans = parts["mover"], Plans(**parts)
         self.jobs = Redundancy(**parts, fragments=self.fragments, plans=plans, store_of=None)
-        self.commands = NodeCommands(self.replica, self.jobs, plans, None, census).table
+        self.commands = NodeCommands(self.replica, self.jobs, plans, None, census, None).table
         self.commands = {**self.commands, **SettingCommands(self.replica).table}
 
     async def _unreferred(self, _segments):

@@ -26,12 +26,15 @@ export function healthOf({ health, problems }) {
     : { tone: "good", label: "Healthy", text: "is healthy" };
 }
 
-export function tolerance({ storage_survives: storage, metadata_survives: metadata, weaker }) {
+export function tolerance({ storage_survives: storage, disks_survive: disks, metadata_survives: metadata, weaker }) {
   if (storage === null || metadata === null) return "";
   if (storage < 0 || metadata < 0) return "More is lost, offline or unverified than the redundancy covers.";
   const some = (value, noun) => (value ? count(value, noun) : `no ${noun}`);
   const limit = weaker ? ` ${sentence(weaker)} is the weaker.` : "";
-  return `It can lose ${some(storage, "storage node")} and ${some(metadata, "metadata node")} now.${limit}`;
+  const data = disks
+    ? `${some(storage, "machine")}, ${storage ? "or" : "but"} any ${count(disks, "disk")},`
+    : some(storage, disks === 0 ? "disk" : "storage node");
+  return `It can lose ${data} and ${some(metadata, "metadata node")} now.${limit}`;
 }
 
 function problem({ severity, message, remedy }) {

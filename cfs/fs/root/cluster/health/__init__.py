@@ -9,7 +9,7 @@ kinds            the kinds of this package's problems in `cfs status`
 survival         how many more node failures the cluster can survive
 supply           what the storage nodes' disks can take
 rebuilds         the rebuilds that run, are blocked, or would not fit
-layout           space that the profile or the weights leave unused
+layout           how well the profile, the weights and the stacks fit the disks
 shortfalls       the lost, damaged and weakly encoded data that is known
 census           both of these as they are now, for jobs and commands
 storage_classes  the space, redundancy and problems of each storage class

@@ -47,6 +47,7 @@ def for_tenant(
         inline_bytes=0,
         health=status.health,
         survives=status.survives,
+        disks_survive=status.disks_survive,
         meta_survives=status.meta_survives,
         problems=tuple(map(str, problems)),
         problem_kinds=tuple(problem.kind.name for problem in problems),

@@ -40,9 +40,12 @@ class Census:
         return read_shortfalls(self._replica.state)
 
     def spares(self, also_absent: Iterable[int] = ()) -> dict[int, int]:
-        """Return how many more members each placement group can certainly lose."""
-        absent = self.absent().union(also_absent)
-        return survival.spares_by_group(self._view.map, absent, self.shortfalls())
+        """Return how many more nodes each placement group can certainly lose."""
+        stores = self._detector.stores()
+        lost = survival.lost_positions(survival.absences(self._replica.nodes(), stores, ()))
+        whole = survival.unheard(self._view.map, stores).union(also_absent)
+        lost |= dict.fromkeys(whole, survival.WHOLE_NODE)
+        return survival.Margins(self._view.map, lost, self.shortfalls()).nodes
 
     async def hear_from(self, nodes: Iterable[int]) -> None:
         """Wait until each node has sent another heartbeat, or is down, which takes seconds."""

@@ -25,6 +25,7 @@ from cfs.core.root.settings import SettingsRecord
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.detector import disks_lacking, lacks_fragments, used_of
 from cfs.fs.root.cluster.health.lag import Lag
+from cfs.fs.root.cluster.health.supply import Supply
 from cfs.fs.root.runtime.problems import Problem
 from cfs.net.clocks import format_duration
 
@@ -60,10 +61,12 @@ def problems(
     silent_shards: Iterable[int],
     outgrown: Mapping[tuple[str, str], str],
     meta_replicas: int,
+    supply: Supply,
 ) -> tuple[Problem, ...]:
     """Return the problems that the cluster map and the node states show, most severe first.
 
     `outgrown` holds, by role and name, the versions of nodes that were refused as too old.
+    `supply` is that of the default storage class.
     """
     result = [
         Problem(kinds.SHARD_SILENT, f"shard {s} has no leader: bring its metadata nodes back")
@@ -102,7 +105,7 @@ def problems(
         if n.state == NodeState.JOINING and n.node_id not in processes
     ]
     result += _replica_problems(cluster_map, nodes) + _few_replicas(cluster_map, meta_replicas)
-    result += _storage_problems(cluster_map, nodes)
+    result += _storage_problems(supply, nodes)
     return tuple(result)
 
 
@@ -522,26 +525,25 @@ def _replica_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> l
     return result
 
 
-def _storage_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Problem]:
+def _storage_problems(supply: Supply, nodes: Iterable[NodeStatus]) -> list[Problem]:
     result: list[Problem] = []
-    alive = {
-        n.domain
-        for n in cluster_map.nodes
-        if n.role == Role.STORAGE and n.state in (NodeState.IN, NodeState.DRAINING)
-    }
-    profile = cluster_map.profile
-    if len(alive) <= profile.parity:
+    profile, count = supply.storage_class.profile, supply.places(*_EXPECTED)
+    name = f"{profile.data}+{profile.parity}"
+    units, remedy = "storage failure domains", "add or start storage nodes"
+    if supply.is_stacked:
+        units, remedy = "storage devices", "add disks, or add or start storage nodes"
+    elif supply.can_stack_safely():
+        remedy += f", or let each machine hold several fragments (cfs admin profile set {name})"
+    if count <= profile.parity:
         message = (
-            f"{len(alive)} storage failure domains are available and writes need "
-            f"{profile.parity + 1}: writes are blocked until you add or start storage "
-            "nodes"
+            f"{count} {units} are available and writes need {profile.parity + 1}: writes are "
+            f"blocked until you {remedy}"
         )
         result.append(Problem(kinds.WRITES_WAIT, message))
-    elif len(alive) < profile.total:
+    elif count < profile.total:
         message = (
-            f"{len(alive)} storage failure domains are available and the profile "
-            f"{profile.data}+{profile.parity} needs {profile.total}: new data is "
-            f"replicated {profile.parity + 1} times until you add or start storage nodes"
+            f"{count} {units} are available and the profile {name} needs {profile.total}: new "
+            f"data is replicated {profile.parity + 1} times until you {remedy}"
         )
         result.append(Problem(kinds.PROFILE_UNFILLED, message))
     return result + [

@@ -354,6 +354,22 @@ SPACE_UNUSED = Kind(
     action="add disks to the small machines, add a machine, or correct the weights",
     shown_to_viewers=True,
 )
+STACKS_DEEP = Kind(
+    name="stacks_deep",
+    severity=INFO,
+    after_s=DAY_S,
+    fact="some data has more fragments on one machine than necessary",
+    action="cfs admin rebalance",
+    shown_to_viewers=True,
+)
+DEVICE_SHARED = Kind(
+    name="device_shared",
+    severity=INFO,
+    after_s=DAY_S,
+    fact="several disks of a node are on one device, and count as one",
+    action="give each disk a device of its own",
+    shown_to_viewers=True,
+)
 FRAGMENTS_LOST = Kind(
     name="fragments_lost",
     severity=WARNING,

@@ -1,8 +1,8 @@
-"""Reports disk space that the erasure profile or the weights keep from being used."""
+"""Reports how well the erasure profile, the weights and the stacks fit the machines and disks."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -18,7 +18,38 @@ UNUSED_SHARE = 0.1
 """The share of all space from which unused space is reported. Less may be rounding."""
 
 
-def unused_space(supply: Supply) -> Iterator[Problem]:
+def notes(supplies: Sequence[Supply]) -> Iterator[Problem]:
+    """Report what does not fit, without lowering the health."""
+    for supply in supplies:
+        yield from _unused_space(supply)
+        yield from _needless_stacks(supply)
+    if any(each.is_stacked or each.machines < each.width for each in supplies):
+        yield from _shared_devices(supplies[0])
+
+
+def _needless_stacks(supply: Supply) -> Iterator[Problem]:
+    if not supply.is_stacked:
+        return
+    slots = planner.domains_of(supply.targets(), supply.width).slots
+    whole = (members for members in supply.lists if slots.keys() >= set(members))
+    if count := sum(any(members.count(n) > slots[n] for n in members) for members in whole):
+        yield Problem(
+            kinds.STACKS_DEEP,
+            f"{count} placement groups{supply.in_class} have more fragments on one machine than "
+            "necessary: follow the rebalance with cfs admin jobs, or run cfs admin rebalance",
+        )
+
+
+def _shared_devices(supply: Supply) -> Iterator[Problem]:
+    for node_id, names in supply.shared_disks():
+        yield Problem(
+            kinds.DEVICE_SHARED,
+            f"the disks {join_names(names)} of {supply.name_of(node_id)} are on one device, and "
+            "count as one: give each a device of its own",
+        )
+
+
+def _unused_space(supply: Supply) -> Iterator[Problem]:
     """Report the space that would be left when the first node of a balanced cluster is full."""
     targets = [target for target in supply.targets() if target.weight]
     known = supply.sizes()
@@ -26,11 +57,11 @@ def unused_space(supply: Supply) -> Iterator[Problem]:
     if not targets or not all(sizes.values()):
         return
     allowed = UNUSED_SHARE * sum(sizes.values())
-    unused = _unused(targets, supply.width, sizes)
+    unused = _unused(supply, targets, sizes)
     if sum(unused.values()) <= allowed:
         return
     by_size = [replace(target, weight=sizes[target.node_id]) for target in targets]
-    unusable = _unused(by_size, supply.width, sizes)
+    unusable = _unused(supply, by_size, sizes)
     if sum(unused.values()) - sum(unusable.values()) > allowed:
         yield Problem(
             kinds.SPACE_UNUSED,
@@ -42,14 +73,18 @@ def unused_space(supply: Supply) -> Iterator[Problem]:
         yield Problem(
             kinds.SPACE_UNUSED,
             f"{_describe(supply, unusable)} cannot be used, because the profile "
-            f"{profile.data}+{profile.parity} spreads all data over smaller failure domains too: "
-            "add disks to those, or add a machine",
+            f"{profile.data}+{profile.parity} spreads all data over smaller machines or disks too: "
+            "enlarge those, or add more",
         )
 
 
-def _unused(targets: list[Target], width: int, sizes: Mapping[int, int]) -> dict[int, float]:
-    shares = planner.quotas(targets, width, 1)
-    stored = min(sizes[node_id] / share for node_id, share in shares.items() if share)
+def _unused(supply: Supply, targets: list[Target], sizes: Mapping[int, int]) -> dict[int, float]:
+    shares = planner.quotas(targets, supply.width, 1)
+    stored = min(
+        sizes[node_id] * supply.usable_share(node_id) / share
+        for node_id, share in shares.items()
+        if share
+    )
     left = {node_id: size - stored * shares[node_id] for node_id, size in sizes.items()}
     return {node_id: size for node_id, size in left.items() if size > sizes[node_id] / 100}
 

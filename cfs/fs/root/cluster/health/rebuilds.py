@@ -52,13 +52,22 @@ class Rebuilds:
             yield _repairing(count)
         yield from self._obstacles
 
+    def missing_devices(self) -> dict[int, int]:
+        """Return how many devices the nodes lack for their stacks."""
+        return {
+            node_id: count
+            for each in self._supplies
+            for node_id, depth in each.depths.items()
+            if (count := depth - each.devices(node_id)) > 0
+        }
+
     def notes(self) -> Iterator[Problem]:
         """Warn if a rebuild could start after the loss of a machine, but would not fit."""
         for each in self._supplies:
             if any(self._records[node_id].node.state not in _SERVING for node_id in each.loads):
                 continue
             for node_id, _ in each.loads.most_common(CHECKED_MAX):
-                shortage = each.shortage({node_id})
+                shortage = each.shortage({node_id: 0})
                 if shortage.room and not shortage.domains and node_id not in self.blocked:
                     yield _would_not_fit(each, each.name_of(node_id), shortage.room)
                     break
@@ -67,15 +76,19 @@ class Rebuilds:
         out = self._out & supply.loads.keys()
         excesses = {n: excess for n in sorted(supply.loads) if (excess := supply.excess(n))}
         if lost := out | set(filter(supply.is_diskless, excesses)):
-            shortage = supply.shortage(lost)
+            shortage = supply.shortage(dict.fromkeys(lost, 0))
             if shortage.domains:
                 yield _no_spare(supply, self._block(sorted(lost)))
             elif shortage.room:
                 yield _no_room(supply, self._block(sorted(lost)), shortage.room)
         for node_id in sorted(excesses.keys() - lost):
-            shortage = supply.shortage({node_id})
-            movable = supply.loads[node_id] - shortage.domains - shortage.room
-            if excesses[node_id] > movable:
+            kept = supply.kept(node_id)
+            shortage = supply.shortage({node_id: kept})
+            offered = excesses[node_id] if kept else supply.loads[node_id]
+            movable = offered - shortage.domains - shortage.room
+            if kept and shortage.domains:
+                yield _no_spare(supply, self._block([node_id]))
+            elif excesses[node_id] > movable:
                 yield _no_room(supply, self._block([node_id]), excesses[node_id] - movable)
 
     def _block(self, nodes: Sequence[int]) -> str:
@@ -105,6 +118,12 @@ def _repairing(count: int) -> Problem:
 
 
 def _no_spare(supply: Supply, names: str) -> Problem:
+    if supply.is_stacked:
+        return Problem(
+            kinds.REBUILD_BLOCKED,
+            f"the data of {names}{supply.in_class} cannot be rebuilt, because too few devices are "
+            f"left for the profile: bring back what has failed, or add {_disks(supply)}",
+        )
     return Problem(
         kinds.REBUILD_BLOCKED,
         f"the data of {names}{supply.in_class} cannot be rebuilt, because no other machine is "

@@ -26,8 +26,12 @@ class Shortfalls(msgspec.Struct, frozen=True, kw_only=True):
     """Whether some of these losses cannot be a tenant's own work; see `findings.IN_VOLUME`."""
     damaged: Mapping[bytes, frozenset[int]] = {}
     """For each of the other segments, the nodes whose fragment of it has an open finding."""
+    faults: Mapping[bytes, frozenset[tuple[int, int]]] = {}
+    """The same fragments as (node, index), because a node can have several."""
     parities: Mapping[int, int] = {}
     """The lowest parity of the earlier profiles that data may still have, by storage class."""
+    widths: Mapping[int, tuple[int, int]] = {}
+    """The positions that hold such data, in the groups unchanged since an epoch, if known."""
 
 
 NONE = Shortfalls()
@@ -42,11 +46,11 @@ def read_shortfalls(kv: Reader) -> Shortfalls:
         f.segment for f in stored if (f.kind, f.state) == (findings.LOSS, FindingState.ACCEPTED)
     }
     given_up = lost | accepted
-    damaged: dict[bytes, frozenset[int]] = {}
+    faults: dict[bytes, frozenset[tuple[int, int]]] = {}
     for finding in unresolved:
         segment = finding.segment
         if (node := findings.holder_of(finding)) and segment not in given_up:
-            damaged[segment] = damaged.get(segment, frozenset()) | {node}
+            faults[segment] = faults.get(segment, frozenset()) | {(node, finding.index)}
     return Shortfalls(
         lost=frozenset(lost - {b""}),
         accepted=frozenset(accepted),
@@ -54,6 +58,8 @@ def read_shortfalls(kv: Reader) -> Shortfalls:
         is_storage_at_fault=any(
             f.kind == findings.LOSS and f.where != findings.IN_VOLUME for f in unresolved
         ),
-        damaged=damaged,
+        damaged={name: frozenset(node for node, _ in found) for name, found in faults.items()},
+        faults=faults,
+        widths=nodes.earlier_widths(kv),
         parities=nodes.earlier_parities(kv),
     )

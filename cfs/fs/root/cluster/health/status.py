@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from types import MappingProxyType
+from typing import NamedTuple
 
 import msgspec
 import trio
@@ -37,9 +38,9 @@ from cfs.fs.root.cluster.health import (
 )
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.rebuilds import Rebuilds
-from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
+from cfs.fs.root.cluster.health.shortfalls import Shortfalls, read_shortfalls
 from cfs.fs.root.cluster.health.skew import future_time, skews
-from cfs.fs.root.cluster.health.supply import supplies
+from cfs.fs.root.cluster.health.supply import Supply, supplies
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.problems import Problem
 from cfs.fs.root.runtime.replica import RootReplica
@@ -54,6 +55,16 @@ SPACE_AGE_PER_NODE_S = 0.002
 CALL_TIMEOUT_S = 1.5
 CONCURRENT_CALLS = 16
 GatewayStates = tuple[tuple[GatewayStatus, ...], tuple[AddressStatus, ...]]
+
+
+class _DataState(NamedTuple):
+    """The state of the stored data, from which several parts of a status derive."""
+
+    supply: list[Supply]
+    rebuilds: Rebuilds
+    absent: dict[int, survival.Absence]
+    known: Shortfalls
+    margins: survival.Margins
 
 
 class StatusBuilder:
@@ -123,20 +134,15 @@ class StatusBuilder:
         jobs, settings = read_jobs(state), read_settings(state)
         node_records = self._replica.nodes()
         unreached = conditions.probe_errors(nodes)
-        stores, known = survival.stores_of(nodes), read_shortfalls(state)
-        supply = supplies(
-            cluster_map, cluster_map.placement, node_records, stores, settings.critical_share
-        )
-        rebuilds = Rebuilds(supply, node_records, stores, settings)
-        absent = survival.absences(
-            node_records, stores, conditions.unreachable_ids(unreached), rebuilds.blocked
-        )
+        data = self._data_state(nodes, conditions.unreachable_ids(unreached))
+        supply, rebuilds, absent, known, margins = data
         failing_disks, retired_disks = conditions.complaints(node_records, nodes)
-        spares = survival.spares_by_group(cluster_map, absent, known)
         troubles = conditions.problems(
-            cluster_map, nodes, self._silent, self._outgrown, settings.meta_replicas
+            cluster_map, nodes, self._silent, self._outgrown, settings.meta_replicas, supply[0]
         )
-        troubles += failing_disks + survival.endangered(cluster_map, absent, known, spares)
+        troubles += failing_disks + survival.endangered(
+            cluster_map, absent, known, margins.fragments
+        )
         troubles += survival.quorum_at_risk(cluster_map, nodes)
         troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
         troubles += conditions.open_findings(state)
@@ -145,21 +151,19 @@ class StatusBuilder:
         troubles += conditions.worker_failures(state, workers, now_ms)
         troubles += conditions.expiring(state, nodes, now_ms)
         troubles += tuple(self._troubles())
-        is_known = not survival.unheard(cluster_map, stores)
-        survives = survival.with_losses(cluster_map, spares, known) if is_known else {}
+        survives, disks_survive = self._survived(nodes, data)
         classes: tuple[root.ClassStatus, ...] = ()
         space = self._capacity.measure(cluster_map, nodes, 0)
         if cluster_map.classes:
             classes = storage_classes.describe(cluster_map, space, survives)
-            troubles += tuple(storage_classes.troubles(cluster_map, space))
+            troubles += tuple(storage_classes.troubles(supply, space))
         notes = self._version_and_time_notes(cluster_map, nodes)
         notes += conditions.unapplied_keys(nodes)
         replication = self.replication()
         troubles += replication_lag.troubles(replication)
         notes += replication_lag.notes(replication, settings.site_period_s)
         notes += conditions.checksum_errors(nodes) + conditions.watermarks(nodes, settings)
-        notes += (*retired_disks, *rebuilds.notes())
-        notes += tuple(problem for each in supply for problem in layout.unused_space(each))
+        notes += (*retired_disks, *rebuilds.notes(), *layout.notes(supply))
         notes += conditions.stopped_jobs(jobs) + conditions.failing_workers(workers)
         notes += conditions.client_losses(totals.losses for totals in self._totals.values())
         notes += tuple(self._notes())
@@ -176,7 +180,7 @@ class StatusBuilder:
             logical_bytes=sum(t.logical_bytes for t in totals),
             inodes=sum(t.inodes for t in totals),
             inline_bytes=sum(t.inline_bytes for t in totals),
-            health=health(cluster_map, self._silent, troubles, absent),
+            health=health(cluster_map, self._silent, troubles, absent, supply[0]),
             problems=tuple(map(str, troubles + notes)),
             problem_kinds=tuple(problem.kind.name for problem in troubles + notes),
             workers=workers,
@@ -185,11 +189,35 @@ class StatusBuilder:
             writable=space.free if space.known else None,
             sessions=records.get_counters(state).next_session - 1,
             survives=min(survives.values(), default=None),
+            disks_survive=disks_survive,
             meta_survives=min(survival.voters_left(cluster_map, nodes).values(), default=None),
             site=replication_lag.summarise(replication),
             gateways=gateways,
             addresses=addresses,
         )
+
+    def _data_state(self, nodes: Iterable[NodeStatus], unreachable: Iterable[int]) -> _DataState:
+        cluster_map, state, stored = self._view.map, self._replica.state, self._replica.nodes()
+        stores, known = survival.stores_of(nodes), read_shortfalls(state)
+        supply = supplies(state, cluster_map, cluster_map.placement, stored, stores)
+        rebuilds = Rebuilds(supply, stored, stores, read_settings(state))
+        missing_devices = rebuilds.missing_devices()
+        absent = survival.absences(stored, stores, unreachable, rebuilds.blocked, missing_devices)
+        margins = survival.Margins(cluster_map, survival.lost_positions(absent), known)
+        return _DataState(supply, rebuilds, absent, known, margins)
+
+    def _survived(
+        self, nodes: Iterable[NodeStatus], data: _DataState
+    ) -> tuple[dict[int, int], int | None]:
+        """Return the nodes that each group can lose, and with stacks the disks that all can."""
+        cluster_map = self._view.map
+        if survival.unheard(cluster_map, survival.stores_of(nodes)):
+            return {}, None
+        by_group = survival.with_losses(cluster_map, data.margins.nodes, data.known)
+        if not any(each.is_stacked for each in data.supply):
+            return by_group, None
+        disks = survival.with_losses(cluster_map, data.margins.fragments, data.known)
+        return by_group, min(disks.values())
 
     def _version_and_time_notes(
         self, cluster_map: ClusterMap, nodes: tuple[NodeStatus, ...]
@@ -316,6 +344,7 @@ def health(
     silent_shards: Iterable[int],
     troubles: tuple[str, ...],
     absent: Mapping[int, survival.Absence],
+    supply: Supply,
 ) -> str:
     """Return the cluster's overall health: `ok`, `degraded` or `down`.
 
@@ -325,7 +354,10 @@ def health(
         n.role == Role.STORAGE and n.state in (NodeState.IN, NodeState.DRAINING)
         for n in cluster_map.nodes
     )
-    left = survival.data_survives(cluster_map, [n for n, absence in absent.items() if absence.gone])
+    gone = [node for node, absence in absent.items() if absence.gone]
+    if supply.is_stacked:
+        writable = supply.places(NodeState.IN, NodeState.DRAINING)
+    left = survival.data_survives(cluster_map, gone)
     unreadable = left is not None and left < 0
     if tuple(silent_shards) or writable <= cluster_map.profile.parity or unreadable:
         return "down"

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from cfs.core.api.cluster import ClusterMap, NodeState
 from cfs.core.api.root import ClassStatus, FreeSpace
 from cfs.core.place import classes
 from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.supply import Supply
 from cfs.fs.root.runtime.problems import Problem
 
 
@@ -33,13 +34,15 @@ def describe(
     )
 
 
-def troubles(cluster_map: ClusterMap, space: FreeSpace) -> Iterator[Problem]:
+def troubles(supplies: Sequence[Supply], space: FreeSpace) -> Iterator[Problem]:
     """Report the storage classes, other than the default one, that lack nodes or space."""
-    for each, of_class in zip(cluster_map.classes, space.classes, strict=True):
-        profile = each.profile
-        count = len(classes.domains_for(cluster_map.nodes, each, NodeState.IN, NodeState.DRAINING))
+    for supply, of_class in zip(supplies[1:], space.classes, strict=True):
+        each, profile = supply.storage_class, supply.storage_class.profile
+        count = supply.places(NodeState.IN, NodeState.DRAINING)
         disks = f"{each.disks} disks" if each.disks else "disks"
         fact = f"the storage class {each.name} has {disks} in {count} available failure domains"
+        if supply.is_stacked:
+            fact = f"the storage class {each.name} has {count} available devices"
         if each.closed:
             continue
         if count <= profile.parity:

@@ -10,13 +10,16 @@ actual fragments, finds no file with less redundancy.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from types import MappingProxyType
 
 import msgspec
 
-from cfs.core.api.cluster import ClusterMap, NodeState, Role
+from cfs.core.api.cluster import FRAGMENTS_MAX, ClusterMap, NodeState, Role
 from cfs.core.api.root import NodeStatus
-from cfs.core.place import classes
+from cfs.core.api.store import StoreStat
+from cfs.core.place import classes, stacking
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root.records import NodeRecord
 from cfs.fs.root.cluster.health import kinds
@@ -26,6 +29,8 @@ from cfs.fs.root.cluster.health.shortfalls import NONE, Shortfalls
 from cfs.fs.root.cluster.health.supply import Stores
 from cfs.fs.root.runtime.problems import Problem
 
+WHOLE_NODE = FRAGMENTS_MAX
+"""The number of lost fragments that stands for all that a node has."""
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 _VOTING = ("leader", "follower", "candidate")
@@ -39,6 +44,8 @@ class Absence(msgspec.Struct, frozen=True, kw_only=True):
     """The remedy shown to operators, with `{}` for the names of the nodes it applies to."""
     gone: bool = False
     """True if all of a storage node's data is unavailable; False if only some may be missing."""
+    fragments: int = WHOLE_NODE
+    """The most fragments of one segment that the node may lack: one for each affected disk."""
 
 
 def stores_of(nodes: Iterable[NodeStatus]) -> Stores:
@@ -60,10 +67,12 @@ def absences(
     stores: Stores,
     unreached: Iterable[int],
     blocked: Collection[int] = (),
+    missing_devices: Mapping[int, int] = MappingProxyType({}),
 ) -> dict[int, Absence]:
     """Return the storage nodes that may lack fragments or cannot serve them.
 
-    `blocked` are the nodes whose data cannot be rebuilt.
+    `blocked` are the nodes whose data cannot be rebuilt. `missing_devices` counts those that nodes
+    lack for their stacks.
     """
     unreachable = frozenset(unreached)
     absent: dict[int, Absence] = {}
@@ -84,36 +93,84 @@ def absences(
             advice, gone = "the fragments of {} are being checked: see cfs admin jobs", False
         elif node.node_id in unreachable:
             advice, gone = "make {} reachable from the other nodes", False
+        elif node.node_id in missing_devices:
+            advice, gone = "give the disks of {} devices of their own", False
         else:
             continue
-        absent[node.node_id] = Absence(name=node.name, advice=advice, gone=gone)
+        count = WHOLE_NODE
+        if stats is not None and not gone and node.node_id not in unreachable:
+            count = max(_affected_disks(record, stats), missing_devices.get(node.node_id, 0))
+        absent[node.node_id] = Absence(name=node.name, advice=advice, gone=gone, fragments=count)
     return absent
 
 
-def spares_by_group(
-    cluster_map: ClusterMap, absent: Iterable[int], known: Shortfalls = NONE
-) -> dict[int, int]:
-    """Return how many more members each placement group can lose; negative if it lost too many.
+def _affected_disks(record: NodeRecord, stats: StoreStat) -> int:
+    """Count the disks that may have lost fragments. A replaced disk's loss is noted on another."""
+    lacking = disks_lacking(record, stats)
+    noted = sum(disk.lost_ms > record.mended_ms for disk in stats.disks)
+    if record.suspected > record.verified or (lacks_fragments(record, stats) and not noted):
+        return WHOLE_NODE
+    return max(lacking, noted, lacking + noted - 1)
 
-    Erasure-coded and replicated segments both survive as many failures as the profile has parity.
-    Segments that are lost already do not count.
+
+def lost_positions(absent: Mapping[int, Absence]) -> dict[int, int]:
+    """Return the most fragments of a segment that each absent node may lack."""
+    return {node_id: absence.fragments for node_id, absence in absent.items()}
+
+
+class Margins:
+    """How many more fragments, and how many more nodes, each placement group can lose.
+
+    Both are negative if it has lost too many, and equal unless a node holds a stack. Erasure-coded
+    and replicated segments both survive as many losses as the profile has parity. Segments that
+    are lost already do not count. `lost` is as from `lost_positions`.
     """
-    lost, placement = frozenset(absent), cluster_map.placement
-    spares: dict[int, int] = {}
-    for each, groups in classes.pools(cluster_map, len(placement)):
-        parity = min(each.profile.parity, known.parities.get(each.number, each.profile.parity))
-        for group in groups:
-            if members := placement[group]:
-                spares[group] = min(parity, len(members) - 1) - len(lost.intersection(members))
-    for move in cluster_map.moves:  # the target is complete only when the move has ended
-        if move.switched and move.source in lost and move.target not in lost:
-            spares[move.group] -= 1
-    without_damage = dict(spares)
-    for segment, nodes in known.damaged.items():
-        if (group := classes.group_of_segment(cluster_map, segment)) in spares:
-            damaged = len((nodes - lost).intersection(placement[group]))
-            spares[group] = min(spares[group], without_damage[group] - damaged)
-    return spares
+
+    def __init__(
+        self, cluster_map: ClusterMap, lost: Mapping[int, int], known: Shortfalls = NONE
+    ) -> None:
+        self.fragments: dict[int, int] = {}
+        self.nodes: dict[int, int] = {}
+        self._lost = lost
+        # The target is complete only when the move has ended.
+        unfinished = {
+            move.group
+            for move in cluster_map.moves
+            if move.switched and move.source in lost and lost.get(move.target) != WHOLE_NODE
+        }
+        intact = [Counter[int]()]
+        faults: dict[int, list[Counter[int]]] = {}
+        for segment, found in known.faults.items():
+            group = classes.group_of_segment(cluster_map, segment)
+            faults.setdefault(group, []).append(Counter(node for node, _ in found))
+        for each, groups in classes.pools(cluster_map, len(cluster_map.placement)):
+            parity = each.profile.parity
+            earlier = min(parity, known.parities.get(each.number, parity))
+            width, since = known.widths.get(each.number, (0, 0))
+            for group in (group for group in groups if cluster_map.placement[group]):
+                members = cluster_map.placement[group]
+                forms = [(members, earlier)]
+                if width and cluster_map.list_epochs[group] <= since:
+                    forms = [(members[:width], earlier), (members, parity)]
+                results = [
+                    self._of(*form, damaged, int(group in unfinished))
+                    for form in forms
+                    for damaged in faults.get(group, intact)
+                ]
+                self.fragments[group], self.nodes[group] = map(min, zip(*results, strict=True))
+
+    def _of(
+        self, members: Sequence[int], parity: int, damaged: Mapping[int, int], incomplete: int
+    ) -> tuple[int, int]:
+        spare = min(parity, len(members) - 1) - incomplete
+        if not damaged and len(distinct := set(members)) == len(members):
+            return (spare - len(self._lost.keys() & distinct),) * 2
+        left = {
+            node: max(0, count - self._lost.get(node, 0) - damaged.get(node, 0))
+            for node, count in Counter(members).items()
+        }
+        spare -= len(members) - sum(left.values())
+        return spare, stacking.nodes_survived(left, spare)
 
 
 def data_survives(
@@ -123,13 +180,14 @@ def data_survives(
 
     Returns None if there are no placement groups.
     """
-    return min(spares_by_group(cluster_map, absent, known).values(), default=None)
+    lost = dict.fromkeys(absent, WHOLE_NODE)
+    return min(Margins(cluster_map, lost, known).nodes.values(), default=None)
 
 
 def with_losses(
     cluster_map: ClusterMap, spares: Mapping[int, int], known: Shortfalls
 ) -> dict[int, int]:
-    """Return the result of `spares_by_group`, but negative for the groups with lost data."""
+    """Return some of the `Margins`, but negative for the groups with lost data."""
     lost = {classes.group_of_segment(cluster_map, segment) for segment in known.lost}
     return {
         group: min(spare, -1) if group in lost or known.has_unlisted else spare
@@ -143,14 +201,19 @@ def tolerates(cluster_map: ClusterMap, failed: Collection[int]) -> bool:
         2 * sum(voter not in failed for voter in group.voters) > len(group.voters)
         for group in cluster_map.groups
     )
-    left = [node for node in cluster_map.nodes if node.node_id not in failed]
-    states = set(NodeState) - {NodeState.OUT}
-    writable = all(
-        len(classes.domains_for(left, each, *states)) > each.profile.parity
-        for each in classes.all_classes(cluster_map)
-    )
+    pools = classes.pools(cluster_map, len(cluster_map.placement))
+    writable = all(_takes_writes(cluster_map, pool, failed) for pool in pools)
     readable = (data_survives(cluster_map, failed) or 0) >= 0
     return has_quorum and readable and writable
+
+
+def _takes_writes(cluster_map: ClusterMap, pool: classes.Pool, failed: Collection[int]) -> bool:
+    lists, parity = cluster_map.placement[pool.part], pool.storage_class.profile.parity
+    if stacking.is_stacked(lists):
+        return all(sum(node not in failed for node in members) > parity for members in lists)
+    left = [node for node in cluster_map.nodes if node.node_id not in failed]
+    states = set(NodeState) - {NodeState.OUT}
+    return len(classes.domains_for(left, pool.storage_class, *states)) > parity
 
 
 def endangered(
@@ -162,7 +225,7 @@ def endangered(
     """Report how many placement groups have reduced redundancy, and the remedy."""
     if not (absent or known.damaged or known.parities):
         return ()
-    if spares == spares_by_group(cluster_map, ()):
+    if spares == Margins(cluster_map, {}).fragments:
         return ()
     held = {node_id for members in cluster_map.placement for node_id in members}
     held |= {move.source for move in cluster_map.moves}

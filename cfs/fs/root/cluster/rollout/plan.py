@@ -71,7 +71,7 @@ class _Planner:
         )
         profiles = classes.profiles(self._map, len(self._map.placement))
         writable = all(
-            len(set(members) - nodes) > profile.parity
+            sum(member not in nodes for member in members) > profile.parity
             for members, profile in zip(self._map.placement, profiles, strict=True)
         )
         return quorum and writable and (data_survives(self._map, nodes) or 0) >= 0

@@ -13,6 +13,7 @@ only have lacked space or a connection. The tier reports and checks its own obje
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Any
 
@@ -242,9 +243,11 @@ class Examiner:
         found = list(reply.findings)
         is_done = any(finding.kind == LOSS for finding in found)
         if not is_done and reply.bytes_read >= stripe.segment_length:
-            nodes = {node for node, _ in await self._fragments.locate(stripe.segment)}
+            held = Counter(node for node, _ in await self._fragments.locate(stripe.segment))
+            members = self._view.map.placement[group_of_segment(self._view.map, stripe.segment)]
+            present = sum(min(count, members.count(node) or 1) for node, count in held.items())
             failed = sum(f.kind == findings.FRAGMENT and not f.repaired for f in found)
-            is_done = len(nodes) + failed >= stripe.data + stripe.parity
+            is_done = present + failed >= stripe.data + stripe.parity
             if is_done and is_recorded:
                 found.append(losses.loss_of(stripe.segment, "its data is back", repaired=True))
         await self._store(found + self._disproved(stripe, reply))

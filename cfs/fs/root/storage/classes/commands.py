@@ -18,7 +18,8 @@ from cfs.fs.root.runtime.paths import is_directory
 from cfs.fs.root.runtime.runtime import Runtime
 from cfs.fs.root.storage.classes.labels import Labeller
 from cfs.fs.root.storage.classes.tree import MARK_S, Census
-from cfs.fs.root.storage.placement.placer import targets_in
+from cfs.fs.root.storage.placement.placer import Placer, targets_in
+from cfs.fs.root.storage.placement.plans import Plans
 
 ASSIGN_JOB, REMOVE_JOB = "classify", "remove-class"
 AFTER_S_MAX = 100 * 365 * 86_400
@@ -27,7 +28,8 @@ AFTER_S_MAX = 100 * 365 * 86_400
 class ClassCommands:
     """The `cfs class` commands on the root leader."""
 
-    def __init__(self, runtime: Runtime, labeller: Labeller) -> None:
+    def __init__(self, runtime: Runtime, labeller: Labeller, plans: Plans, placer: Placer) -> None:
+        self._plans, self._placer = plans, placer
         self._runtime = runtime
         self._replica = runtime.replica
         self._labeller = labeller
@@ -65,13 +67,17 @@ class ClassCommands:
         if new in (replace(c, number=0) for c in replica.cluster().classes):
             return admin.ClassChange(changed=False)
         await self._labeller.record_all()
-        check_new(replica.state, new)
+        stacked = self._plans.needs_stacks(new)
+        check_new(replica.state, new, stacked=stacked)
+        slots = self._plans.supply_for(new).slots() if stacked else {}
         epoch = records.get_counters(replica.state).placement_epoch
-        targets = [t for t in targets_in((r.node for r in replica.nodes()), new) if t.weight]
+        targets = [t for t in targets_in((r.node for r in replica.nodes()), new, slots) if t.weight]
         count = replica.cluster().placement_count
         lists = await self._runtime.threads.run(planner.fresh, targets, count, new.profile.total)
         await replica.propose(
-            commands.AddClass(placement_epoch=epoch, storage_class=new, lists=tuple(lists))
+            commands.AddClass(
+                placement_epoch=epoch, storage_class=new, lists=tuple(lists), stacked=stacked
+            )
         )
         return admin.ClassChange(changed=True)
 
@@ -84,8 +90,11 @@ class ClassCommands:
         kept = classes.shown(old.descend_to) if old.descend_after_s and after_s else ""
         new = replace(old, profile=request.profile or old.profile, closed=False)
         new = _with_descent(new, request.descend_to or kept, after_s)
+        stacked = request.profile is not None and self._plans.needs_stacks(new)
         if new != old:
-            await self._replica.propose(commands.SetClass(storage_class=new))
+            await self._replica.propose(commands.SetClass(storage_class=new, stacked=stacked))
+        if stacked:
+            await self._placer.stack(new.name)
         return admin.ClassChange(changed=new != old)
 
     async def _assign(self, request: admin.ClassAssign, by: str) -> admin.JobId:

@@ -44,6 +44,8 @@ from cfs.fs.root.storage.classes.labels import Labeller
 from cfs.fs.root.storage.classes.sorter import Outcome, Pacing, Sorter
 from cfs.fs.root.storage.placement.fragments import Fragments
 from cfs.fs.root.storage.placement.mover import Mover
+from cfs.fs.root.storage.placement.placer import Placer
+from cfs.fs.root.storage.placement.plans import Plans
 from cfs.fs.root.storage.segments.compactor import QUERY_TIME_SHARE
 from cfs.fs.root.storage.segments.relocator import Relocator
 from cfs.net.periodic import run_periodically
@@ -75,6 +77,8 @@ class StorageClasses:
         runtime: Runtime,
         *,
         detector: Detector,
+        plans: Plans,
+        placer: Placer,
         mover: Mover,
         fragments: Fragments,
         relocator: Relocator,
@@ -87,13 +91,14 @@ class StorageClasses:
         self._runtime = runtime
         self._replica = replica = runtime.replica
         self._detector = detector
+        self._plans = plans
         self._mover = mover
         self._fragments = fragments
         self._free = free
         self._held = held
         self._worker = Worker("classes")
         self._labeller = Labeller(replica, store_of)
-        self._commands = ClassCommands(runtime, self._labeller)
+        self._commands = ClassCommands(runtime, self._labeller, plans, placer)
         self._sorter = Sorter(
             replica=replica, relocator=relocator, free=free, obstacle=self._obstacle, tiered=tiered
         )
@@ -133,9 +138,11 @@ class StorageClasses:
     def _obstacle(self, target: StorageClass) -> str:
         """Return why data cannot move into a storage class now, or an empty string."""
         nodes = [record.node for record in self._replica.nodes()]
-        count = len(classes.domains_for(nodes, target, NodeState.IN, NodeState.DRAINING))
-        if count < target.profile.total:
-            return f"only {count} of its {target.profile.total} failure domains are in service"
+        for supply in self._plans.supplies():
+            count = supply.places(NodeState.IN, NodeState.DRAINING)
+            if supply.storage_class.number == target.number and count < target.profile.total:
+                units = "devices" if supply.is_stacked else "failure domains"
+                return f"only {count} of its {target.profile.total} {units} are in service"
         limit = read_settings(self._replica.state).critical_share
         for node in (node for node in nodes if node.state == NodeState.IN):
             beat = self._detector.beats.get(node.node_id)

@@ -1,6 +1,7 @@
 """Placement of fragments on storage nodes: planning, repair and movement.
 
 placer            proposes the members of placement groups and Raft groups
+widening          decides when a node may hold several fragments of a segment
 processes         moves shard replicas between the processes of a metadata node
 plans             plans data movement for the current or a hypothetical cluster
 redundancy        the repair, drain, rebalance and tidy jobs

@@ -186,7 +186,9 @@ class Fragments:
         request = ListFragments.of_segment(segment)
         cluster_map = self._view.map
         held: list[tuple[int, FragmentInfo]] = []
-        for node in cluster_map.holders(classes.group_of_segment(cluster_map, segment)):
+        for node in dict.fromkeys(
+            cluster_map.holders(classes.group_of_segment(cluster_map, segment))
+        ):
             if self.is_up(node):
                 reply, _ = await self._calls.call(node, STORE_LIST, request, timeout_s=LIST_S)
                 held += [(node, info) for info in reply.fragments if info.segment == segment]
@@ -270,7 +272,7 @@ class Fragments:
         remaining = 0
         for group, segments in listing.items():
             for copies in segments.values():
-                for row in [r for holder, r in copies.held if holder == node]:
+                for row in repair.misplaced(copies, lists[group], node):
                     if only_sound and not row.sound:
                         continue
                     owner, index = owner_of(copies, row.index, lists[group], node)

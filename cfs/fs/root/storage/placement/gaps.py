@@ -9,6 +9,7 @@ queries the shards, makes the final decision.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 
 import msgspec
@@ -88,8 +89,8 @@ class Gaps:
         if missing <= 0 or max(info.age_s for _, info in held) < WRITTEN_S:
             return False
         members = self._view.map.placement[group_of_segment(self._view.map, segment)]
-        holders = {node for node, _ in held}
+        holders = Counter(node for node, _ in held)
         serving = {n.node_id for n in self._view.map.nodes if n.state in _SERVING}
-        if nodes and not any(n in nodes and n not in holders for n in members):
+        if nodes and not any(n in nodes and holders[n] < members.count(n) for n in members):
             return False
         return missing > sum(n not in serving for n in members)

@@ -126,7 +126,7 @@ class Mover:
         """
         nodes = (record.node.node_id for record in self._replica.nodes())
         silent = {node for node in nodes if not self._fragments.is_up(node)}
-        lost = [len(silent.intersection(record.members)) for record in self.lists()]
+        lost = [sum(node in silent for node in record.members) for record in self.lists()]
         parities = [p.parity for p in classes.profiles(self._replica.cluster(), len(lost))]
         most = max(parities, default=0)
         return [n and n + most - parity for n, parity in zip(lost, parities, strict=True)]

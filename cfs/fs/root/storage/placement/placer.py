@@ -8,8 +8,9 @@ metadata node is down, replicas move only if some must.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from types import MappingProxyType
 
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Role, ShardPlacement, StorageClass
 from cfs.core.errors import Retryable
@@ -18,13 +19,16 @@ from cfs.core.place.planner import Target
 from cfs.core.root import commands, records
 from cfs.core.root.map import read_map
 from cfs.core.root.settings import read_settings
+from cfs.fs.root.cluster.health.supply import Stores, supplies
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.storage.placement.widening import begins_automatically
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Threads
 from cfs.net.workers import Worker
 
 POLL_S = 0.25
+STACK_ATTEMPTS = 3
 
 
 class Placer:
@@ -33,12 +37,19 @@ class Placer:
     The state machine rejects stale plans.
     """
 
-    def __init__(self, replica: RootReplica, worker: Worker, threads: Threads) -> None:
+    def __init__(
+        self,
+        replica: RootReplica,
+        worker: Worker,
+        threads: Threads,
+        stores: Callable[[], Stores] = dict,
+    ) -> None:
         self._replica = replica
+        self._stores = stores
         self._threads = threads
-        self._worker = worker
-        self._planned: tuple[int, int] | None = None
-        """The placement epoch and the value of `meta_replicas` that need no more changes."""
+        self.worker = worker
+        self._planned: object = None
+        """The placement epoch, `meta_replicas` and the devices that need no more changes."""
 
     async def run(self) -> None:
         """Keep the placement up to date until cancelled."""
@@ -48,24 +59,65 @@ class Placer:
                 await self.poll()
 
         self._planned = None
-        await run_periodically(
-            step, POLL_S, worker=self._worker, failure_event="root_worker_failed"
-        )
+        await run_periodically(step, POLL_S, worker=self.worker, failure_event="root_worker_failed")
 
     async def poll(self) -> None:
         """Recompute placement if nodes, placement or the replica count have changed."""
         counters = records.get_counters(self._replica.state)
         wanted_count = read_settings(self._replica.state).meta_replicas
-        if (counters.placement_epoch, wanted_count) == self._planned:
+        if (counters.placement_epoch, wanted_count, self._basis(counters)) == self._planned:
             return
         cluster_map = read_map(self._replica.state)
         if cluster_map is None:
             return
-        self._worker.state = "planning"
+        self.worker.state = "planning"
         try:
             await self._propose(cluster_map, counters, wanted_count)
         finally:
-            self._worker.state = "idle"
+            self.worker.state = "idle"
+
+    async def stack(self, name: str) -> None:
+        """Complete the lists of a storage class with stacks. Raises Retryable."""
+        if not records.get_counters(self._replica.state).written:
+            await self._replica.propose(commands.IssueSessions())  # nothing is planned afresh now
+        for attempts_left in reversed(range(STACK_ATTEMPTS)):
+            cluster_map = read_map(self._replica.state)
+            assert cluster_map is not None
+            try:
+                await self._place(cluster_map, records.get_counters(self._replica.state), name)
+            except Retryable:  # the poll has appended other nodes meanwhile
+                if not attempts_left:
+                    raise
+            else:
+                return
+
+    def _basis(self, counters: records.Counters) -> object:
+        """Return what stacks depend on, apart from the cluster map."""
+        stores = self._stores().items()
+        devices = {n: {d.hardware for d in s.disks if d.usable} for n, s in stores if s}
+        return counters.level, counters.written, devices
+
+    async def _place(
+        self, cluster_map: ClusterMap, counters: records.Counters, stacked: str | None = None
+    ) -> bool:
+        """Propose the lists that should change; return whether there were any."""
+        state, nodes, written = self._replica.state, self._replica.nodes(), counters.written
+        pools = supplies(state, cluster_map, cluster_map.placement, nodes, self._stores())
+        if any(each.is_stacked and not each.has_heard_all for each in pools):
+            return False
+        slots = {
+            each.storage_class.number: each.slots()
+            for each in pools
+            if each.storage_class.name == stacked or begins_automatically(each, written=written)
+        }
+        # In a thread, because 1024 groups over 100 nodes take a second and Raft shares this event
+        # loop. A concurrent change makes the state machine reject the plan.
+        lists = await self._threads.run(plan_lists, cluster_map, written, slots)
+        if lists:
+            LOG.info("placement_change", lists=len(lists))
+            command = commands.Place(placement_epoch=counters.placement_epoch, lists=lists)
+            await self._replica.propose(command)
+        return bool(lists)
 
     async def _propose(
         self, cluster_map: ClusterMap, counters: records.Counters, wanted_count: int
@@ -73,13 +125,8 @@ class Placer:
         if not counters.written and _may_hold_replicated_data(cluster_map):
             await self._replica.propose(commands.IssueSessions())  # this sets `written`
             return
-        epoch = counters.placement_epoch
-        # In a thread, because 1024 groups over 100 nodes take a second and Raft shares this event
-        # loop. A concurrent change makes the state machine reject the plan.
-        lists = await self._threads.run(plan_lists, cluster_map, counters.written)
-        if lists:
-            LOG.info("placement_change", lists=len(lists))
-            await self._replica.propose(commands.Place(placement_epoch=epoch, lists=lists))
+        epoch, basis = counters.placement_epoch, self._basis(counters)
+        if has_placed := await self._place(cluster_map, counters):
             epoch = records.get_counters(self._replica.state).placement_epoch
         groups = await self._threads.run(plan_groups, cluster_map, wanted_count)
         # All voters of a new group must create it with the same membership.
@@ -87,9 +134,9 @@ class Placer:
         if groups:
             LOG.info("replicas_change", groups=len(groups))
             await self._replica.propose(commands.PlaceGroups(placement_epoch=epoch, groups=groups))
-        if not lists and not groups:
-            self._planned = epoch, wanted_count
-            self._worker.progress = f"as planned at epoch {epoch}"
+        if not has_placed and not groups:
+            self._planned = epoch, wanted_count, basis
+            self.worker.progress = f"as planned at epoch {epoch}"
 
 
 def _may_hold_replicated_data(cluster_map: ClusterMap) -> bool:
@@ -101,23 +148,29 @@ def _may_hold_replicated_data(cluster_map: ClusterMap) -> bool:
 def plan_lists(
     cluster_map: ClusterMap,
     written: bool,  # noqa: FBT001 - `Threads.run` passes by position
+    slots: Mapping[int, Mapping[int, int]] = MappingProxyType({}),
 ) -> tuple[tuple[int, tuple[int, ...]], ...]:
     """Return the placement groups whose storage nodes should change.
 
-    `written` means that data may exist.
+    `written` means that data may exist. `slots` has the nodes' slots for each storage class that
+    may have stacks.
     """
     moving = {move.group for move in cluster_map.moves}
     return tuple(
         (pool.groups[index], members)
         for pool in classes.pools(cluster_map, len(cluster_map.placement))
-        for index, members in _plan_pool(cluster_map, pool, written=written).items()
+        for index, members in _plan_pool(
+            cluster_map, pool, slots.get(pool.storage_class.number, {}), written=written
+        ).items()
         if not written or pool.groups[index] not in moving
     )
 
 
-def _plan_pool(cluster_map: ClusterMap, pool: classes.Pool, *, written: bool) -> planner.Changes:
+def _plan_pool(
+    cluster_map: ClusterMap, pool: classes.Pool, slots: Mapping[int, int], *, written: bool
+) -> planner.Changes:
     lists, total = cluster_map.placement[pool.part], pool.storage_class.profile.total
-    targets = targets_in(cluster_map.nodes, pool.storage_class)
+    targets = targets_in(cluster_map.nodes, pool.storage_class, slots)
     if not written:
         fresh = planner.fresh([t for t in targets if t.weight], len(lists), total)
         return {index: members for index, members in enumerate(fresh) if members != lists[index]}
@@ -126,7 +179,9 @@ def _plan_pool(cluster_map: ClusterMap, pool: classes.Pool, *, written: bool) ->
     return planner.fill(lists, targets, total)
 
 
-def targets_in(nodes: Iterable[Node], storage_class: StorageClass) -> list[Target]:
+def targets_in(
+    nodes: Iterable[Node], storage_class: StorageClass, slots: Mapping[int, int]
+) -> list[Target]:
     """Return the storage nodes as candidates for a class; those that take none of it weigh 0."""
     storage = sorted(
         (n for n in nodes if n.role == Role.STORAGE), key=lambda n: n.state != NodeState.IN
@@ -136,6 +191,7 @@ def targets_in(nodes: Iterable[Node], storage_class: StorageClass) -> list[Targe
             node_id=node.node_id,
             domain=node.domain,
             weight=classes.weight_in(node, storage_class) if node.state == NodeState.IN else 0.0,
+            slots=max(1, slots.get(node.node_id, 1)),
         )
         for node in storage
     ]

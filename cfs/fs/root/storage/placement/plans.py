@@ -11,14 +11,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from cfs.core.api.cluster import Node, NodeState
+from cfs.core.api.cluster import Node, NodeState, StorageClass
 from cfs.core.place import planner
 from cfs.core.place.planner import Moves, Target
 from cfs.core.root.map import read_map
 from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector
-from cfs.fs.root.cluster.health.supply import Supply, supplies
+from cfs.fs.root.cluster.health.supply import Supply, supplies, supply_for
 from cfs.fs.root.runtime.replica import RootReplica
+from cfs.fs.root.storage.placement import widening
 from cfs.fs.root.storage.placement.mover import Mover
 from cfs.fs.root.storage.placement.placer import plan_groups
 from cfs.net.ports import Threads
@@ -53,11 +54,13 @@ class _Pool(NamedTuple):
     def numbered(self, moves: Moves) -> Moves:
         return [(self.first + group, old, new) for group, old, new in moves]
 
-    def leaving(self, nodes: Collection[int], down: Collection[int], most: int = 0) -> Moves:
-        """Replace nodes in `most` groups, or in all."""
+    def leaving(
+        self, nodes: Collection[int], down: Collection[int], most: int = 0, kept: int = 0
+    ) -> Moves:
+        """Replace nodes in `most` groups, or in all, except for `kept` positions in each."""
         targets, most = self.supply.targets_without(nodes), most or len(self.lists)
         return self.numbered(
-            planner.replace(self.lists, targets, self.supply.width, nodes, most, silent=down)
+            planner.replace(self.lists, targets, self.supply.width, nodes, most, down, kept)
         )
 
     def even(self) -> Moves:
@@ -94,14 +97,14 @@ class Plans:
             move
             for pool in self._pools()
             if (excess := pool.supply.excess(node_id))
-            for move in pool.leaving({node_id}, self._down(), excess)
+            for move in pool.leaving({node_id}, self._down(), excess, pool.supply.kept(node_id))
         ]
 
     def basis(self) -> tuple[object, ...]:
         """Return what plans depend on apart from the lists, to detect stale ones."""
         nodes = (record.node for record in self._replica.nodes())
         full = [
-            {t.node_id for t in supply.targets() if _is_full(supply, t)}
+            [(_is_full(supply, target), target.slots) for target in supply.targets()]
             for supply in self.supplies()
         ]
         return *((n.domain, n.state, n.weight, n.labels) for n in nodes), *full
@@ -122,9 +125,19 @@ class Plans:
             else record
             for record in self._replica.nodes()
         ]
-        fill_share = read_settings(self._replica.state).critical_share
         cluster, stores = self._replica.cluster(), self._detector.stores()
-        return supplies(cluster, self._lists(), records, stores, fill_share)
+        return supplies(self._replica.state, cluster, self._lists(), records, stores)
+
+    def needs_stacks(self, wanted: StorageClass) -> bool:
+        """Return whether a new or changed storage class needs stacks. Raises Refused."""
+        present = self.supplies()
+        same = (each for each in present if each.storage_class.name == wanted.name)
+        return widening.needs_stacks(self.supply_for(wanted), next(same, present[0]))
+
+    def supply_for(self, wanted: StorageClass) -> Supply:
+        """Return what the nodes could take of a storage class that has no groups yet."""
+        state, nodes = self._replica.state, self._replica.nodes()
+        return supply_for(state, wanted, (), nodes, self._detector.stores())
 
     def even(self) -> Moves:
         """Return the next moves of a rebalance. Call this in a thread."""
@@ -191,7 +204,7 @@ def _full_plan(pools: Sequence[_Pool]) -> Plan:
                 break
             moves += pool.numbered(step)
             for group, old, new in step:
-                pool.lists[group] = tuple(new if m == old else m for m in pool.lists[group])
+                pool.lists[group] = planner.replaced(pool.lists[group], old, new)
         then = _loads(pool.lists)
         deviations = [abs(load - now.get(node, 0)) / load for node, load in then.items()]
         uneven = max([uneven, *deviations, *(1.0 for node in pool.unfit & now.keys())])

@@ -22,7 +22,7 @@ import trio
 from cfs.core.api.cluster import Node, NodeState, Role, ShardPlacement
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import Malformed, NotFound, Refused, Unavailable
-from cfs.core.place import classes
+from cfs.core.place import classes, planner, stacking
 from cfs.core.place.planner import Moves
 from cfs.core.place.replicas import REPLICAS
 from cfs.core.root import commands, records
@@ -33,6 +33,7 @@ from cfs.core.root.records import NodeRecord, PlacementRecord
 from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
+from cfs.fs.root.cluster.health.supply import Supply
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.batches import (
@@ -184,10 +185,14 @@ class Redundancy:
         """Move a node's fragments of other groups to their members; return how many remain."""
         lists = self._mover.lists()
         parties = {n: (r.move.source, r.move.target) for n, r in enumerate(lists) if r.move}
+        is_stacked = stacking.is_stacked(
+            [r.members for r in lists]
+        )  # it may have left only in part
         others = [
             n
             for n, r in enumerate(lists)
-            if node.node_id not in r.members and node.node_id not in parties.get(n, ())
+            if (is_stacked or node.node_id not in r.members)
+            and node.node_id not in parties.get(n, ())
         ]
         foreign = sorted(await self._fragments.occupied(node.node_id, others))
         remaining = 0
@@ -256,12 +261,12 @@ class Redundancy:
                     f"cfs admin set meta_replicas {REPLICAS}"
                 )
             return
-        lists = self._mover.lists()
-        for pool in classes.pools(self._replica.cluster(), len(lists)):
-            each = pool.storage_class
-            needed = max([each.profile.total, *(len(r.members) for r in lists[pool.part])])
+        for supply in self._plans.supplies():
+            each, needed = supply.storage_class, supply.width
             domains = len({n.domain for n in left if classes.weight_in(n, each)})
             if domains >= needed or (each.disks and not classes.weight_in(node, each)):
+                continue
+            if supply.is_stacked and _stacks_fit(supply, left):
                 continue
             subject = f"the storage class {each.name}" if each.name else "the profile"
             is_earlier = needed > each.profile.total
@@ -350,7 +355,10 @@ class Redundancy:
                 moves = []  # another job has changed these groups since
                 continue
             lists = self._mover.lists()
-            moved += sum(target in lists[group].members for group, _, target in batch)
+            moved += sum(
+                lists[group].members.count(target) > planned[group].members.count(target)
+                for group, _, target in batch
+            )
             # Groups that cannot be moved yet must not hold up the rest of the plan.
             if moved == moved_before_plan and not (by_risk and moves):
                 raise Unavailable(context.last_error or "no group could be moved")
@@ -449,6 +457,15 @@ class Redundancy:
         now = self._find({"node": node.node_id})
         if now.state == NodeState.IN:
             raise Refused(f"{node.name} was set in again: the drain has stopped")
+
+
+def _stacks_fit(supply: Supply, nodes: Collection[Node]) -> bool:
+    """Return whether some nodes can hold all stacks, and survive as many machine failures."""
+    staying = {node.node_id for node in nodes}
+    targets = [target for target in supply.targets() if target.node_id in staying]
+    domains, parity = planner.domains_of(targets, supply.width), supply.storage_class.profile.parity
+    now, then = (max(depths.values(), default=1) for depths in (supply.depths, domains.slots))
+    return domains.length == supply.width and parity // then >= parity // now
 
 
 def _key_of(kind: str) -> Callable[[dict[str, Any]], str]:

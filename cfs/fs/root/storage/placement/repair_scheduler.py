@@ -15,7 +15,7 @@ from cfs.core import levels
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import Refused, Retryable
-from cfs.core.place import classes
+from cfs.core.place import classes, stacking
 from cfs.core.root import commands, jobs
 from cfs.core.root.rates import Rate
 from cfs.core.root.records import JobRecord, JobState, NodeRecord, get_counters
@@ -55,6 +55,7 @@ class _Summary(NamedTuple):
     surpluses: frozenset[int] = frozenset()
     """How many more members the groups have than their profiles need."""
     has_moves: bool = False
+    is_stacked: bool = False
 
 
 class RepairScheduler:
@@ -129,7 +130,7 @@ class RepairScheduler:
         return stats is not None and bool(disks_lacking(record, stats))
 
     async def _follow_outages(self, nodes: list[NodeRecord]) -> None:
-        """Have the data re-encoded after a member was offline or lacked disks.
+        """Mark the data for re-encoding after a member was offline or lacked disks.
 
         Clients may have replicated data until the end, when an earlier job had already passed.
         """
@@ -152,7 +153,13 @@ class RepairScheduler:
             members = frozenset(node for nodes in lists for node in nodes)
             widths = zip(lists, self._mover.widths(), strict=True)
             surpluses = frozenset(len(nodes) - width for nodes, width in widths)
-            self._summary = _Summary(epoch, members, surpluses, bool(self._mover.open_moves()))
+            self._summary = _Summary(
+                epoch,
+                members,
+                surpluses,
+                bool(self._mover.open_moves()),
+                stacking.is_stacked(lists),
+            )
         return self._summary
 
     async def _check_encoding(self, nodes: list[NodeRecord]) -> None:
@@ -162,9 +169,11 @@ class RepairScheduler:
         """
         now = trio.current_time()
         known = [r.node for r in nodes]
+        serving = {node.node_id for node in known if node.state == NodeState.IN}
         stable = (
             all(
                 len(classes.domains_for(known, c, NodeState.IN)) >= c.profile.total
+                or (self._placement().is_stacked and self._placement().members <= serving)
                 for c in classes.all_classes(self._replica.cluster())
             )
             and not any(r.node.state == NodeState.DOWN for r in nodes)
