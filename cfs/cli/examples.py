@@ -333,6 +333,8 @@ cfs node recover-meta --dir /var/lib/cfs/meta
 cfs node recover-meta --dir /var/lib/cfs/meta --accept-loss
 # On every machine, after two machines got new addresses
 cfs node readdress 10.0.0.1=10.1.0.1 10.0.0.2=10.1.0.2
+# Add the disk that is mounted at /srv/cfs2
+cfs node add-disk --dir /var/lib/cfs/storage --disk /srv/cfs2
 # Use the new disk that is mounted at /srv/cfs
 cfs node replace-disk --dir /var/lib/cfs/storage --disk /srv/cfs
 # Retire a client

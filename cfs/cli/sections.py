@@ -31,6 +31,7 @@ SECTIONS = {
             "token",
             "join",
             "add",
+            "add-disk",
             "set",
             "readdress",
             "processes",

@@ -25,6 +25,7 @@ FOREIGN = {
     "admin status": "cfs status",
     "config": "cfs admin settings",
     "df": "cfs status",
+    "disk add": "cfs node add-disk",
     "disk replace": "cfs node replace-disk",
     "du": "cfs admin top-dirs",
     "health": "cfs status",

@@ -342,6 +342,20 @@ groups:
         annotations:
           summary: "Some machines will be full long before the others"
           description: "add disks to the small machines, add a machine, or correct the weights; cfs status shows the details"
+      - alert: CfsStacksDeep
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="stacks_deep"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="stacks_deep"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1d
+        labels: {severity: info}
+        annotations:
+          summary: "Some data has more fragments on one machine than necessary"
+          description: "cfs admin rebalance; cfs status shows the details"
+      - alert: CfsDeviceShared
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="device_shared"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="device_shared"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1d
+        labels: {severity: info}
+        annotations:
+          summary: "Several disks of a node are on one device, and count as one"
+          description: "give each disk a device of its own; cfs status shows the details"
       - alert: CfsFragmentsLost
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="fragments_lost"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="fragments_lost"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m

@@ -17,6 +17,7 @@ import trio
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import Refused
 from cfs.core.root import commands
+from cfs.fs.root.storage.checks.examiner import REVIEW_S
 from tests.sim.cluster import Shape
 from tests.sim.copies import leader_of, record_of, run_scenario, stopped
 from tests.sim.engine import inside
@@ -246,6 +247,7 @@ async def readable_without(scene: Scene, *disks: tuple[str, int]) -> None:
     for name, number in disks:
         kill_disk(scene, name, number)
     await scene.verify()
+    await trio.sleep(REVIEW_S)  # else the findings of these reads would wait for minutes
     machines = [scene.cluster.machines[name] for name in dict(disks)]
     async with stopped(scene.cluster, *machines):
         for disk in (disk for machine in machines for disk in machine._all_disks()):

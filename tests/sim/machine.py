@@ -163,6 +163,9 @@ class SimPorts:
         disks = {machine.name: (machine.disk, machine.pairs), **machine.more_disks}
         return [handle(name, *parts) for name, parts in disks.items()]
 
+    def added_disks(self) -> list[Any]:
+        return []
+
     def disk_threads(self) -> SimThreads:
         return SimThreads(self._machine, self._life)
 

@@ -5,7 +5,12 @@ import sys
 
 import pytest
 
-EVERYDAY = ("only_disk_dies", "a_class_has_no_spare_machine", "an_outage_overlaps_the_reencoding")
+EVERYDAY = (
+    "only_disk_dies",
+    "one_machine_heals",
+    "a_stack_moves_to_a_replacement",
+    "an_outage_overlaps_the_reencoding",
+)
 
 
 @pytest.mark.parametrize(

@@ -224,6 +224,7 @@ UNRECORDED = {
     "cfs gateway allow-volumes",
     "cfs gateway forget",
     "cfs key replace-master",
+    "cfs node add-disk",
     "cfs node disks",
     "cfs node maintenance",
     "cfs node out",

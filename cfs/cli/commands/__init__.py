@@ -37,6 +37,7 @@ readdress         node readdress
 rebuild_meta      node rebuild-meta
 remount           remount
 repair            admin repair
+add_disk          node add-disk
 replace_disk      node replace-disk
 backup_restore    backup restore, backup extract
 release           admin release

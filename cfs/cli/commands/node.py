@@ -5,6 +5,7 @@ from __future__ import annotations
 import typer
 
 from cfs.cli.commands import admin_node, lost, members
+from cfs.cli.commands.add_disk import add_disk
 from cfs.cli.commands.maintenance import maintenance
 from cfs.cli.commands.own import own
 from cfs.cli.commands.readdress import readdress
@@ -35,6 +36,7 @@ app.command("usage")(admin_node.list_nodes)
 app.command("disks")(admin_node.disks)
 app.command("lost")(lost.lost)
 app.command("tokens")(lost.tokens)
+app.command("add-disk")(add_disk)
 app.command("replace-disk")(replace_disk)
 app.command("readdress")(readdress)
 app.command("maintenance")(maintenance)

@@ -53,7 +53,7 @@ def replace_disk(
     given_up = msgspec.structs.replace(
         lost, given_up=True, mount_point=msgspec.UNSET if unmounted else lost.mount_point
     )
-    _chown_replacement(Path(lost.path), directory.stat())
+    chown_new_disk(Path(lost.path), directory.stat())
     with acting_as_owner(directory):
         ledger.write(
             given_up if entry is lost else entry
@@ -127,8 +127,8 @@ def _find_lost(
     return owned, lost
 
 
-def _chown_replacement(path: Path, node: os.stat_result) -> None:
-    """Chown the root directory of a replacement disk to the node's user. Raises Refused."""
+def chown_new_disk(path: Path, node: os.stat_result) -> None:
+    """Chown the root directory of a new disk to the node's user. Raises Refused."""
     if os.geteuid() != 0 or node.st_uid == 0 or not path.is_dir():
         return
     with contextlib.ExitStack() as descriptors:

@@ -7,7 +7,7 @@ The role modules reach the machine only through `Ports`, so they run unchanged u
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, TypeVar, TypeVarTuple
 
@@ -35,6 +35,10 @@ from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 if TYPE_CHECKING:  # commands need not import the storage node
     from cfs.fs.store.tier.link import Buckets
 
+DEFAULT_DISK = "disk"
+"""The data directory of a storage node that has none configured."""
+ADDED_DISKS = "disks.added"
+"""The note with the paths from `cfs node add-disk`, each ended by a NUL."""
 BUCKET_THREADS = 48
 
 _T = TypeVar("_T")
@@ -81,6 +85,10 @@ class Ports(Protocol):
 
     def disks(self) -> Sequence[DiskHandle | DiskPath]:
         """Return the configured locations of a storage node's disks."""
+        ...
+
+    def added_disks(self) -> Sequence[DiskPath]:
+        """Return the disks that were added since the start. Blocks."""
         ...
 
     def disk_threads(self) -> Threads:
@@ -168,8 +176,19 @@ class SystemPorts:
 
     def disks(self) -> list[DiskPath]:
         """Return the configured locations of a storage node's disks."""
-        configured = self.configuration.storage.disks
-        paths = [self.directory / d for d in configured] or [self.directory / "disk"]
+        return self._located(self.configuration.storage.disks or (DEFAULT_DISK,))
+
+    def added_disks(self) -> list[DiskPath]:
+        """Return the disks that `cfs node add-disk` has configured since the start. Blocks."""
+        noted = {os.fsdecode(path) for path in (self.note(ADDED_DISKS).read() or b"").split(b"\0")}
+        if not (added := noted - {"", *self.configuration.storage.disks}):
+            return []
+        return self._located(
+            d for d in load(self.directory / FILE_NAME).storage.disks if d in added
+        )
+
+    def _located(self, disks: Iterable[str]) -> list[DiskPath]:
+        paths = [self.directory / disk for disk in disks]
         index_dir = self.configuration.storage.index_dir
         return [path_of(path, self.directory / index_dir if index_dir else None) for path in paths]
 

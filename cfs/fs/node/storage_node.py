@@ -59,6 +59,7 @@ class StorageNode:
             ledger=Ledger(process.ports.note(FILE_NAME), str(directory)),
             is_writer=self._is_writer,
             disk_threads=process.ports.disk_threads,
+            added_disks=process.ports.added_disks,
         )
         self._incarnation = process.incarnate(histories=self.service.histories)
         self.service.on_written = self._incarnation.note_write

@@ -86,6 +86,12 @@ class DiskOpener:
         """Whether another call of `open` may return more disks."""
         return bool(self.failed or self.removed or self._unclaimed)
 
+    def extend(self, disks: Sequence[DiskPath]) -> None:
+        """Add configured paths, for the next `open`."""
+        new = {disk.path: disk for disk in disks if disk.path not in self._paths}
+        self._paths = self._paths | new  # a thread may be reading the old one
+        self.failed |= {path: f"disk {disk.name} is being added" for path, disk in new.items()}
+
     async def open(self, nursery: trio.Nursery) -> list[Disk]:
         """Open all permitted disks that are not yet open, and return them.
 

@@ -55,10 +55,10 @@ class Stack:
 
     def __init__(self, cluster_map: ClusterMap | None, node_id: int, segment: bytes) -> None:
         self.positions: list[int] = []
-        self._length = 0
+        self.group = self._length = 0
         self._applies = cluster_map is not None and cluster_map.level >= levels.STACKS
         if cluster_map is not None and cluster_map.placement:
-            group = group_of_segment(cluster_map, segment)
+            self.group = group = group_of_segment(cluster_map, segment)
             members = cluster_map.placement[group]
             moves = (m for m in cluster_map.moves if (m.group, m.target) == (group, node_id))
             own = (position for position, member in enumerate(members) if member == node_id)

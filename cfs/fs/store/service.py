@@ -117,6 +117,7 @@ class StorageService:
         ledger: Ledger | None = None,
         is_writer: Callable[[Writer], Awaitable[bool]] | None = None,
         disk_threads: Callable[[], Threads] | None = None,
+        added_disks: Callable[[], Sequence[DiskPath]] = tuple,
     ) -> None:
         """Without `is_writer`, which asks the metadata nodes, no tenant can store a fragment.
 
@@ -131,6 +132,7 @@ class StorageService:
             **handles(STORE_STAT, lambda _context, _request, _payload: self.stat()),
         }
         self._node_id = node_id
+        self._added_disks = added_disks
         self._threads, self._clock, self._entropy = threads, clock, entropy
         self._cluster_map = cluster_map
         self._opener = DiskOpener(
@@ -476,6 +478,8 @@ class StorageService:
             await trio.sleep(POLL_S)
             if trio.current_time() >= self._draining_until:
                 self.mark_draining(None)
+            with suppress(CfsError, OSError):  # the configuration is being edited
+                self._opener.extend(await self._threads.run(self._added_disks))
             if self._opener.has_pending:
                 await self._open_disks(nursery)
             await self._begin_openings(self._committers)  # after an upgrade

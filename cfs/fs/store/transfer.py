@@ -44,14 +44,13 @@ from cfs.core.errors import (
     Unavailable,
 )
 from cfs.core.ids import SEGMENT_ID_BYTES
-from cfs.core.place.classes import group_of_segment
 from cfs.core.place.group import placement_group_of
 from cfs.core.segment.stub import Stub
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.jobs import Delete
-from cfs.fs.store.locator import locate
+from cfs.fs.store.locator import held, locate
 from cfs.fs.store.peers import stub_among
 from cfs.fs.store.separation import Stack
 from cfs.net.handlers import Context, Handler, handles
@@ -76,6 +75,8 @@ _HOP_BYTES = 256 << 10
 
 Buffer = bytes | bytearray | memoryview
 _Key = tuple[bytes, int]
+_Stock = tuple[int, set[int]]
+"""A segment's number of data fragments, and the indexes of it that a node would keep."""
 
 
 class Tier(Protocol):
@@ -316,18 +317,19 @@ class Transfers:
         return Empty()
 
     async def _drop(self, _context: Context, request: DropFragments, _payload: Buffer) -> DropReply:
+        stocks = await self._stocks(request.proofs)
         for proof in request.proofs:
-            await self._check_surplus(proof, request.proofs)
+            self._check_surplus(proof, stocks)
         dropped = kept = 0
         for committer in self._committers():
             disk = committer.disk
             if not disk.usable:
                 continue
-            held = await committer.call(_compare, disk, request.proofs)
-            same = [proof for proof, matches in held if matches]
-            kept += len(held) - len(same)
+            compared = await committer.call(_compare, disk, request.proofs)
+            same = [proof for proof, matches in compared if matches]
+            kept += len(compared) - len(same)
             for proof in same:  # the map may have changed meanwhile
-                self._check_not_member(proof.segment)
+                self._check_surplus(proof, stocks)
             if same:
                 await committer.submit(
                     Delete(segments=(), fragments=tuple((p.segment, p.index) for p in same))
@@ -335,28 +337,34 @@ class Transfers:
                 dropped += len(same)
         return DropReply(dropped=dropped, kept=kept)
 
-    async def _check_surplus(self, proof: Proof, proofs: Sequence[Proof]) -> None:
+    async def _stocks(self, proofs: Sequence[Proof]) -> dict[bytes, _Stock]:
+        """Return what would stay of the segments in whose groups this node is still a member."""
+        stocks: dict[bytes, _Stock] = {}
+        for segment in sorted({proof.segment for proof in proofs}):
+            if self._stack(segment).positions:
+                found = await held(
+                    lambda: [c for c in self._committers() if c.disk.usable], segment
+                )
+                leaving = {proof.index for proof in proofs if proof.segment == segment}
+                data = max((each.entry.data for each in found), default=0)
+                stocks[segment] = data, {each.number for each in found} - leaving
+        return stocks
+
+    def _check_surplus(self, proof: Proof, stocks: Mapping[bytes, _Stock]) -> None:
         """Raise Refused if this node's map assigns a fragment to it."""
-        segment = proof.segment
+        stack, stock = self._stack(proof.segment), stocks.get(proof.segment)
+        if stack.positions and (stock is None or not stack.is_surplus(proof.index, *stock)):
+            raise Refused(
+                f"this node is a member of placement group {stack.group}: nothing is dropped"
+            )
+
+    def _stack(self, segment: bytes) -> Stack:
         if len(segment) != SEGMENT_ID_BYTES:
             raise Malformed(f"a segment id has {SEGMENT_ID_BYTES} bytes")
         cluster_map = self._cluster_map()
         if cluster_map is None or not cluster_map.placement:
             raise Unavailable("this node has no cluster map yet")
-        if not Stack(cluster_map, self._node_id, segment).positions:
-            return
-        held = {
-            index: entry
-            for committer in self._committers()
-            if committer.disk.usable
-            for index, entry in await committer.read(committer.disk.index.of_segment, segment)
-        }
-        staying = held.keys() - {other.index for other in proofs if other.segment == segment}
-        data = max((entry.data for entry in held.values()), default=0)
-        stack = Stack(self._cluster_map(), self._node_id, segment)
-        if not stack.is_surplus(proof.index, data, staying):
-            group = group_of_segment(cluster_map, segment)
-            raise Refused(f"this node is a member of placement group {group}: nothing is dropped")
+        return Stack(cluster_map, self._node_id, segment)
 
 
 def page_of(disk: Disk, request: ListHeld, limit: int) -> tuple[list[Held], _Key | None]:

@@ -233,6 +233,7 @@ def _survives(
     if state.data == 1:
         return sum(copies.values()) - 1, len(copies) - 1
     holders = {index: node for node, index in sorted(usable, reverse=True)}
+    holders |= {index: node for node, index in usable if node in members[index : index + 1]}
     spare = len(holders) - state.data
     nodes = stacking.nodes_survived(Counter(holders.values()), spare)
     if stubs := [copies[node] for node in state.stubs & copies.keys()]:

@@ -1,0 +1,108 @@
+"""`cfs node add-disk`: give a storage node another disk, on its machine and without a restart.
+
+The path is appended to `storage.disks`, and to a note that the running node polls. A path that was
+only written into `cfs.toml` waits for a restart, because its disk may not be mounted yet.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import tomllib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from cfs.cli.commands.replace_disk import chown_new_disk, disk_at
+from cfs.cli.node_files import acting_as_owner
+from cfs.cli.output.report import Json, report
+from cfs.core.api.cluster import Role
+from cfs.core.errors import NotFound, Refused
+from cfs.fs.disk.media import mount_point
+from cfs.fs.disk.whole import write_whole
+from cfs.fs.display.escaping import quoted
+from cfs.fs.node import processes
+from cfs.fs.node.configuration import FILE_NAME
+from cfs.fs.node.ports import ADDED_DISKS, DEFAULT_DISK, SystemPorts
+from cfs.fs.node.saved_text import encoding_of
+
+_DISKS = re.compile(
+    r"""^([ \t]*disks[ \t]*=[ \t]*)\[(?:"(?:[^"\\\n]|\\.)*"|'[^'\n]*'|\#[^\n]*\n|[\s,])*\]""",
+    re.MULTILINE,
+)
+_STORAGE_HEADER = re.compile(r"^[ \t]*\[storage\].*$", re.MULTILINE)
+
+
+def add_disk(
+    directory: Annotated[Path, typer.Option("--dir", help="The storage node's directory.")],
+    disk: Annotated[Path, typer.Option(help="The directory at which the new disk is mounted.")],
+    as_json: Json = False,  # noqa: FBT002
+    unmounted: Annotated[  # noqa: FBT002
+        bool, typer.Option("--unmounted", help="Use the path although nothing is mounted there.")
+    ] = False,
+) -> None:
+    """Add a disk to a storage node.
+
+    Mount the disk, then run this on the node's machine. The node keeps running, and its weight
+    follows unless you have set it.
+    """
+    disk = disk.absolute()
+    with acting_as_owner(directory):
+        ports = SystemPorts(directory)
+        member, cluster_map = ports.node_directory.membership(), ports.node_directory.load_map()
+        present = [Path(place.path) for place in ports.disks()]
+    if member.role != Role.STORAGE:
+        raise Refused(f"{directory} is a {member.role} node; specify a storage node with --dir")
+    if disk not in present:
+        _check_new(disk, present, directory, unmounted=unmounted)
+        disk_at(str(disk), member.cluster_id, member.node_id, cluster_map)
+        chown_new_disk(disk, directory.stat())
+        with acting_as_owner(directory):
+            note = ports.note(ADDED_DISKS)
+            note.write((note.read() or b"") + bytes(disk) + b"\0")
+            configured = ports.configuration.storage.disks or (DEFAULT_DISK,)
+            _configure(directory / FILE_NAME, [*configured, str(disk)])
+    if disk in present:
+        outcome = f"{member.name} has the disk {quoted(disk)} already; see cfs node disks"
+    elif processes.running(directory) is not None:
+        outcome = f"{member.name} is running and will use {quoted(disk)} within seconds"
+    else:
+        outcome = f"{member.name} will use {quoted(disk)} when it starts"
+    report("added", outcome, as_json=as_json, name=member.name, disk=str(disk))
+
+
+def _check_new(disk: Path, present: Sequence[Path], directory: Path, *, unmounted: bool) -> None:
+    if not disk.is_dir():
+        raise NotFound(f"{quoted(disk)} is no directory: mount the disk there first")
+    for other in present:
+        if disk.resolve().is_relative_to(other.resolve()):
+            raise Refused(
+                f"{quoted(disk)} is a part of the disk {quoted(other)}: choose another path"
+            )
+    where = mount_point(disk)
+    if not unmounted and where in ("/", *map(mount_point, (directory, *present))):
+        raise Refused(
+            f"{quoted(disk)} is on the file system at {quoted(where)}, which is in use: mount the "
+            "disk there, or add --unmounted to use that file system"
+        )
+
+
+def _configure(file: Path, disks: list[str]) -> None:
+    """Set `disks` in a configuration file, and keep its other lines."""
+    data, value = file.read_bytes(), json.dumps(disks, ensure_ascii=False)
+    text, count = _DISKS.subn(lambda line: f"{line[1]}{value}", data.decode(encoding_of(data)))
+    if not count:
+        text, count = _STORAGE_HEADER.subn(lambda line: f"{line[0]}\ndisks = {value}", text)
+    if not count:
+        text += f"\n[storage]\ndisks = {value}\n"
+    try:
+        is_valid = tomllib.loads(text)["storage"]["disks"] == disks
+    except (tomllib.TOMLDecodeError, KeyError):
+        is_valid = False
+    if not is_valid:
+        raise Refused(
+            f"{quoted(file)} has an unusual layout: append the disk to storage.disks there"
+        )
+    write_whole(file, text.encode(), mode=0o644)
