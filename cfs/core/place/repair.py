@@ -26,6 +26,11 @@ class Copies(msgspec.Struct, kw_only=True, gc=False):
 
     held: list[tuple[int, Held]]
 
+    @property
+    def is_on_failed_disks(self) -> bool:
+        """Whether only failed disks have the segment. They delete nothing, so no job may wait."""
+        return not any(row.sound for _, row in self.held)
+
     def sound(self, node: int, index: int) -> Held | None:
         """Return a fragment if the node holds it on a healthy disk."""
         for holder, row in self.held:

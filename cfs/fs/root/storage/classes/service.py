@@ -359,7 +359,8 @@ class StorageClasses:
         after: bytes | None = b""
         while after is not None:
             listing, after = await self._fragments.window(parties, after)
-            if segments := [segment for of_group in listing.values() for segment in of_group]:
+            listed = (pair for of_group in listing.values() for pair in of_group.items())
+            if segments := [name for name, copies in listed if not copies.is_on_failed_disks]:
                 self._free(await self._fragments.garbage(segments))
                 is_empty = False
         return is_empty

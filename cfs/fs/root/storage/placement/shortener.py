@@ -100,7 +100,8 @@ class Shortener:
             for group, segments in listing.items():
                 for segment, copies in segments.items():
                     first = copies.held[0][1]
-                    if first.data > 1 and first.data + first.parity > widths[group]:
+                    is_wide = first.data > 1 and first.data + first.parity > widths[group]
+                    if is_wide and not copies.is_on_failed_disks:
                         wide[segment] = group
             garbage = await self._fragments.garbage(list(wide))
             self._free(garbage)

@@ -179,7 +179,8 @@ class Rewriter:
             for name, copies in segments.items():
                 first = copies.held[0][1]
                 actual = Profile(first.data, first.parity)
-                if not current.matches(name, first.data, first.parity, first.segment_length):
+                is_current = current.matches(name, first.data, first.parity, first.segment_length)
+                if not is_current and not copies.is_on_failed_disks:
                     old[name] = group, Segment(name, actual, first.segment_length)
         return old, last
 
