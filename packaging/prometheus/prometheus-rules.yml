@@ -342,6 +342,13 @@ groups:
         annotations:
           summary: "Some machines will be full long before the others"
           description: "add disks to the small machines, add a machine, or correct the weights; cfs status shows the details"
+      - alert: CfsProfileSafer
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="profile_safer"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="profile_safer"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1d
+        labels: {severity: info}
+        annotations:
+          summary: "The cluster has enough disks for a profile that survives more failures"
+          description: "cfs admin profile set, with the profile that cfs status names; cfs status shows the details"
       - alert: CfsStacksDeep
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="stacks_deep"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="stacks_deep"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1d

@@ -73,7 +73,8 @@ async def settled(scene: Scene, *notes: str) -> Any:
         scene,
         lambda status: (
             status.health == "ok"
-            and set(status.problem_kinds) <= {"metas_few", "key_not_applied", *notes}
+            and set(status.problem_kinds)
+            <= {"metas_few", "key_not_applied", "profile_safer", *notes}
             and not jobs_in(status)
         ),
     )
@@ -277,8 +278,10 @@ async def one_copy_becomes_redundant(scene: Scene) -> None:
     await write_mixed(scene, "before")
     with pytest.raises(Refused, match="add storage nodes first, or disks"):
         await scene.command("profile_set", data=4, parity=2)
+    await reported(scene, "run cfs admin profile set 2+1")
     await scene.command("profile_set", data=2, parity=1)
     await can_lose(scene, 0, 1)
+    assert "fits this cluster" not in await scene.problems()
     await scene.do("disk_drain", node="storage1", disk="storage1/4")
     with pytest.raises(Refused, match="add a disk first"):
         await scene.command("disk_drain", node="storage1", disk="storage1/3")

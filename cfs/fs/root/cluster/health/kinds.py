@@ -354,6 +354,14 @@ SPACE_UNUSED = Kind(
     action="add disks to the small machines, add a machine, or correct the weights",
     shown_to_viewers=True,
 )
+PROFILE_SAFER = Kind(
+    name="profile_safer",
+    severity=INFO,
+    after_s=DAY_S,
+    fact="the cluster has enough disks for a profile that survives more failures",
+    action="cfs admin profile set, with the profile that cfs status names",
+    shown_to_viewers=True,
+)
 STACKS_DEEP = Kind(
     name="stacks_deep",
     severity=INFO,

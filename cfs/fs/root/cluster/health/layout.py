@@ -6,7 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from cfs.core.place import planner
+from cfs.core.api.cluster import Profile
+from cfs.core.place import planner, stacking
 from cfs.core.place.planner import Target
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.conditions import join_names
@@ -16,6 +17,7 @@ from cfs.fs.root.runtime.problems import Problem
 
 UNUSED_SHARE = 0.1
 """The share of all space from which unused space is reported. Less may be rounding."""
+SUGGESTED = (Profile(4, 2), Profile(2, 1), Profile(1, 1))
 
 
 def notes(supplies: Sequence[Supply]) -> Iterator[Problem]:
@@ -25,6 +27,26 @@ def notes(supplies: Sequence[Supply]) -> Iterator[Problem]:
         yield from _needless_stacks(supply)
     if any(each.is_stacked or each.machines < each.width for each in supplies):
         yield from _shared_devices(supplies[0])
+    yield from _safer_profile(supplies[0])
+
+
+def _safer_profile(supply: Supply) -> Iterator[Problem]:
+    """Suggest a profile that survives more disks, and no fewer machines."""
+    if not supply.may_stack or supply.has_shared_file_systems:
+        return
+    parity, slots = supply.storage_class.profile.parity, list(supply.slots().values())
+    machines = parity // max(supply.depths.values(), default=1)
+    for profile in SUGGESTED:
+        depth = stacking.least_depth(slots, profile.total)
+        is_safer = profile.parity > parity and profile.parity // depth >= machines
+        if is_safer and sum(slots) >= profile.total:
+            name = f"{profile.data}+{profile.parity}"
+            yield Problem(
+                kinds.PROFILE_SAFER,
+                f"the profile {name} fits this cluster, and survives more failed disks: run cfs "
+                f"admin profile set {name}",
+            )
+            return
 
 
 def _needless_stacks(supply: Supply) -> Iterator[Problem]:

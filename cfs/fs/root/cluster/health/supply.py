@@ -77,6 +77,11 @@ class Supply:
         """The failure domains that can receive data."""
         return len({node.domain for node in self._nodes(NodeState.IN)})
 
+    @property
+    def has_shared_file_systems(self) -> bool:
+        """Whether several disks are on one file system, as in a trial."""
+        return any(count > 1 for count in self._sharers.values())
+
     def slots(self) -> dict[int, int]:
         """Return how many positions in a group each failure domain's devices allow, by a node."""
         return self._by_domain(self._nodes(NodeState.IN), self._slots)
