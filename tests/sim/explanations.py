@@ -73,7 +73,7 @@ class Explanations:
         elif event == "locks_revoke":
             self._unlocked.add(_ino(fields))
         elif event == "locks_lost":
-            is_revoked = _ino(fields) in self._unlocked and self.has_expired()
+            is_revoked = _ino(fields) in self._unlocked and self._injected()
             is_expired = CURRENT.get() in self._expired
             self._require(f"{event} {fields}", explained=is_revoked or is_expired)
         elif event in LOSSES:

@@ -766,6 +766,7 @@ class Worker:
         counts["lock taken"] += 1
         counts["lock taken locally"] += files.client.locks.is_local(ino)
         began = until = self.now
+        is_confirmed = False  # a stall may have begun after the grant, before the call returned
         long = self.world.plan.holds and rng.random() < self.world.plan.holds
         over = began + (HELD_S * rng.random() if long else 0.0)
         for iteration in range(1000 if long else rng.randrange(1, 6)):
@@ -776,12 +777,13 @@ class Worker:
             if not files.client.session.trusted(shard) or record is None or not record.ranges:
                 break
             counts["lock held through a stall"] += stalled
-            until = self.now
+            until, is_confirmed = self.now, True
             if iteration and long and (until > over or until > self.world.stop_at):
                 break
             await trio.sleep(pause_s * rng.random())
         counts["lock held for seconds"] += until - began > 1
-        self.world.held.append((ino, f"{self.name}/{self.number}", began, until))
+        if is_confirmed:
+            self.world.held.append((ino, f"{self.name}/{self.number}", began, until))
         try:
             await files.setlk(ino, owner, 0, END, 2, owner, wait=False, flock=flock)
         except CfsError:

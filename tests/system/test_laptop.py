@@ -1,5 +1,6 @@
 """A mount behind a link that is slow, or down for ten minutes."""
 
+import contextlib
 import fcntl
 import os
 import random
@@ -48,6 +49,15 @@ def laptop(cluster, tmp_path_factory):
         link.close()
 
 
+@contextlib.contextmanager
+def reconnected(link):
+    """Restore the link after a failure too, or closing a file would wait forever."""
+    try:
+        yield
+    finally:
+        link.connected.set()
+
+
 def contents(directory):
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
@@ -66,14 +76,14 @@ def test_programs_survive_ten_minutes_offline(cluster, laptop, tmp_path):
     with (
         tempfile.TemporaryFile(dir=mount, buffering=0) as scratch,
         (mount / "lock").open("w") as lock,
+        reconnected(link),
     ):
         scratch.write(files["099"])
         os.fsync(scratch.fileno())
         fcntl.flock(lock, fcntl.LOCK_EX)
-        jobs = {
+        jobs = {  # without `cwd`: Python would stop the link's threads until chdir returns
             job: subprocess.Popen(
-                ["sh", "-ec", f"{script}; sync .; echo finished >../{job}.done"],
-                cwd=mount / job,
+                ["sh", "-ec", f"cd {mount / job}; {script}; sync .; echo finished >../{job}.done"],
                 env={**os.environ, "LOCAL": str(tmp_path)},
                 stderr=subprocess.PIPE,
                 start_new_session=True,
@@ -133,7 +143,7 @@ def test_a_slow_link_carries_each_byte_about_once(cluster, laptop):
 
 def test_an_administrator_ends_only_a_silent_session(cluster, laptop):
     (mount, link), admin = laptop, ("--dir", cluster.state / "admin")
-    with (mount / "held").open("w") as held:
+    with (mount / "held").open("w") as held, reconnected(link):
         fcntl.flock(held, fcntl.LOCK_EX)
         link.connected.clear()
         time.sleep(8)

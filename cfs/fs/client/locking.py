@@ -411,6 +411,7 @@ class Locking:
                 with trio.CancelScope(shield=downgrades):
                     locks.report(op.ino, lane)
                     await lane.result(lane.enqueue(op), deadline=deadline)
+                    await self.client.session.ensure(shard, deadline)  # a stall may have delayed it
         except FsError:
             raise
         except BaseException:

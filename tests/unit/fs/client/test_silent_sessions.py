@@ -204,6 +204,28 @@ def test_data_written_under_a_lost_lock_is_not_stored_over_an_unchanged_file() -
     run(scenario, seeds=1)
 
 
+def test_a_grant_that_arrives_after_its_revocation_is_not_believed() -> None:
+    async def scenario(world: World) -> None:
+        world.lock_grace_s = 0
+        a, b, _ = await clients(world, attempt_s=30)
+        ino = (await b.write_file("/f", b"", sync=True)).ino
+        await a.getattr(ino)
+
+        def stall(method: str, request: Any) -> float:
+            if method != "meta.mutate" or request.session != a.client.session.id:
+                return 0
+            world.reply_delay = None
+            world.cut.add("a")
+            world.nursery.start_soon(heal_after, world, 9)
+            world.nursery.start_soon(lambda: b.setlk(ino, 2, 0, 0, WRITE, 2, wait=True))
+            return 8
+
+        world.reply_delay = stall
+        assert not await is_free(a, ino)
+
+    run(scenario, seeds=1)
+
+
 def test_a_compatible_lock_takes_nothing() -> None:
     async def scenario(world: World) -> None:
         a, b, work = await clients(world)

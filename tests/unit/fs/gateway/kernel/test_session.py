@@ -208,6 +208,30 @@ def test_the_session_survives_arbitrary_requests() -> None:
     run(scenario)
 
 
+def test_a_killed_caller_is_released_from_work_that_cannot_be_cancelled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(session, "INTERRUPT_S", 0.05)
+    monkeypatch.setattr(session, "is_killed", lambda _pid: True)
+
+    async def scenario(_world: World, kernel: Kernel, operations: Any) -> None:
+        async def statfs(_node: int) -> None:
+            with trio.CancelScope(shield=True):
+                await cluster_is_back.wait()
+            await trio.lowlevel.checkpoint()
+
+        cluster_is_back = trio.Event()
+        monkeypatch.setattr(operations.replies.files, "statfs", statfs)
+        unique = kernel.send(Opcode.STATFS, pid=os.getpid())
+        kernel.send(Opcode.INTERRUPT, Struct("=Q").pack(unique))
+        try:
+            assert await kernel.answer(unique) == (errno.EINTR, b"")
+        finally:
+            cluster_is_back.set()
+
+    run(scenario)
+
+
 @pytest.mark.slow
 def test_a_request_is_cancelled_when_its_caller_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "INTERRUPT_S", 0.05)
