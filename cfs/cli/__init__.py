@@ -17,6 +17,7 @@ Reaching the cluster
 
 Mounts and files
     mount_options   mount options and their fstab syntax
+    mount_daemon    assembles a mount daemon
     serving         the life cycle of a mount daemon
     mounted         translates local paths to CFS paths
     mount_control   sends control requests to a mount daemon

@@ -20,6 +20,7 @@ from cfs.fs.gateway.fuse.attachment import KERNEL_FLAGS
 from cfs.fs.node.cache_settings import CacheSettings
 from cfs.fs.node.quantity import ConfigurationError, parse_duration
 
+BINDINGS = ("kernel", "pyfuse3")
 VARIABLE = "CFS_MOUNT_OPTIONS"
 """The environment variable that passes startup options to a mount daemon, in fstab syntax."""
 WAIT_S = 60

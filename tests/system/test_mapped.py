@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli.commands.mount import BINDINGS
+from cfs.cli.mount_options import BINDINGS
 from cfs.fs.gateway.fuse.kernel.mount import SYNCFS_S
 from cfs.fs.node import processes
 from tests.system.cluster import LIGHT, cfs, keeper_pid, run, until

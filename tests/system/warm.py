@@ -42,7 +42,7 @@ ROLE_MODULES = (
     "cfs.fs.node.gateway_node",
     "cfs.fs.node.logs",
     "cfs.fs.node.version",
-    "cfs.fs.gateway.fuse.kernel.mount",
+    "cfs.cli.mount_daemon",
 )
 """Modules that `cfs` imports only when a daemon starts."""
 _PR_SET_MM, _PR_SET_MM_MAP, _PR_SET_MM_MAP_SIZE = 35, 14, 15

@@ -25,6 +25,8 @@ from cfs.cli import main
                 "structlog",
             ),
         ),
+        ("mount --dir /none /none", ("cfs.fs.client.files", "cfs.cli.mount_daemon", "structlog")),
+        ("up --storage 0 --state /none --no-mount", ("cfs.fs.client.files", "cfs.fs.root.server")),
         ("--help", ("cfs.cli.location", "cryptography", "msgspec", "trio")),
         ("admin job", ("cfs.cli.location", "cryptography", "msgspec", "trio")),
         ("snapshot create -h", ("cfs.fs.node.process", "cfs.fs.client.files", "structlog", "trio")),
