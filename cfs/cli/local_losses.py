@@ -16,7 +16,6 @@ from typing import Any
 import msgspec
 import typer
 
-from cfs.fs.client.numbers import inode_of
 from cfs.fs.display.escaping import one_line, quoted
 from cfs.fs.gateway.fuse.loss_queries import ATTRIBUTE, MountLosses
 from cfs.fs.gateway.fuse.mount_table import KIND, mounts
@@ -130,6 +129,8 @@ def _processes(session: int) -> list[dict[str, Any]]:
 
 def _open_files(top: str) -> dict[int, str]:
     """Return the paths of the visible open files below a directory, by inode, without using it."""
+    from cfs.fs.client.numbers import inode_of  # noqa: PLC0415 - rarely needed
+
     found = {}
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
