@@ -89,6 +89,8 @@ class Bug:
     sites: bool = False
     pairs: bool = False
     """Whether `focus` names features instead of faults; see `tests.sim.pairs.bugs`."""
+    seed: int = 1
+    """The seed to try first. It once detected the bug, and keeps its faults as the code changes."""
 
 
 BUGS: dict[str, Bug] = {}
@@ -101,13 +103,14 @@ def bug(
     length_s: float = 0.0,
     sites: bool = False,
     pairs: bool = False,
+    seed: int = 1,
     **plan: Any,
 ) -> Callable[[Callable[[], None]], Callable[[], None]]:
     """Return a decorator that registers a deliberate bug which the simulator must detect."""
 
     def register(apply: Callable[[], None]) -> Callable[[], None]:
         BUGS[apply.__name__] = Bug(
-            apply.__name__, what, apply, focus, plan, work_s, length_s, sites, pairs
+            apply.__name__, what, apply, focus, plan, work_s, length_s, sites, pairs, seed
         )
         return apply
 
@@ -117,7 +120,7 @@ def bug(
 # --- durability of metadata
 
 
-@bug("the write-ahead log is not synced", *POWER)
+@bug("the write-ahead log is not synced", *POWER, seed=3)
 def wal_not_synced() -> None:
     def put(self: Any, parts: Any, records: Any) -> None:
         self._file.append(parts)
@@ -148,14 +151,14 @@ def acknowledged_before_saved() -> None:
     meta_group.Group._defer = defer  # type: ignore[method-assign]
 
 
-@bug("an entry counts as committed when one node has it", *POWER, *CUTS)
+@bug("an entry counts as committed when one node has it", "split", length_s=4.0, seed=2)
 def committed_by_one() -> None:
     quorum.majority_value.__code__ = (
         lambda voters, value_of: max([value_of(voter) for voter in voters], default=1 << 62)
     ).__code__
 
 
-@bug("the vote is not persisted", "votes")
+@bug("the vote is not persisted", "hand_over")
 def vote_forgotten() -> None:
     original = LogWriter.save
 
@@ -166,7 +169,7 @@ def vote_forgotten() -> None:
     LogWriter.save = save  # type: ignore[method-assign]
 
 
-@bug("a conflicting tail of a follower's log is kept", *CUTS, "kill")
+@bug("a conflicting tail of a follower's log is kept", *CUTS, "kill", seed=2)
 def tail_kept() -> None:
     Log.truncate = lambda self, index: None  # type: ignore[method-assign]
 
@@ -212,12 +215,12 @@ def apply_not_deterministic() -> None:
 # --- reads and leases
 
 
-@bug("a leader reads without a lease", *CUTS)
+@bug("a leader reads without a lease", "freeze", work_s=5.0, length_s=3.0, readers=3)
 def lease_not_judged() -> None:
     meta_group.Group.readable = lambda self: self.is_leader  # type: ignore[method-assign]
 
 
-@bug("the leader's lease never expires", *CUTS)
+@bug("the leader's lease never expires", "freeze", work_s=5.0, length_s=3.0, readers=3)
 def lease_endless() -> None:
     Leadership.lease_holds = lambda self: True  # type: ignore[method-assign]
 
@@ -267,12 +270,17 @@ def trusts_for_ever() -> None:
     Session.trusted = lambda self, shard: shard in self._shards  # type: ignore[method-assign]
 
 
-@bug("a session expires on the server earlier than on the client", "client_cut", "client_freeze")
+@bug(
+    "a session expires on the server earlier than on the client",
+    "client_cut",
+    "client_freeze",
+    seed=3,
+)
 def expired_too_early() -> None:
     leases.Session.trusted_until = lambda self: self.renewed_at  # type: ignore[method-assign]
 
 
-@bug("a new leader does not wait for sessions to reassert", "kill", "power", "hand_over", "freeze")
+@bug("a new leader does not wait for sessions to reassert", "hand_over", file=9, readers=3, seed=2)
 def no_grace() -> None:
     async def barrier(self: Any, session: int) -> None:
         for silent in self._table.unasserted - {session}:
@@ -409,7 +417,7 @@ def turn_locks_not_reported() -> None:
 # --- exactly once, transactions
 
 
-@bug("a repeated request is applied again", "break", "break_all", "kill", "one_way", tree=8)
+@bug("a repeated request is applied again", "one_way", "break", tree=9, file=0, workers=3)
 def applied_twice() -> None:
     original = sessions.run
 
@@ -464,7 +472,7 @@ def transaction_locks_ignored() -> None:
         setattr(meta_locks, name, lambda *_a, **_k: None)
 
 
-@bug("the ancestors of a rename's target are not checked", tree=8, file=0)
+@bug("the ancestors of a rename's target are not checked", tree=9, file=0, swap=0, turns=0)
 def no_ancestry() -> None:
     async def ancestry(_space: Any, _ino: int, _moved: int) -> list[Any]:
         await trio.lowlevel.checkpoint()
@@ -513,7 +521,7 @@ def pinned_while_reclaimed() -> None:
 # --- ordering and durability of client operations
 
 
-@bug("fsync does not wait for the file's bytes", "client_kill", *POWER, file=8)
+@bug("fsync does not wait for the file's bytes", "client_kill", file=9, tree=0, swap=0, files=5)
 def fsync_without_flush() -> None:
     async def fsync(self: Any, fh: int, *, datasync: bool = False) -> None:
         del datasync
@@ -537,23 +545,23 @@ def renamed_before_bytes() -> None:
         await trio.lowlevel.checkpoint()
 
     Client.commit = commit  # type: ignore[method-assign]
-    Writeback.queue_commit = lambda self, file, *, awaited: True  # type: ignore[method-assign]
+    Writeback.queue_commit = lambda *_, **_options: True  # type: ignore[method-assign]
 
 
 @bug("an append uses a stale file size", file=9)
 def append_stale() -> None:
     original = contents.Contents.write
 
-    async def write(self: Any, fh: int, offset: int, data: bytes) -> int:
+    async def write(self: Any, fh: int, offset: int, data: bytes, **how: Any) -> int:
         handle = self.handles.handle(fh)
         if handle.flags & contents._APPEND:
             offset = handle.file.size
             flags, handle.flags = handle.flags, handle.flags & ~contents._APPEND
             try:
-                return await original(self, fh, offset, data)
+                return await original(self, fh, offset, data, **how)
             finally:
                 handle.flags = flags
-        return await original(self, fh, offset, data)
+        return await original(self, fh, offset, data, **how)
 
     contents.Contents.write = write  # type: ignore[method-assign]
 
@@ -571,6 +579,8 @@ def locks_never_conflict() -> None:
     length_s=6.0,
     lock=9,
     holds=0.4,
+    guards=("flock",),
+    lock_grace_s=0.0,
 )
 def locks_kept() -> None:
     Session.trusted = lambda self, shard: True  # type: ignore[method-assign]
@@ -634,7 +644,7 @@ def loser_not_fenced() -> None:
     Programs.fence = lambda *_: None  # type: ignore[method-assign]
 
 
-@bug("a fragment is acknowledged before the disk has it", *POWER, file=9, large=0.8)
+@bug("a fragment is acknowledged before the disk has it", "power_all", file=9, large=0.8)
 def fragment_not_synced() -> None:
     VolumeLog.sync = lambda self, volume=None: None  # type: ignore[method-assign]
 
@@ -708,7 +718,15 @@ def relocated_wrongly() -> None:
     relocation._changed = changed
 
 
-@bug("unreadable data is returned as zeroes", "slow_link", "slow_disk", "stall", file=9, large=0.8)
+@bug(
+    "unreadable data is returned as zeroes",
+    "slow_link",
+    "slow_disk",
+    "stall",
+    file=9,
+    large=0.8,
+    seed=3,
+)
 def zeroes_for_missing() -> None:
     original = Fetcher.read
 

@@ -8,6 +8,7 @@ import faulthandler
 import gc
 import os
 import pickle
+import re
 import resource
 import select
 import signal
@@ -19,7 +20,7 @@ from itertools import product
 from typing import Any
 
 from tests.sim import kept
-from tests.sim.bugs import BUGS
+from tests.sim.bugs import BUGS, Bug
 from tests.sim.cluster import Shape
 from tests.sim.kept import minimise
 from tests.sim.pairs import bugs as _registers_its_bugs  # noqa: F401
@@ -32,6 +33,8 @@ BUG_SHAPE = Shape(clients=3)
 """The cluster size for simulations with deliberate bugs: small, so that many runs are quick."""
 SEED_S = 60
 """CPU time limit per simulation, several times that of a slow one; catches endless loops."""
+STALE_PATCH = re.compile(r"\b(Attribute|Name|Type)Error\b")
+"""The errors of a deliberate bug whose replacement function no longer fits its callers."""
 
 
 def main(arguments: list[str]) -> int:
@@ -70,11 +73,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--days", type=int, default=0, help="let two sites live through days")
     args = parser.parse_args(arguments)
     if args.bugs is not None:
-        return hunt(
-            args.bugs or list(BUGS),
-            int((args.seeds or "1..20").partition("..")[2]),
-            at_once=args.jobs,
-        )
+        return hunt(args.bugs or list(BUGS), seed_range(args.seeds or "1..20"), at_once=args.jobs)
     if args.minimise:
         faults = minimise(args.seed, lambda job: fails(dataclasses.replace(job, tiny=args.tiny)))
         print(f"{args.seed} {faults}")
@@ -83,8 +82,7 @@ def main(arguments: list[str]) -> int:
     if args.seed is not None:
         seeds = [args.seed]
     elif args.seeds:
-        first, _, last = args.seeds.partition("..")
-        seeds = range(int(first), int(last or first) + 1)
+        seeds = seed_range(args.seeds)
     elif args.minutes is None:
         seeds = [1]
 
@@ -128,61 +126,64 @@ def main(arguments: list[str]) -> int:
     return 1 if total.has_failed else 0
 
 
+def seed_range(text: str) -> range:
+    """Parse `A..B`, or a single seed."""
+    first, _, last = text.partition("..")
+    return range(int(first), int(last or first) + 1)
+
+
 def fails(options: Options) -> bool:
     """Return whether a simulation finds a violation."""
     return bool(next(iter(run_all([options]))).violations)
 
 
-def hunt(names: list[str], seeds_max: int, *, at_once: int) -> int:
-    """Run simulations with each injected bug until one fails; print how many seeds that took."""
-    missed = 0
+def hunt(names: list[str], seeds: range, *, at_once: int) -> int:
+    """Run simulations with each deliberate bug until one fails; print a line for each bug."""
     if any(BUGS[name].pairs for name in names):
         warm_up(tracing)
     if not all(BUGS[name].pairs for name in names) and fails(Options(seed=1, shape=BUG_SHAPE)):
         print("seed 1 fails without any seeded bug: fix that first")
         return 1
-    for name in names:
-        bug = BUGS[name]
-        deleter = bug.pairs and bug.focus[0] in DELETERS and bug.focus[-1] in DOUBTS
-        jobs = (
-            Options(
-                seed=seed,
-                focus=bug.focus,
-                plan=bug.plan,
-                shape=BUG_SHAPE,
-                brief=True,
-                work_s=bug.work_s,
-                length_s=bug.length_s,
-                sites=bug.sites,
-                pairs=bug.pairs and not deleter,
-                deleter=deleter,
-            )
-            for seed in range(1, seeds_max + 1)
-        )
-        tried, finding = 0, ""
-        for report in run_all(
-            jobs,
-            at_once=at_once,
-            before=lambda bug=bug: enable_bug(bug.name),
-            stop=lambda r: bool(r.violations),
-        ):
-            tried += 1
-            if report.crashed:
-                print(f"seed {report.seed} with {name} has no result: {report.violations[0]}")
-                return 1
-            if report.violations and not finding:
-                finding = f"seed {report.seed}: {report.violations[0].splitlines()[0][:110]}"
-                break
-        plain = Options(seed=report.seed, focus=bug.focus, pairs=not deleter, deleter=deleter)
-        if finding and bug.pairs and fails(plain):
-            print(f"{finding} also fails without {name}: fix that first")
-            return 1
-        missed += not finding
-        print(
-            f"| `{name}` | {bug.what} | {tried if finding else f'not in {tried}'} | {finding} |",
-            flush=True,
-        )
+    missed = [name for name in names if not detects(BUGS[name], seeds, at_once=at_once)]
+    print(f"{len(names) - len(missed)} of {len(names)} bugs detected; missed: {missed or 'none'}")
     return 1 if missed else 0
+
+
+def detects(bug: Bug, seeds: range, *, at_once: int) -> bool:
+    """Return whether the bug's own seed, or else one of `seeds`, finds a violation."""
+    deleter = bug.pairs and bug.focus[0] in DELETERS and bug.focus[-1] in DOUBTS
+    options = Options(
+        seed=bug.seed,
+        focus=bug.focus,
+        plan=bug.plan,
+        shape=BUG_SHAPE,
+        brief=True,
+        work_s=bug.work_s,
+        length_s=bug.length_s,
+        sites=bug.sites,
+        pairs=bug.pairs and not deleter,
+        deleter=deleter,
+    )
+    jobs = [dataclasses.replace(options, seed=n) for n in dict.fromkeys((bug.seed, *seeds))]
+    tried, cpu_s = 0, 0.0
+    for report in run_all(jobs, at_once=at_once, before=lambda: enable_bug(bug.name)):
+        tried, cpu_s = tried + 1, cpu_s + report.cpu_s
+        if report.violations:
+            break
+    plain = Options(seed=report.seed, focus=bug.focus, pairs=not deleter, deleter=deleter)
+    if not report.violations:
+        verdict = "MISSED"
+    elif report.crashed:
+        verdict = "NO RESULT"
+    elif any(STALE_PATCH.search(violation) for violation in report.violations):
+        verdict = "DOES NOT FIT THE CODE"
+    elif bug.pairs and fails(plain):
+        verdict = "ALSO FAILS WITHOUT THE BUG"
+    else:
+        verdict = "detected"
+    finding = " ".join(report.violations[0].split())[:160] if report.violations else bug.what
+    print(f"{bug.name}: {verdict}; {tried} runs, cpu {cpu_s:.0f}s, seed {report.seed}: {finding}")
+    return verdict == "detected"
 
 
 def enable_bug(name: str) -> None:
@@ -251,7 +252,6 @@ def run_all(
     at_once: int = 1,
     limit: float | None = None,
     before: Callable[[], None] | None = None,
-    stop: Callable[[Report], bool] | None = None,
 ) -> Iterator[Report]:
     """Run each simulation in a child process, and yield the reports.
 
@@ -283,10 +283,7 @@ def run_all(
                 elif piece is not None:
                     del running[pipe]
                     os.close(pipe)
-                    report = _reap(pid, job, bytes(data))
-                    yield report
-                    if stop is not None and stop(report):
-                        ended = True
+                    yield _reap(pid, job, bytes(data))
     finally:
         for pid, *_ in running.values():
             os.kill(pid, signal.SIGKILL)

@@ -109,7 +109,7 @@ class Options:
     See `Plan`.
     """
     brief: bool = False
-    """Whether to report a failed simulation without diagnosing the cause."""
+    """Whether to end at the first violation, without a diagnosis or the final loss of disks."""
     sites: bool = False
     """Whether to simulate two sites; see `tests.sim.sites`."""
     pairs: bool = False
@@ -266,7 +266,7 @@ class Run:
         cluster, report = self.cluster, self.report
         clients.apply_limits()
         self.leases = LeaseWatch(cluster)
-        cluster.watch.ends_run = self.options.brief
+        cluster.watch.ends_run, cluster.watch.checks_promises = self.options.brief, True
         async with trio.open_nursery() as nursery:
             await cluster.make(nursery)
             await self._prepare()
@@ -288,7 +288,7 @@ class Run:
                 await self._settled()
                 self._check()
                 loss = random.Random(f"{self.seed}/loss")
-                if loss.random() < BEYOND_PARITY and not report.violations:
+                if loss.random() < BEYOND_PARITY and not (report.violations or self.options.brief):
                     report.violations += await self.nemesis.beyond_parity(loss)
             finally:
                 report.violations += judge.violations

@@ -13,14 +13,6 @@ import pytest
 from tests.unit.seeds import commit_seed
 
 MINUTES = float(os.environ.get("CFS_SIM_MINUTES", "1"))
-SAMPLE_BUGS = (
-    "readers_not_recalled",
-    "release_hold_shared",
-    "release_hold_late",
-    "link_not_counted",
-    "apply_not_deterministic",
-    "pinned_while_reclaimed",
-)
 TIMEOUT_S = 3600
 """The longest run, 500 seeds of pairs, takes about 2,200 s of CPU time."""
 
@@ -80,7 +72,9 @@ def test_two_sites():
 
 @pytest.mark.acceptance
 def test_seeded_bugs_are_found():
-    require_success("--bugs", *SAMPLE_BUGS, "--seeds", "1..10")
+    from tests.sim.bugs import BUGS  # noqa: PLC0415 - loads the whole product
+
+    require_success("--bugs", *(name for name in BUGS if not BUGS[name].pairs), "--seeds", "1..60")
 
 
 @pytest.mark.parametrize(

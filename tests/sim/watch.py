@@ -3,12 +3,18 @@
 * There is at most one leader per group and term.
 * Every replica that ever applies an index of a group applies the same command.
 * A node's applied state never falls behind the state that it flushed or acknowledged.
+
+Runs with one site also check two rules whose breach would take a rare second fault to do harm:
+
+* A vote or an acknowledgement is sent only once it is in the write-ahead log.
+* A leader reads without a round trip only while no later leader exists.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import trio
@@ -33,6 +39,8 @@ class Watch:
         self.violations: list[str] = []
         self.ends_run = False
         """Whether the first violation ends the run."""
+        self.checks_promises = False
+        """Whether to check votes, acknowledgements and leader leases."""
 
     def adopt(self, machine: Any, node: Any) -> None:
         """Start checking Raft invariants on a metadata node's state machines."""
@@ -72,6 +80,8 @@ class Watch:
             for machine in self.cluster.metas():
                 if machine.node is None or machine.frozen:
                     continue
+                if self.checks_promises:
+                    self._observe(machine.node.host)
                 for number, group in machine.node.host.groups.items():
                     if group.is_leader:
                         node = machine.node.host.node
@@ -79,6 +89,37 @@ class Watch:
                         if first != node:
                             self.violate(f"group {number} term {group.term}: {first} and {node}")
             await trio.sleep(POLL_S)
+
+    def _observe(self, host: Any) -> None:
+        if "add" not in vars(host.outbox):
+            host.outbox.add = partial(self._send, host, host.outbox.add)
+        for group in host.groups.values():
+            if "readable" not in vars(group):
+                group.readable = partial(self._is_readable, group, group.readable)
+
+    def _send(self, host: Any, send: Callable[[Any], None], message: Any) -> None:
+        send(message)
+        kind, group = type(message).__name__, host.groups.get(message.group)
+        logged = host.log._live.get(message.group)
+        if group is None or logged is None or logged.state.term > message.term:
+            return
+        if kind == "VoteReply" and message.granted:
+            is_logged = (logged.state.term, logged.state.vote) == (message.term, message.receiver)
+        elif kind == "AppendReply" and not message.rejected and message.index > group.commit:
+            is_logged = bool(logged.spans) and logged.spans[-1].last >= message.index
+        else:
+            return
+        if not is_logged:
+            self.violate(f"node {host.node} has not logged what it promises in {message}")
+
+    def _is_readable(self, group: Any, readable: Callable[[], bool]) -> bool:
+        if not readable():
+            return False
+        for machine in self.cluster.metas():
+            other = machine.node and machine.node.host.groups.get(group.group)
+            if other and other.is_leader and other.term > group.term:
+                self.violate(f"group {group.group} is read in term {group.term} of {other.term}")
+        return True
 
 
 class Observed:
