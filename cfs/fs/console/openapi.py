@@ -18,6 +18,8 @@ _FAILURES = {
     "403": "The token's role, or the user, may not do this.",
     "404": "The object does not exist.",
     "409": "The cluster refuses this in its current state.",
+    "416": "The file ends before the range.",
+    "431": "The query or the headers are too long.",
     "503": "The cluster did not answer in time. An action may still take effect.",
 }
 _FILE: dict[str, Any] = {"content": {"application/octet-stream": {}}}
