@@ -20,6 +20,7 @@ from cfs.core.api.root import NodeStatus, Status
 from cfs.core.api.store import StoreStat
 from cfs.core.errors import CfsError
 from cfs.fs.display.totals import totals, with_domains
+from cfs.fs.node.discovery import identities
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -43,7 +44,9 @@ def status(
     try:
         cluster = fetch(directory)
     except CfsError:
-        local_losses.show(local_losses.find(), as_error=as_json)
+        for identity in identities(directory)[:1]:
+            found = local_losses.find(cluster_id=identity.member.cluster_id)
+            local_losses.show(found, as_error=as_json)
         raise
     # A question keeps a mount busy for a moment, so mounts are asked only with a reason.
     may_have_lost = "client_losses" in cluster.problem_kinds or cluster.volume
