@@ -79,7 +79,7 @@ class How(IntFlag):
 
 
 class Mode(Enum):
-    """What a handle is for."""
+    """The kind of a handle."""
 
     READ = auto()
     WRITE = auto()
@@ -206,7 +206,7 @@ class Ledger:
             self.barred.setdefault(fh, set()).add(pid)
 
     def stop(self, program: int, fh: int = NO_HANDLE) -> bool:
-        """Stop a program until a fenced handle is closed, or for good; return if that is new."""
+        """Stop a program until a fenced handle is closed, or it ends; return if that is new."""
         if fh in self.stopped.get(program, ()) or (fh != NO_HANDLE and fh not in self.fenced):
             return False
         self._log(Entry.STOPPED, program, fh, 0)
@@ -376,6 +376,8 @@ class Ledger:
         rolled_back, cause = self.rolled_back.pop(ino, None), self.unreported.pop(ino, None)
         if rolled_back or cause:
             self._log(Entry.SYNCED, ino, 0, 0)
+            for copies in self.lost_copies.values():
+                copies.pop(ino, None)
         return cause
 
 

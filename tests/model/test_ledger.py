@@ -1,4 +1,4 @@
-"""Explores every history of two programs, one file, two other losses and two kills.
+"""Explores every history of two programs, one file, two losses and two kills.
 
 The world knows what each program has done and been told, and the ledger does not tell it. After
 each call it checks both halves of the invariant: a program that would build on a loss gets an
@@ -33,13 +33,13 @@ OF_THE_CLIENT = {"store", "refuse", "kill"}
 
 @dataclass
 class Program:
-    """What is true of one program. Its handle has its number."""
+    """The facts about one program. Its handle has its number."""
 
     is_open: bool = False
     has_dirty_data: bool = False
     has_closed_it: bool = False
     missed_a_loss: bool = False
-    """Its file lost data while it was open, and no call has said so."""
+    """Its file lost data while it was open, and no call has reported that."""
     opened_damaged: bool = False
     has_lost_a_copy: bool = False
     lacks_lock: bool = False
@@ -110,6 +110,8 @@ class World:
             self.call((self.ledger.check_fsync, number, FILE), must_fail=is_due)
             program.missed_a_loss = program.opened_damaged = False
             self.is_damaged = self.is_rolled_back = False
+            for other in self.programs.values():
+                other.has_lost_a_copy = False
 
     def close(self, number, program):
         if not program.is_open:
@@ -129,9 +131,8 @@ class World:
     def remove(self, number, program):
         """Remove another file, which may be the original of this one."""
         checks = (self.ledger.check_removal, number), (self.ledger.check_program, number)
-        is_due = program.has_lost_a_copy and self.is_damaged
         is_stopped = program.lacks_lock or program.lacks_name
-        self.call(*checks, must_fail=is_due or is_stopped)
+        self.call(*checks, must_fail=program.has_lost_a_copy or is_stopped)
         program.has_lost_a_copy = False
 
     def end(self, number, program):

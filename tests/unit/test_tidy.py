@@ -19,6 +19,7 @@ LASTING = {
     "api/asynchronous.py",
     "client/client.py",
     "gateway/fuse/kernel/mount.py",
+    "gateway/fuse/kernel/revival.py",
     "gateway/fuse/libfuse/mount.py",
     "membership/view.py",
     "meta/replicas/host.py",

@@ -25,7 +25,7 @@ Route = tuple[tuple[int, bytes], ...]
 
 @dataclass(slots=True)
 class Loss:
-    """What an inode has lost, and when it last did."""
+    """The losses of one inode, and the time of the latest."""
 
     route: Route
     at: float = 0.0

@@ -47,7 +47,7 @@ class InodeLimit:
         await run_periodically(self.check, CHECK_S, wait_first=True)
 
     async def check(self) -> None:
-        """Have inodes evicted if there are too many. Their FORGETs follow."""
+        """Ask the kernel to evict inodes if there are too many. Their FORGETs follow."""
         count = len(self._inodes)
         self._kept = count if self._kept is None else min(self._kept, count)
         limit = self._kept + INODES_MAX

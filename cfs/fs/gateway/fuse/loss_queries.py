@@ -21,7 +21,7 @@ class LostFile(msgspec.Struct, frozen=True, kw_only=True):
     locks: bool
     age_s: int
     remedy: str = ""
-    """What the programs must do that have it open, if their descriptors fail."""
+    """The remedy for the programs that have it open, if their descriptors fail."""
 
 
 class StoppedProgram(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,8 +8,8 @@ at the price of the files' cached pages. Before Linux 6.16, a page counts as cle
 is in the kernel's queue of background requests, so `collect` also drains that queue.
 
 The kernel does not announce that a page has become dirty, and writes none back before it asks for
-holes or attributes. So `seek` collects the pages of a hole before it reports one, and `shown`
-counts every hole that a mapping may have filled as allocated.
+holes or attributes. So `seek` collects the pages of a hole before it reports one, and stat(2)
+those of all holes. In other replies, `shown` counts holes that a mapping may have filled as data.
 """
 
 from __future__ import annotations
@@ -45,6 +45,8 @@ BACKLOG_MIN = 8
 """With fewer outstanding requests, the kernel holds none back: its default limit is 12."""
 TRANSFERS_MAX = 12 - BACKLOG_MIN
 """More reads and writes than this may leave too little room for a backlog to show."""
+HOLES_MAX = 16
+"""The invalidations for one stat(2). The last covers the rest of the file, with its data."""
 TURNS = 20
 """Enough turns of the event loop to read `BACKLOG_MIN` requests one by one."""
 
@@ -153,6 +155,22 @@ class PageWrites:
         filled = min(self.reads.read_bytes(attr.ino), DIRTY_BYTES_MAX)
         return msgspec.structs.replace(attr, allocated=min(attr.size, attr.allocated + filled))
 
+    def is_estimate(self, attr: Attr) -> bool:
+        """Return whether `collect_holes` may lower the allocated size that is `shown`."""
+        return not self._inodes.writes_back and self.shown(attr).allocated != attr.allocated
+
+    async def collect_holes(self, ino: int) -> None:
+        """Return when the client has the pages that were stored into a file's holes so far."""
+        fh = next(iter(self._files.client.ledger.handles_of(ino)), 0)
+        with suppress_errno(errno.EBADF, errno.EIO), self.reads.collecting(ino):  # closed or fenced
+            start = 0
+            for left in reversed(range(HOLES_MAX)):
+                start = await self._find(fh, start, os.SEEK_HOLE, start)
+                stop = await self._find(fh, start, os.SEEK_DATA, SIZE_MAX) if left else SIZE_MAX
+                await self._collect_range(ino, start, stop)
+                if (start := stop) == SIZE_MAX:
+                    break
+
     def writers_changed(self, ino: int) -> None:
         """Drop a file's cached attributes if a writer's open or close changes what is `shown`."""
         if self._inodes.writes_back or self.reads.read_bytes(ino):
@@ -162,25 +180,25 @@ class PageWrites:
 
     async def seek(self, fh: int, offset: int, whence: int) -> int:
         """Serve SEEK_DATA or SEEK_HOLE, taking no dirty page for a hole. Raises ENXIO."""
-
-        async def find(start: int, kind: int, default: int) -> int:
-            with suppress_errno(errno.ENXIO):
-                return await self._files.lseek(fh, start, kind)
-            return default
-
         ino, start, checked = self._files.handle(fh).file.ino, offset, -1
         while 0 <= start < SIZE_MAX and self.may_have_dirty_pages(ino):
-            start = await find(start, os.SEEK_HOLE, start)
+            start = await self._find(fh, start, os.SEEK_HOLE, start)
             if start == checked or (whence == os.SEEK_DATA and start > offset):
                 break
-            checked, stop = start, await find(start, os.SEEK_DATA, SIZE_MAX)
-            if start < stop:
-                await self._collect_range(ino, start, stop)
+            checked, stop = start, await self._find(fh, start, os.SEEK_DATA, SIZE_MAX)
+            await self._collect_range(ino, start, stop)
             if stop == SIZE_MAX:
                 break
         return await self._files.lseek(fh, offset, whence)
 
+    async def _find(self, fh: int, start: int, whence: int, default: int) -> int:
+        with suppress_errno(errno.ENXIO):
+            return await self._files.lseek(fh, start, whence)
+        return default
+
     async def _collect_range(self, ino: int, start: int, stop: int) -> None:
+        if start >= stop:
+            return
         before = self._requests
         await self._invalidator.drop_range(ino, start, stop - start).done.wait()
         await self.catch_up()

@@ -9,6 +9,8 @@ device, Python sees no requests, so after such a *turn* every lent file counts a
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from cfs.core.meta.files import SIZE_MAX
@@ -26,11 +28,13 @@ class _Read(NamedTuple):
 
 
 class _Record:
-    __slots__ = ("read_bytes", "reads", "turn")
+    __slots__ = ("collected_bytes", "is_news", "read_bytes", "reads", "turn")
 
     def __init__(self) -> None:
         self.reads: list[_Read] = []
-        self.read_bytes = 0
+        self.read_bytes = self.collected_bytes = 0
+        """The total that was read, and its value when the holes were last invalidated."""
+        self.is_news = False
         self.turn: int | None = None
         """For a lent file, the value of `ReadLog.turns` up to which the record is complete."""
 
@@ -52,7 +56,7 @@ class ReadLog:
         record = self._record(ino)
         if record is None:
             return
-        record.read_bytes += size
+        record.read_bytes, record.is_news = record.read_bytes + size, True
         if not self._files.is_written(ino):
             return
         reads = record.reads
@@ -78,7 +82,23 @@ class ReadLog:
     def read_bytes(self, ino: int) -> int:
         """Return an upper bound for the bytes of a file's holes that the kernel has cached."""
         record = self._current(ino)
-        return 0 if record is None else record.read_bytes
+        return 0 if record is None else record.read_bytes - record.collected_bytes
+
+    @contextlib.contextmanager
+    def collecting(self, ino: int) -> Iterator[None]:
+        """Enclose an invalidation of all holes of a file."""
+        record = self._current(ino) or _Record()
+        before = record.read_bytes
+        yield
+        record.collected_bytes = max(record.collected_bytes, before)
+
+    def take_news(self, ino: int) -> bool:
+        """Return whether a file was read since the last call."""
+        record = self._records.get(ino)
+        if record is None or not record.is_news:
+            return False
+        record.is_news = False
+        return True
 
     def clear(self, ino: int) -> None:
         """Forget the ranges that were read, because no later write can be missing from them."""
@@ -98,7 +118,8 @@ class ReadLog:
     def _current(self, ino: int) -> _Record | None:
         record = self._records.get(ino)
         if record is not None and record.turn is not None and record.turn != self.turns:
-            record.reads, record.read_bytes = [_Read(0, SIZE_MAX, UNKNOWN_THREAD)], SIZE_MAX
+            record.reads = [_Read(0, SIZE_MAX, UNKNOWN_THREAD)]
+            record.read_bytes += SIZE_MAX
             record.turn = self.turns if self._is_lent(ino) else None
         return record
 

@@ -2,7 +2,7 @@
 
 Linux copies a write into the page cache and unlocks the pages before it sends WRITE. They are
 clean, so a lease recall, a new mtime or a lack of memory can drop them. A READ that is served
-before the WRITE then caches the old data, which a mapping would show for good.
+before the WRITE then caches the old data, which a mapping would show permanently.
 
 The kernel locks the inode for a write, so such a READ comes after the reply to the previous one,
 and from another thread. If the `ReadLog` has one in the write's range, the range is invalidated

@@ -79,19 +79,20 @@ class Attributes(Handlers):
             if attr is not None and not (
                 self.invalidator.padding_hides(ino, attr.size)
                 or self.replies.moves.is_due(attr)
+                or (not for_read and self.replies.page_writes.is_estimate(attr))
                 or (for_read and not self.replies.knows_size(ino))
             ):
                 if for_read and stat.S_ISREG(attr.mode):
                     self.files.handle(fh).check_fence()  # or the page cache would serve a read
                 self.inodes.reported(attr)
-                attr_s = self.files.trust_left_s(ino)
+                attr_s = 0.0 if self.replies.is_rough(attr) else self.files.trust_left_s(ino)
                 attr = self.replies.visible(attr)
                 return message.attributes(attr, attr_s, renumber=self.replies.renumber)
         return self._getattr(ino, fh if for_read else None)
 
     async def _getattr(self, ino: int, fh: int | None) -> bytes:
         trusted = self.files.client.session.trusted(shard_of(Ino(ino)))
-        attr = await self._settled(ino)
+        attr = await (self._exact(ino) if fh is None else self._settled(ino))
         if not trusted and self.invalidator.pending(ino):  # the lease turned out to be lost
             attr = await self._settled(ino)
         if fh is not None and stat.S_ISREG(attr.mode):
@@ -113,12 +114,20 @@ class Attributes(Handlers):
             attr = await self.files.getattr(ino)
         return attr
 
+    async def _exact(self, ino: int) -> Attr:
+        """Return `_settled` attributes whose allocated size includes the dirty pages."""
+        attr = await self._settled(ino)
+        if not self.replies.page_writes.is_estimate(attr):
+            return attr
+        await self.replies.page_writes.collect_holes(ino)
+        return await self._settled(ino)
+
     def statx(self, request: Request) -> HandlerResult:
         """Handle the FUSE STATX request: the GETATTR fields plus the birth time."""
         return self._statx(request.node)
 
     async def _statx(self, ino: int) -> bytes:
-        attr = await self._settled(ino)
+        attr = await self._exact(ino)
         await self.invalidator.before_size(ino, attr.size)
         self.inodes.reported(attr)
         attr = self.replies.visible(attr)

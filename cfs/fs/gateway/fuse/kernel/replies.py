@@ -79,6 +79,10 @@ class Replies:
         attr = self.page_writes.shown(attr)
         return attr if self.overlay is None else self.overlay.shown(attr, parent)
 
+    def is_rough(self, attr: Attr) -> bool:
+        """Return whether a reply has a new estimate of `st_blocks`, which stat(2) must not get."""
+        return self.page_writes.reads.take_news(attr.ino) and self.page_writes.is_estimate(attr)
+
     def knows_size(self, ino: int) -> bool:
         """Return whether the kernel has certainly seen the size of a file's current lease."""
         lease = self.files.lease_epoch(ino)
@@ -175,7 +179,7 @@ class Replies:
         `set_here` marks a reply to SETATTR.
         """
         self.inodes.reported(attr, set_here=set_here)
-        attr_s = 0.0 if self.moves.is_due(attr) else self.attr_s(attr.ino)
+        attr_s = 0.0 if self.moves.is_due(attr) or self.is_rough(attr) else self.attr_s(attr.ino)
         return message.attributes(self.visible(attr), attr_s, renumber=self.renumber)
 
 

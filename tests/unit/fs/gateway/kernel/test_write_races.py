@@ -203,13 +203,17 @@ def test_a_seek_takes_no_dirty_page_for_a_hole(offset, whence, found):
 def test_a_hole_counts_as_allocated_only_if_a_mapping_may_have_filled_it(opened, blocks):
     async def scenario(mount):
         async def st_blocks():
-            reply = await mount.kernel.call(Opcode.GETATTR, bytes(16), node=mount.ino)
+            reply = (await mount.kernel.call(Opcode.LOOKUP, b"f\0"))[24:]
             return Struct("=32xQ").unpack_from(reply)[0]
 
         await mount.files.setattr(mount.ino, size=8 * PAGE)
         assert await st_blocks() == 0
         await mount.kernel.answer(send_read(mount))
         assert await st_blocks() == blocks
+        reply = await mount.kernel.call(Opcode.GETATTR, bytes(16), node=mount.ino)
+        assert Struct("=32xQ").unpack_from(reply) == (0,), "stat(2) is exact"
+        assert mount.drops == bool(blocks)
+        await mount.kernel.answer(send_read(mount))
         await mount.files.release(mount.fh)
         assert await st_blocks() == 0
 
