@@ -23,7 +23,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from cfs.core.api.store import ChunkRef
-from cfs.core.errors import CfsError, Corrupt, Unavailable
+from cfs.core.errors import CfsError, Corrupt, NoSpace, Unavailable
 from cfs.core.ids import CHUNK_ID_BYTES, chunk_key
 from cfs.core.kv import Store
 from cfs.fs.store.buffered import IndexDamaged
@@ -81,7 +81,7 @@ class DedupeIndex:
         """Whether `flush` has something to do."""
         table = self._table
         is_settled = table.is_settled if table else not self.uses_table
-        return bool(self._fresh or self._forgotten or not is_settled)
+        return bool(self._fresh or self._forgotten or self.warning or not is_settled)
 
     @property
     def is_crowded(self) -> bool:
@@ -196,11 +196,12 @@ class DedupeIndex:
         return list(page.items())
 
     def flush(self, *, urgently: bool = False) -> None:
-        """Store the changes, `urgently` without a budget for pointers. A failure loses them."""
+        """Store the changes, `urgently` beyond the budget. A failure drops new entries."""
         with suppress(CfsError), self._using():
             self._store_changes()
             if self._table is not None:
                 self._table.settle(urgently=urgently)
+            if self._table is not None or not self.uses_table:
                 self.warning = ""
 
     def convert(self, limit: int) -> None:
@@ -293,7 +294,11 @@ class DedupeIndex:
             whole = (ref for ref in refs if len(ref.chunk_id) == CHUNK_ID_BYTES)
             self.legacy.change(forgotten, () if self.uses_table else whole)
         if self._table is not None:
-            self._table.change(forgotten, refs)
+            try:
+                self._table.change(forgotten, refs)
+            except NoSpace:  # deletions make room, and their entries must not stay behind
+                self.forget_all(forgotten)
+                raise
 
 
 class _Unusable(Unavailable):

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from cfs.core.api.store import ChunkRef, FindChunks, PublishChunks
-from cfs.core.errors import Corrupt
+from cfs.core.errors import Corrupt, NoSpace
 from cfs.core.ids import chunk_key, in_volume, make_segment_id
 from cfs.core.kv import MemoryStore
 from cfs.fs.kv.sqlite_store import SqliteStore
@@ -172,6 +172,23 @@ def test_a_damaged_table_is_discarded_without_a_rebuild_of_the_fragments():
     assert look_up(disk.dedupe, ref(2, 2)) == [ref(2, 2)]
     assert not disk.damaged
     assert not disk.current_warnings()
+
+
+@pytest.mark.parametrize("forgotten", [0, 1])
+def test_a_full_disk_delays_removals_and_its_warning_ends_without_further_writes(forgotten):
+    rig = Rig()
+    dedupe = rig.open().dedupe
+    dedupe.publish([ref(1, 1)])
+    dedupe.flush()
+    rig.dedupe_store.error = NoSpace("no free space")
+    dedupe.publish([ref(2, 2)])
+    dedupe.forget_all([segment_of(1)] * forgotten)
+    dedupe.flush()
+    assert (dedupe.warning, dedupe.dirty) == ("no free space", True)
+    rig.dedupe_store.error = None
+    dedupe.flush()
+    assert (dedupe.warning, dedupe.dirty) == ("", False)
+    assert len(dedupe.entries(b"", 9)) == 1 - forgotten
 
 
 def test_the_table_moves_to_an_ssd_once_that_is_mounted(tmp_path):
