@@ -315,8 +315,8 @@ def _fork(job: Options, before: Callable[[], None] | None) -> tuple[int, int]:
 
 
 def _limit_s(job: Options) -> int:
-    """Return the CPU time after which a run counts as stuck."""
-    return SEED_S + 4 * job.days
+    """Return the CPU time after which a run counts as stuck. Tiny pages multiply the requests."""
+    return (SEED_S + 4 * job.days) * (4 if job.tiny else 1)
 
 
 def _reap(pid: int, job: Options, data: bytes) -> Report:

@@ -1,6 +1,7 @@
 """Tiny values for the limits of caches, pages and batches, so that a short test crosses them.
 
 values.txt     the limits, and the smallest value of each
+untested.txt   the limits that no test names yet; see tests/unit/test_limits.py
 site/          applies them in real processes: put it on `PYTHONPATH`, and set `CFS_TINY` to a seed
 
 The simulator applies them in `tests.sim.run`.

@@ -201,15 +201,8 @@ class DiskScrubber:
                 if repair:
                     progress.done_ms = max(past_ms(progress.done_ms, self._now_ms()), demand_ms)
                     self._end_errors()
-            await self.save()
+            self._save()
             return step
-
-    async def save(self) -> None:
-        """Hand the progress to the index if that is due. Saving it costs the disk a sync."""
-        if trio.current_time() >= self._save_at:
-            self._save_at = trio.current_time() + SAVE_S
-            save = self._disk.index.save_scrub_progress
-            await self.committer.threads.run(save, _encode(self.progress))
 
     # --- the background pass
 
@@ -250,7 +243,7 @@ class DiskScrubber:
             progress.done_ms, progress.began_ms = max(done_ms, progress.began_ms), 0
             progress.verified, self._save_at = 0, 0.0
             progress.passes += 1
-        await self.save()
+        self._save()
         while position is not None:  # the rate rises if the disk fills during a long pause
             until = began + step.bytes_read / self._rate(self.stored)
             if trio.current_time() >= until:
@@ -312,7 +305,7 @@ class DiskScrubber:
             self._disk.warnings.pop("read", None)
         else:
             self._unrepaired[segment, index] = trio.current_time()
-        await self.save()
+        self._save()
 
     async def _check(self, segment: bytes, index: int, *, repair: bool) -> list[Finding] | None:
         """Verify one fragment, and report any damage; None if it is not on this disk."""
@@ -330,9 +323,15 @@ class DiskScrubber:
         self._errors_seen = self._errors_ended = self._disk.counts().corrupt_reads
         self._disk.warnings.pop("read", None)
 
+    def _save(self) -> None:
+        """Hand the progress to the index if that is due. Saving it costs the disk a sync."""
+        if trio.current_time() >= self._save_at:
+            self._save_at = trio.current_time() + SAVE_S
+            self._disk.index.save_scrub_progress(_encode(self.progress))
+
     async def _load(self) -> None:
         try:
-            saved = await self.committer.threads.run(self._disk.index.scrub_progress)
+            saved = await self.committer.read(self._disk.index.scrub_progress)
             self.progress = _decode(saved) if saved else self.progress
         except (CfsError, *UNREADABLE) as error:
             LOG.info("scrub_begins_anew", disk=self._disk.name, error=str(error))

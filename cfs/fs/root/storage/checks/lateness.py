@@ -10,7 +10,7 @@ from cfs.core.times import DAY_S
 from cfs.fs.root.cluster.health.conditions import NAMES_MAX, join_names
 from cfs.fs.root.cluster.health.detector import Beat
 from cfs.fs.root.runtime.problems import Problem
-from cfs.fs.root.storage.checks.kinds import SCRUB_LATE
+from cfs.fs.root.storage.checks import kinds
 from cfs.net.clocks import format_duration
 
 MARGIN = 1.25
@@ -43,4 +43,4 @@ def late_scrubs(nodes: Iterable[Node], beats: Mapping[int, Beat]) -> list[Proble
         )
     if others := [name for name, _ in late[NAMES_MAX:]]:
         messages.append(f"the scrub is also too slow on {join_names(others)}: do the same there")
-    return [Problem(SCRUB_LATE, message) for message in messages]
+    return [Problem(kinds.SCRUB_LATE, message) for message in messages]
