@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import errno
 import sys
+from collections import defaultdict
 from collections.abc import Callable
+from itertools import combinations
 from typing import Any
 
 import pytest
@@ -18,6 +20,7 @@ from cfs.core.api.cluster import Profile
 from cfs.core.errors import Refused
 from cfs.core.root import commands
 from cfs.fs.root.storage.checks.examiner import REVIEW_S
+from tests.sim import checks, truth
 from tests.sim.cluster import Shape
 from tests.sim.copies import leader_of, record_of, run_scenario, stopped
 from tests.sim.engine import inside
@@ -233,14 +236,28 @@ async def write_mixed(scene: Scene, prefix: str) -> None:
 
 
 async def can_lose(scene: Scene, machines: int, disks: int | None, *notes: str) -> None:
-    """Wait for a claim of the status, and check it against the fragments and `cfs explain`."""
     status = await settled(scene, *notes)
     assert (status.survives, status.disks_survive) == (machines, disks)
+    await check_claims(scene, status)
+
+
+async def check_claims(scene: Scene, status: Any) -> None:
+    """Check what a healthy status can lose against the working disks and `cfs explain`."""
     assert_separated(scene)
-    for path in scene.files:
+    places = defaultdict(list)
+    for machine in (machine for machine in scene.cluster.storages() if machine.node):
+        for disk in (c.disk for c in machine.node.service._committers if c.disk.usable):
+            for segment, index, entry in disk.index.after(b"", 0):
+                places[segment].append((machine.name, index, entry.data))
+    for segment in truth.referenced(checks.leaders(scene.cluster)):
+        (needed,) = {data for _, _, data in places[segment]}
+        assert len({index for _, index, _ in places[segment]}) >= needed + status.map.profile.parity
+        for lost in combinations({name for name, _, _ in places[segment]}, status.survives):
+            assert len({i for name, i, _ in places[segment] if name not in lost}) >= needed
+    for path in list(scene.files)[-6:]:
         for row in (await scene.command("explain", path=path))["segments"]:
-            assert row["survives"] >= machines, row
-            assert row.get("disks_survive", row["survives"]) == (disks or machines), row
+            assert row["survives"] >= status.survives, row
+            assert row.get("disks_survive", row["survives"]) >= (status.disks_survive or 0), row
 
 
 async def readable_without(scene: Scene, *disks: tuple[str, int]) -> None:

@@ -21,3 +21,11 @@ def test_the_cluster_heals_as_its_status_says(names: tuple[str, ...]) -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=1800, check=False)
     assert done.returncode == 0, done.stdout + done.stderr[-4000:]
     assert done.stdout.count("held:") >= len(EVERYDAY)
+
+
+@pytest.mark.acceptance
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_drawn_layouts_heal_when_the_advice_is_followed(seed: int) -> None:
+    command = [sys.executable, "-m", "tests.sim.layouts", str(seed)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=1800, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr[-4000:]
