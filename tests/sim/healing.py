@@ -224,7 +224,7 @@ def assert_separated(scene: Scene) -> None:
     """Check on the disks themselves that none has two fragments of a segment."""
     for machine in (machine for machine in scene.cluster.storages() if machine.node):
         for committer in machine.node.service._committers:
-            if committer.disk.usable:
+            if committer.disk.is_sound:
                 segments = [segment for segment, _, _ in committer.disk.index.after(b"", 0)]
                 assert len(segments) == len(set(segments)), committer.disk.name
 
@@ -246,7 +246,7 @@ async def check_claims(scene: Scene, status: Any) -> None:
     assert_separated(scene)
     places = defaultdict(list)
     for machine in (machine for machine in scene.cluster.storages() if machine.node):
-        for disk in (c.disk for c in machine.node.service._committers if c.disk.usable):
+        for disk in (c.disk for c in machine.node.service._committers if c.disk.is_sound):
             for segment, index, entry in disk.index.after(b"", 0):
                 places[segment].append((machine.name, index, entry.data))
     for segment in truth.referenced(checks.leaders(scene.cluster)):
@@ -287,6 +287,16 @@ async def one_machine_heals(scene: Scene) -> None:
     await scene.verify()
     await reported(scene, "because too few devices are left for the profile")
     await add_disk(scene, "storage1")
+    await can_lose(scene, 0, 1, "disk_complaint")
+    await readable_without(scene, ("storage1", 2))
+
+
+async def an_idle_disk_dies(scene: Scene) -> None:
+    """No write meets the fault, so the disk's index still lists all its fragments."""
+    await begin(scene, 8)
+    await trio.sleep(5)
+    kill_disk(scene, "storage1", 1)
+    await reported(scene, "storage1 lacks")
     await can_lose(scene, 0, 1, "disk_complaint")
     await readable_without(scene, ("storage1", 2))
 
@@ -396,6 +406,7 @@ async def a_stack_is_tiered_and_classed(scene: Scene) -> None:
 LARGE = (64 * MIB,)
 SHAPES = {
     one_machine_heals: shape(LARGE * 3),
+    an_idle_disk_dies: shape(LARGE * 4),
     one_copy_becomes_redundant: shape(LARGE * 4, profile="1+0"),
     three_machines_take_two_parities: shape(*[LARGE * 2] * 3),
     short_lists_keep_their_copies: shape(*[LARGE] * 3, profile="4+2"),

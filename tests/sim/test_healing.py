@@ -8,6 +8,7 @@ import pytest
 EVERYDAY = (
     "only_disk_dies",
     "one_machine_heals",
+    "an_idle_disk_dies",
     "a_stack_moves_to_a_replacement",
     "an_outage_overlaps_the_reencoding",
 )
@@ -24,7 +25,7 @@ def test_the_cluster_heals_as_its_status_says(names: tuple[str, ...]) -> None:
 
 
 @pytest.mark.acceptance
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_drawn_layouts_heal_when_the_advice_is_followed(seed: int) -> None:
     command = [sys.executable, "-m", "tests.sim.layouts", str(seed)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=1800, check=False)

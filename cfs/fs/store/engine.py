@@ -261,6 +261,11 @@ class Disk:
         return not (self.fenced or self._rebuilding)
 
     @property
+    def is_sound(self) -> bool:
+        """Whether its fragments count. A dead disk is fenced only once it is written to."""
+        return self.usable and not isinstance(self.measured, OSError)
+
+    @property
     def damaged(self) -> bool:
         """Whether the fragment index must be rebuilt."""
         return self._index.damaged

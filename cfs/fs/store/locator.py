@@ -30,7 +30,7 @@ class Located(NamedTuple):
 def locate_now(committers: Committers, segment: bytes, index: int) -> Located | None:
     """Return a fragment that was looked up recently, or else None. An `index` of -1 means any."""
     for committer in committers():
-        if found := committer.disk.peek(segment, index):
+        if committer.disk.is_sound and (found := committer.disk.peek(segment, index)):
             return Located(committer, *found)
     return None
 
@@ -70,5 +70,7 @@ def _candidates(committers: Committers, segment: bytes) -> Iterator[Committer]:
         yield chosen
 
 
-def _is_last_resort(committer: Committer) -> bool:
-    return bool(committer.latency.slow_ms) and not (committer.draining or committer.leaving)
+def _is_last_resort(committer: Committer) -> tuple[bool, bool]:
+    """Order the disks. A failed one keeps the fragments that were rebuilt on the others."""
+    is_moving = committer.draining or committer.leaving
+    return not committer.disk.is_sound, bool(committer.latency.slow_ms) and not is_moving

@@ -212,7 +212,7 @@ class StorageService:
 
     def disks_for(self, segment: bytes) -> list[Committer]:
         """Return the usable disks of a segment's storage class, or all if those are too few."""
-        usable = [c for c in self.committers() if c.disk.usable]
+        usable = [c for c in self.committers() if c.disk.is_sound]
         cluster_map = self._cluster_map()
         if cluster_map is None or not (wanted := classes.of_segment(cluster_map, segment).disks):
             return usable
@@ -249,7 +249,7 @@ class StorageService:
 
     async def held(self, segment: bytes) -> list[Located]:
         """List a segment's fragments on the disks that accept changes. Raises Unavailable."""
-        return await held(lambda: [c for c in self.committers() if c.disk.usable], segment)
+        return await held(lambda: [c for c in self.committers() if c.disk.is_sound], segment)
 
     def note_read(self, segment: bytes) -> None:
         """Record that a client has read a local fragment, which keeps its segment on the disks."""
@@ -568,7 +568,7 @@ class StorageService:
         """
         segment = put.segment
         for committer, index in places:
-            if index == put.index and committer.disk.usable and not committer.is_hung:
+            if index == put.index and committer.disk.is_sound and not committer.is_hung:
                 return committer
         barred = self._stack(segment).barred(put.index, put.data, places) if places else set()
         beside = devices_of(committer for committer, _ in places)
@@ -576,7 +576,7 @@ class StorageService:
         best_score = True, True, math.inf
         for committer in (disks := self.disks_for(segment)):
             disk = committer.disk
-            if isinstance(disk.measured, OSError) or device_of(committer) in barred:
+            if device_of(committer) in barred:
                 continue
             free = disk.space()[1] - committer.queued_bytes - span
             if repair:
@@ -594,7 +594,7 @@ class StorageService:
         return best
 
     def _no_disk_error(self) -> CfsError:
-        if not any(c.disk.usable for c in self._committers):
+        if not any(c.disk.is_sound for c in self._committers):
             return Unavailable("every disk of this node failed")
         if any(c.is_hung for c in self._committers):
             return Unavailable("a disk of this node does not answer, and the others are full")

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -202,11 +202,13 @@ class StripeVerifier:
         *,
         repair: bool,
     ) -> None:
+        members = self._peers.members(stripe.segment)
+        intact = [location for location in good if location not in bad]
         for location, detail in bad.items():
-            await self._write(stripe, choice, location, detail, result, repair=repair)
+            if location in good or not _is_leftover(location, profile, members, intact):
+                await self._write(stripe, choice, location, detail, result, repair=repair)
         present = {index for _, index in (*good, *bad)}
         serving = self._peers.serving()
-        members = self._peers.members(stripe.segment)
         taken = Counter(node for node, _ in {*good, *bad, *unknown})
         for index in range(profile.total):
             if index in present or any(index == i for _, i in unknown):
@@ -332,6 +334,16 @@ def verified_table(segment: bytes, length: int) -> list[container.Row] | None:
         return None
     end = rows[-1].at + rows[-1].stored
     return rows if end == len(segment) == length else None
+
+
+def _is_leftover(
+    location: Location, profile: Profile, members: Sequence[int], intact: Sequence[Location]
+) -> bool:
+    """Return whether an unreadable fragment was rebuilt elsewhere, as a failed disk's are."""
+    if profile.data > 1:
+        index = location[1]
+        return any((node, index) in intact for node in members[index : index + 1])
+    return (Counter(node for node, _ in intact) & Counter(members)).total() >= profile.total
 
 
 def _as_row(chunk: Chunk) -> tuple[bytes, int, int, int, int]:

@@ -140,7 +140,8 @@ class Transfers:
                 page, stop = await committer.call(page_of, committer.disk, request, limit)
             except (CfsError, OSError) as error:
                 is_unreadable = committer.disk.damaged or isinstance(error, OSError)
-                if not (committer.disk.fenced and is_unreadable):
+                has_failed = committer.disk.fenced or isinstance(committer.disk.measured, OSError)
+                if not (has_failed and is_unreadable):
                     raise
                 continue  # it counts as missing, and must not hold up the rebuild of its data
             if stop is not None:
@@ -219,7 +220,7 @@ class Transfers:
         """Verify a fragment on disk and return its digest; empty if missing or damaged."""
         for committer in self._committers():
             disk = committer.disk
-            if not disk.usable:
+            if not disk.is_sound:
                 continue
             if not disk.may_hold(wanted.segment):
                 continue
@@ -343,7 +344,7 @@ class Transfers:
         for segment in sorted({proof.segment for proof in proofs}):
             if self._stack(segment).positions:
                 found = await held(
-                    lambda: [c for c in self._committers() if c.disk.usable], segment
+                    lambda: [c for c in self._committers() if c.disk.is_sound], segment
                 )
                 leaving = {proof.index for proof in proofs if proof.segment == segment}
                 data = max((each.entry.data for each in found), default=0)
@@ -371,7 +372,7 @@ def page_of(disk: Disk, request: ListHeld, limit: int) -> tuple[list[Held], _Key
     """List a batch of fragments in some placement groups, with the next cursor or None."""
     groups = frozenset(request.groups)
     rows: list[Held] = []
-    sound, omit = disk.usable, request.omit
+    sound, omit = disk.is_sound, request.omit
     tracked = omit is not None and disk.index.tracks(omit)
     scan = disk.index.misencoded if tracked else disk.index.after
     entries = scan(request.after, request.after_index)

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api.cluster import Move
 from cfs.core.errors import NoSpace, Unavailable
+from cfs.fs.store.locator import locate
 from cfs.fs.store.separation import Stack
 from cfs.fs.store.service import StorageService
 
@@ -82,6 +83,20 @@ def test_a_leftover_does_not_block_a_node_with_one_disk() -> None:
         await call("put", fragment(1, 2, repair=True), b"12345")
         await call("put", fragment(1, 0), b"12345")
         assert drives_of(service, 1) == ["a", "a"]
+
+    serve(service, body)
+
+
+def test_a_rebuilt_fragment_is_read_instead_of_the_one_on_the_failed_disk() -> None:
+    _, service, _ = node((1, 2, 3), "abc")
+
+    async def body(call: Any) -> None:
+        for _ in range(2):
+            await call("put", fragment(1), b"12345")
+            (found,) = await service.held(segment_of(1))
+            assert (await locate(service.committers, segment_of(1), 0)) == found
+            found.committer.disk.fenced = True
+        assert await locate(service.committers, segment_of(1), 0), "it may still be readable"
 
     serve(service, body)
 

@@ -215,7 +215,7 @@ class Examiner:
         is_moving = cluster_map.holders(group) != members
         if is_repairing or is_moving or not all(map(self._fragments.is_up, members)):
             return why != _Why.UNREADABLE  # the others are repaired, or queued after the change
-        held = await self._fragments.locate(segment)
+        held = _without_leftovers(members, await self._fragments.locate(segment))
         if self._view.epoch != cluster_map.epoch:
             return False
         if why == _Why.DAMAGED and is_readable(held):
@@ -260,7 +260,8 @@ class Examiner:
         """
         length = fragment_length(stripe.segment_length, Profile(stripe.data, stripe.parity))
         faulty = [f for f in reply.findings if f.kind == findings.FRAGMENT]
-        expected = max(stripe.data + stripe.parity, len(stripe.holders))
+        # A surplus copy that cannot be read is neither read nor reported.
+        expected = max(stripe.data + stripe.parity, len(stripe.holders) if stripe.data > 1 else 0)
         if reply.bytes_read // length + len(faulty) < expected:
             return []
         return [
@@ -282,6 +283,16 @@ class Examiner:
 
     async def _store(self, found: Sequence[Finding]) -> None:
         await losses.store(self._replica, found, self._replica.now_ms())
+
+
+def _without_leftovers(members: Sequence[int], held: _Held) -> _Held:
+    """Omit the erasure-coded fragments that are also where they belong. A failed disk has some."""
+    placed = {info.index for node, info in held if node in members[info.index : info.index + 1]}
+    return [
+        (node, info)
+        for node, info in held
+        if info.data == 1 or info.index not in placed or node == members[info.index]
+    ]
 
 
 def _lacking(members: Sequence[int], held: _Held) -> list[int]:
