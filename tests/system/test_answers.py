@@ -106,6 +106,7 @@ backup hold BESIDE/files
 backup extract BESIDE/files BESIDE/extracted --path /tree/large
 admin release
 admin clock
+admin sessions
 admin repair --dry-run
 admin forget-backup
 nfs export list

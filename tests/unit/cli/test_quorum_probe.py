@@ -42,7 +42,9 @@ def ask(
 
     process: Any = SimpleNamespace(
         leader=SimpleNamespace(call=leader),
-        pool=SimpleNamespace(call=call, starting=nullcontext),
+        pool=SimpleNamespace(
+            call=call, starting=nullcontext, wait_for_new_names=trio.lowlevel.checkpoint
+        ),
         view=SimpleNamespace(
             epoch=1,
             name_of="m{}".format,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
@@ -18,7 +19,7 @@ from cfs.core.errors import (
     StaleEpoch,
     Unavailable,
 )
-from cfs.net.leaders import Leaders
+from cfs.net.leaders import TURNED_AWAY_S, Leaders
 
 GROUP = 3
 AGAIN, ONCE = "meta.getattr", "root.admin"
@@ -89,6 +90,22 @@ def test_the_leader_is_found(
     cluster.says[asked[-1]] = "again"
     assert cluster.call_leader()[0] == "again"
     assert cluster.asked[len(asked) :] == asked[-1:]
+
+
+def test_a_call_without_a_deadline_ends_only_if_the_nodes_refuse_it():
+    async def main(is_refused):
+        async def call(*_arguments):
+            raise Unavailable("node 1", refused=is_refused)
+
+        leaders = Leaders(call, lambda _group: (1,), attempt_s=1)
+        with trio.move_on_after(2 * TURNED_AWAY_S), contextlib.suppress(DeadlineExceeded):
+            await leaders.call(1, "meta.statfs", None, deadline=float("inf"))
+        return round(trio.current_time() / TURNED_AWAY_S)
+
+    for is_refused, limits in ((True, 1), (False, 2)):
+        assert (
+            trio.run(main, is_refused, clock=trio.testing.MockClock(autojump_threshold=0)) == limits
+        )
 
 
 def test_a_non_idempotent_call_gets_the_full_deadline_and_is_sent_once() -> None:

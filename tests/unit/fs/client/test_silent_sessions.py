@@ -22,10 +22,16 @@ from cfs.fs.meta.leases import revocations, silent_sessions
 from cfs.fs.meta.shard.leader import ShardLeader
 from tests.unit.fs.client.test_stalls import READ, WRITE, is_free, no_journals  # noqa: F401
 from tests.unit.fs.client.test_write_grace import LARGE, heal_after
-from tests.unit.fs.client.world import World, run
+from tests.unit.fs.client.world import Clock, World, run
 
 PARKED_S = 80
 DAY_NS = 86_400 * 10**9
+
+
+@pytest.fixture(autouse=True)
+def virtual_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A served S3 gateway of another module may have replaced it with the real one."""
+    monkeypatch.setattr("tests.unit.fs.client.world.Clock", Clock)
 
 
 async def clients(world: World, **limits: Any) -> tuple[Files, Files, int]:
@@ -344,6 +350,24 @@ def test_the_pins_and_parked_sessions_of_a_member_are_limited(
         await trio.sleep(3)
         await silence(world)
         assert read.session(world.shared.state, a.client.session.id).pins == (ino,)
+
+    run(scenario, seeds=1)
+
+
+def test_lists_of_open_files_and_of_sessions_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("cfs.fs.client.client.UNPINNED_MAX", 1)
+    monkeypatch.setattr(silent_sessions, "LISTED_MAX", 1)
+
+    async def scenario(world: World) -> None:
+        a, _, work = await clients(world)
+        first, _ = await lock(a, work, b"first")
+        assert a.client.unpinned() == (first,)
+        await lock(a, work, b"second")
+        assert a.client.unpinned() is None
+        world.cut |= {"a", "b"}
+        await trio.sleep(10)
+        report = leader_of(world).silences.report()
+        assert (len(report.sessions), report.omitted) == (1, 1)
 
     run(scenario, seeds=1)
 

@@ -24,6 +24,7 @@ def test_health_fails_while_a_write_or_a_read_waits_and_recovers_with_it() -> No
             fetches=cluster.fetcher(),
             read_waits=Waits(),
             session=SimpleNamespace(silent_s=lambda: 0.0),
+            limits=SimpleNamespace(timeout_s=60),
             deadline=lambda: float("inf"),
         )
         files = SimpleNamespace(client=client)
