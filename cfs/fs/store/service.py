@@ -87,7 +87,7 @@ INLINE_BYTES_MAX = 256 << 10
 QUEUE_BYTES_MAX = 64 << 20
 """Limit on payload bytes queued for the disks; further puts must retry."""
 DISK_QUEUE_BYTES = 8 << 20
-"""What each disk may queue even beyond that, so that one which stalls does not stop the others."""
+"""The bytes that each disk may queue beyond that, so that a stalled one does not stop others."""
 LIST_LIMIT_MAX = 10_000
 POLL_S = 5.0
 """How often to check whether a missing disk has appeared."""
