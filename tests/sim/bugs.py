@@ -521,7 +521,15 @@ def pinned_while_reclaimed() -> None:
 # --- ordering and durability of client operations
 
 
-@bug("fsync does not wait for the file's bytes", "client_kill", file=9, tree=0, swap=0, files=5)
+@bug(
+    "fsync does not wait for the file's bytes",
+    "client_kill",
+    file=9,
+    tree=0,
+    swap=0,
+    files=5,
+    seed=12,
+)
 def fsync_without_flush() -> None:
     async def fsync(self: Any, fh: int, *, datasync: bool = False) -> None:
         del datasync

@@ -141,16 +141,16 @@ def hunt(names: list[str], seeds: range, *, at_once: int) -> int:
     """Run simulations with each deliberate bug until one fails; print a line for each bug."""
     if any(BUGS[name].pairs for name in names):
         warm_up(tracing)
-    if not all(BUGS[name].pairs for name in names) and fails(Options(seed=1, shape=BUG_SHAPE)):
-        print("seed 1 fails without any seeded bug: fix that first")
-        return 1
     missed = [name for name in names if not detects(BUGS[name], seeds, at_once=at_once)]
     print(f"{len(names) - len(missed)} of {len(names)} bugs detected; missed: {missed or 'none'}")
     return 1 if missed else 0
 
 
 def detects(bug: Bug, seeds: range, *, at_once: int) -> bool:
-    """Return whether the bug's own seed, or else one of `seeds`, finds a violation."""
+    """Return whether the bug's own seed, or else one of `seeds`, finds a violation.
+
+    The same run must pass without the bug.
+    """
     deleter = bug.pairs and bug.focus[0] in DELETERS and bug.focus[-1] in DOUBTS
     options = Options(
         seed=bug.seed,
@@ -170,14 +170,13 @@ def detects(bug: Bug, seeds: range, *, at_once: int) -> bool:
         tried, cpu_s = tried + 1, cpu_s + report.cpu_s
         if report.violations:
             break
-    plain = Options(seed=report.seed, focus=bug.focus, pairs=not deleter, deleter=deleter)
     if not report.violations:
         verdict = "MISSED"
     elif report.crashed:
         verdict = "NO RESULT"
     elif any(STALE_PATCH.search(violation) for violation in report.violations):
         verdict = "DOES NOT FIT THE CODE"
-    elif bug.pairs and fails(plain):
+    elif fails(dataclasses.replace(options, seed=report.seed)):
         verdict = "ALSO FAILS WITHOUT THE BUG"
     else:
         verdict = "detected"

@@ -5,14 +5,18 @@ different ones. `CFS_SIM_MINUTES` extends their time.
 """
 
 import os
+import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from tests.unit.seeds import commit_seed
 
 MINUTES = float(os.environ.get("CFS_SIM_MINUTES", "1"))
+BUG_NAMES = re.findall(r"\)\ndef (\w+)\(\)", Path(__file__).with_name("bugs.py").read_text())
+"""Read from the source, because importing it would load the whole product."""
 TIMEOUT_S = 3600
 """The longest run, 500 seeds of pairs, takes about 2,200 s of CPU time."""
 
@@ -71,10 +75,9 @@ def test_two_sites():
 
 
 @pytest.mark.acceptance
-def test_seeded_bugs_are_found():
-    from tests.sim.bugs import BUGS  # noqa: PLC0415 - loads the whole product
-
-    require_success("--bugs", *(name for name in BUGS if not BUGS[name].pairs), "--seeds", "1..60")
+@pytest.mark.parametrize("name", BUG_NAMES)
+def test_a_deliberate_bug_is_found(name):
+    require_success("--bugs", name, "--seeds", "1..60")
 
 
 @pytest.mark.parametrize(
