@@ -305,6 +305,8 @@ def test_the_page_leads_to_an_equal_copy(move):
     assert_same(move.old, move.new)
     while examples:
         step()
+    asks = {"Origin": "https://app.example.com", "Access-Control-Request-Method": "PUT"}
+    assert http_request(f"{move.urls[1]}/photos/new", "OPTIONS", None, asks)[0] == 200
     again = move.shell("cfs s3 import http://minio:9000 --root-user admin --delete <password.txt")
     assert "0 copied (0 B), 0 updated, 0 deleted" in again
     assert "cat.jpg" in move.shell("mc find new/photos --versions --tags kind=cat")
