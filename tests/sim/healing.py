@@ -139,7 +139,7 @@ async def no_machine_is_spare(scene: Scene) -> None:
     assert "is rebuilt" not in lines
     await trio.sleep(2 * GRACE_S)
     await write(scene, "meanwhile", 4)
-    await scene.cluster.admit("storage", "storage4")
+    await scene.cluster.admit("storage", "storage4", LARGE)
     await settled(scene, "disk_complaint", "node_empty")
     await all_encoded(scene)
 
@@ -190,7 +190,7 @@ async def a_class_has_no_spare_machine(scene: Scene) -> None:
     lines = await reported(scene, "storage3 in the storage class fast cannot be rebuilt")
     assert "add a machine with ssd disks" in lines
     assert "is being rebuilt" not in lines
-    await scene.cluster.admit("storage", "storage5")
+    await scene.cluster.admit("storage", "storage5", LARGE)
     await settled(scene, "node_empty")
 
 
