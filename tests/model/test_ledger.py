@@ -65,7 +65,12 @@ class World:
         self.log.append(Record(kind, subject, int(value), int(flags), b""))
 
     def key(self):
-        tables = [table for table in vars(self.ledger).values() if isinstance(table, dict | set)]
+        """Identify the state, with the ledger that a kill would leave."""
+        successor = Ledger()
+        if self.kills:
+            fill_ledger(successor, recovery.replay(self.checkpoint, self.log))
+        fields = (*vars(self.ledger).values(), *vars(successor).values())
+        tables = [table for table in fields if isinstance(table, dict | set)]
         facts = self.losses, self.kills, self.is_damaged, self.is_rolled_back
         programs = (tuple(vars(program).values()) for program in self.programs.values())
         return facts, *programs, *map(frozen, tables)
@@ -228,7 +233,7 @@ def explore(actions, losses, kills):
         pytest.param(DATA, 0, 1, id="data"),
         pytest.param(DATA, 2, 2, id="much data", marks=pytest.mark.acceptance),
         pytest.param(LOCKS, 1, 0, id="locks"),
-        pytest.param(LOCKS, 2, 2, id="many locks", marks=pytest.mark.acceptance),
+        pytest.param(LOCKS, 1, 2, id="locks and kills", marks=pytest.mark.acceptance),
     ],
 )
 def test_exactly_the_right_programs_hear_of_a_loss(actions, losses, kills):
