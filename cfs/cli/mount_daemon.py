@@ -63,7 +63,6 @@ def serve(
     meter = Meter()
     serve_mount = _load_binding(binding, directory, link, meter if metrics else None)
     taken: list[InheritedMount] = []
-
     no_limit = math.inf if binding == "kernel" else None  # pyfuse3 cannot release a killed caller
 
     async def adopt(node: ClientNode) -> ClientState:
@@ -82,11 +81,7 @@ def serve(
             tasks, functools.partial(mount_metrics.show, meter=meter),
             timeout_s=HANDOVER_S if inherits else 0,
         )  # fmt: skip
-        reader = node.process.member.role == Role.READER
-        if reader and view.exclusive:
-            raise Refused(
-                "this client may only read, so it cannot mount exclusively; omit --exclusive"
-            )
+        reader = _is_reader(node, view)
         files = await node.start(
             tasks,
             functools.partial(adopt, node) if inherits else None,
@@ -122,6 +117,14 @@ def serve(
         nursery.cancel_scope.cancel()
 
     run_until_signal(directory, run, name="client", claim=not inherits)
+
+
+def _is_reader(node: ClientNode, view: View) -> bool:
+    """Return whether the client may only read. Raises Refused if `view` needs more."""
+    reader = node.process.member.role == Role.READER
+    if reader and view.exclusive:
+        raise Refused("this client may only read, so it cannot mount exclusively; omit --exclusive")
+    return reader
 
 
 def _source(node: ClientNode, files: Files) -> str:

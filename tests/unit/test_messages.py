@@ -15,7 +15,7 @@ from cfs.fs.root.backups import checks
 from cfs.fs.root.cluster import event_texts, hold
 from cfs.fs.root.cluster.health import conditions, slow_disks
 from cfs.fs.root.storage.segments import relinker, retained
-from cfs.fs.store import engine, stats
+from cfs.fs.store import engine, opener, stats
 
 TOP = Path(__file__).parents[2]
 PAGE = TOP / "docs/troubleshooting.md"
@@ -27,6 +27,8 @@ PARTS = (
     engine.Disk._fence,
     engine.Disk._rebuild,
     engine.Disk.read,
+    engine.Disk.current_warnings,
+    opener._slow,
 )
 """Further source code to scan for the problem messages that `cfs status` can print."""
 HAS_ACTION = re.compile(r"^(?:choose|name) |[;:?] ?\S|…\)?$")

@@ -129,19 +129,7 @@ def mount(
     if foreground:
         if not take_over and keeper.VARIABLE not in os.environ:
             take_over = _has_recovered(mountpoint, directory, view, binding, metrics)
-        from cfs.cli import mount_daemon  # noqa: PLC0415 - only the daemon runs a client
-
-        mount_daemon.serve(
-            directory,
-            resolved(mountpoint),
-            view,
-            startup,
-            configuration=check_configuration(directory, mountpoint, view),
-            arguments=_arguments(mountpoint, directory, view, binding, metrics),
-            binding=binding,
-            take_over=take_over,
-            metrics=metrics,
-        )
+        _serve(directory, mountpoint, view, binding, startup, take_over=take_over, metrics=metrics)
     else:
         start(mountpoint, directory, view, binding=binding, metrics=metrics, startup=startup)
         message = f"mounted {mountpoint}; 'cfs umount {mountpoint}' unmounts"
@@ -264,3 +252,28 @@ def start(
             typer.echo(f"waiting up to {startup.wait_s} s for the cluster; see {output}", err=True)
             hint_at = math.inf
         time.sleep(0.05)
+
+
+def _serve(
+    directory: Path,
+    mountpoint: Path,
+    view: View,
+    binding: str,
+    startup: Startup,
+    *,
+    take_over: bool,
+    metrics: str,
+) -> None:
+    from cfs.cli import mount_daemon  # noqa: PLC0415 - only the daemon runs a client
+
+    mount_daemon.serve(
+        directory,
+        resolved(mountpoint),
+        view,
+        startup,
+        configuration=check_configuration(directory, mountpoint, view),
+        arguments=_arguments(mountpoint, directory, view, binding, metrics),
+        binding=binding,
+        take_over=take_over,
+        metrics=metrics,
+    )

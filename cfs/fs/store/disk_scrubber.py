@@ -85,7 +85,7 @@ class ScrubProgress(msgspec.Struct, array_like=True, kw_only=True):
 
 
 class Step(msgspec.Struct, kw_only=True):
-    """What one step has verified and found."""
+    """The progress and the findings of one step."""
 
     fragments: int = 0
     bytes_read: int = 0

@@ -12,7 +12,7 @@ from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.query_headers import as_text
 
 HEADER = "x-amz-copy-source"
-_VERSION = "?versionId="
+_ID_PARAMETER = "?versionId="
 
 
 def readings(header: str) -> list[str]:
@@ -22,7 +22,7 @@ def readings(header: str) -> list[str]:
 
 def split_source(header: str) -> tuple[str, bytes, str]:
     """Return the bucket, key and version id in an unambiguous header. Raises InvalidArgument."""
-    path, _, version = as_text(header).partition(_VERSION)
+    path, _, version = as_text(header).partition(_ID_PARAMETER)
     bucket, _, key = unquote_to_bytes(path).removeprefix(b"/").partition(b"/")
     if not key:
         raise S3Error("InvalidArgument", f"{HEADER} must be BUCKET/KEY, not {path}")
