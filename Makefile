@@ -16,7 +16,7 @@ SECONDS_EACH ?= 60
 # Else each pytest spends seven seconds on compiling what the one before it compiled.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: up down sites runtime setup packages test check bench bench-sharing bench-network bench-sites acceptance guests crash chaos soak clean man offers lock
+.PHONY: up down sites runtime setup packages test test-packages check bench bench-sharing bench-network bench-sites acceptance guests crash chaos soak clean man offers lock
 
 # Everything that a running cluster needs. The engine compiles while pip downloads.
 runtime: packages
@@ -76,9 +76,13 @@ check: setup
 	  tests/static tests/unit tests/contract tests/scenario
 
 # Lint, types and all tests share one queue: see tests/work_queue.py.
-test: setup docs $(VENV)/clients/.installed actionlint
-	@sh packaging/packages.sh test
+test: runtime
+	@$(MAKE) --silent --jobs 3 test-packages docs $(VENV)/clients/.installed actionlint
 	$(BIN)/pytest -n auto -m "not acceptance" --durations=10
+
+test-packages:
+	@sh packaging/packages.sh check
+	@sh packaging/packages.sh test
 
 # Every test at full size, including those that `make test` leaves out: hours.
 # It resumes after an interruption. Select parts with: make acceptance PARTS="upgrade sites"

@@ -19,7 +19,7 @@ release-tools: dist-tools
 	@sh packaging/conda-tool.sh cosign 3.0.4
 
 # Without actionlint its test is skipped, except on GitHub.
-actionlint: setup
+actionlint: $(VENV)/.maturin
 	@sh packaging/conda-tool.sh actionlint 1.7.12 || [ -z "$$GITHUB_ACTIONS" ]
 
 # The independent S3 servers of the acceptance tests.

@@ -160,6 +160,17 @@ def unsettled(cluster: Any) -> str | None:
     return None
 
 
+def parked_with_orphans(cluster: Any) -> list[int]:
+    """Return the silent sessions whose records keep an unlinked inode."""
+    parked = set()
+    for group in leaders(cluster).values():
+        for session, record in read.sessions(group.state).items():
+            inodes = (group.state.get(keys.inode(ino)) for ino in record.pins)
+            if record.open and any(value and not INODE.decode(value).nlink for value in inodes):
+                parked.add(session)
+    return sorted(parked)
+
+
 def tree(cluster: Any) -> list[str]:
     """Check that directory entries point to inodes, counts are exact, and there is one tree."""
     violations: list[str] = []

@@ -450,6 +450,10 @@ class Run:
         while self.clock.now < limit and why is not None:
             await trio.sleep(0.5)
             why = checks.unsettled(self.cluster)
+            # A machine that lost power keeps its unlinked files for a week, or until this command.
+            for session in checks.parked_with_orphans(self.cluster):
+                with contextlib.suppress(CfsError):
+                    await self.cluster.operator.command("session_end", session=session)
         if why is not None:
             self.report.violations.append(f"not quiescent: {why}")
         with contextlib.suppress(trio.TooSlowError):
