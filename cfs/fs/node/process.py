@@ -36,7 +36,7 @@ from cfs.fs.node.links import LinkReporter
 from cfs.fs.node.malloc import DATA, Memory, keep_freed, trim_periodically
 from cfs.fs.node.ports import Ports, SystemPorts
 from cfs.fs.node.stopping import wait_for_mounts
-from cfs.fs.node.unapplied import edited_domain, keys_of_other_roles
+from cfs.fs.node.unapplied import edited_domain, keys_of_later_levels, keys_of_other_roles
 from cfs.net import native
 from cfs.net.accounts import BOUNDS
 from cfs.net.boot_clock import BootClock
@@ -168,7 +168,8 @@ class Process:
         if node is None or node.parent:
             return ()
         domain = edited_domain(self.configuration, joined=self.member.domain, current=node.domain)
-        return (*self._keys_of_other_roles, *domain)
+        later = keys_of_later_levels(self.configuration, self.view.map.level)
+        return (*self._keys_of_other_roles, *domain, *later)
 
     @functools.cached_property
     def _keys_of_other_roles(self) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from cfs.core import levels
 from cfs.core.api.cluster import Role
 from cfs.fs.node.configuration import Configuration
 
@@ -40,6 +41,15 @@ def keys_of_other_roles(configuration: Configuration, role: str) -> tuple[str, .
             ):
                 keys.append(key)
     return tuple(f"delete {key}, which the role {role} does not use" for key in keys)
+
+
+def keys_of_later_levels(configuration: Configuration, level: int) -> tuple[str, ...]:
+    """Describe the keys that are set although the cluster's feature level is too low for them."""
+    if not configuration.storage.index_dir or level >= levels.LARGE_DISKS:
+        return ()
+    return (
+        f"storage.index_dir needs feature level {levels.LARGE_DISKS}; run cfs admin upgrade finish",
+    )
 
 
 def edited_domain(configuration: Configuration, *, joined: str, current: str) -> tuple[str, ...]:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from cfs.fs.node.configuration import Configuration, NodeSection, load
-from cfs.fs.node.unapplied import edited_domain, keys_of_other_roles
+from cfs.fs.node.configuration import Configuration, NodeSection, StorageSection, load
+from cfs.fs.node.unapplied import edited_domain, keys_of_later_levels, keys_of_other_roles
 
 TEXT = """
 [node]
@@ -39,3 +39,9 @@ def test_the_keys_of_other_roles_are_named(tmp_path, role, keys):
 def test_a_domain_is_reported_only_if_it_was_edited(domain, count):
     configuration = Configuration(node=NodeSection(domain=domain))
     assert len(edited_domain(configuration, joined="old", current="new")) == count
+
+
+@pytest.mark.parametrize(("index_dir", "level", "count"), [("", 8, 0), ("/s", 8, 1), ("/s", 9, 0)])
+def test_an_index_directory_is_reported_until_the_level_supports_it(index_dir, level, count):
+    configuration = Configuration(storage=StorageSection(index_dir=index_dir))
+    assert len(keys_of_later_levels(configuration, level)) == count
