@@ -115,9 +115,14 @@ class Attributes(Handlers):
         return attr
 
     async def _exact(self, ino: int) -> Attr:
-        """Return `_settled` attributes whose allocated size includes the dirty pages."""
+        """Return `_settled` attributes whose allocated size includes the dirty pages.
+
+        Collecting those is an invalidation, so the kernel passes the reply on to stat(2) without
+        keeping it. Unless it has the size already, a mapping of that size would get SIGBUS, so the
+        estimate must do.
+        """
         attr = await self._settled(ino)
-        if not self.replies.page_writes.is_estimate(attr):
+        if not (self.replies.page_writes.is_estimate(attr) and self.replies.knows_size(ino)):
             return attr
         await self.replies.page_writes.collect_holes(ino)
         return await self._settled(ino)

@@ -211,6 +211,11 @@ def test_a_hole_counts_as_allocated_only_if_a_mapping_may_have_filled_it(opened,
         await mount.kernel.answer(send_read(mount))
         assert await st_blocks() == blocks
         reply = await mount.kernel.call(Opcode.GETATTR, bytes(16), node=mount.ino)
+        assert Struct("=32xQ").unpack_from(reply) == (blocks,)
+        assert not mount.drops, "the kernel would discard a reply whose size it does not have yet"
+        for_read = Struct("=I4xQ").pack(1, mount.fh)
+        await mount.kernel.call(Opcode.GETATTR, for_read, node=mount.ino)
+        reply = await mount.kernel.call(Opcode.GETATTR, bytes(16), node=mount.ino)
         assert Struct("=32xQ").unpack_from(reply) == (0,), "stat(2) is exact"
         assert mount.drops == bool(blocks)
         await mount.kernel.answer(send_read(mount))
