@@ -99,7 +99,7 @@ class Names(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="nam
 class InSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="in-session"):
     """Ask which of these members have an open session, among the records from the id `first` on.
 
-    It is sent from level 8.
+    A parked session does not count. It is sent from level 8.
     """
 
     names: tuple[str, ...]
@@ -344,7 +344,8 @@ def _name(kv: Reader, request: Name) -> Named:
 
 def _in_session(kv: Reader, request: InSession) -> Members:
     page = read.sessions(kv, request.first, SEARCHED_MAX)
-    found = {session.name for session in page.values() if session.open} & set(request.names)
+    active = {s.name for s in page.values() if s.open and not s.silent_since_ns}
+    found = active & set(request.names)
     return Members(tuple(sorted(found)), max(page) + 1 if len(page) == SEARCHED_MAX else None)
 
 

@@ -731,7 +731,7 @@ class ShardLeader:
 
         await run_periodically(
             step,
-            FORGET_S / 4,
+            FORGET_S / 6,
             wait_first=True,
             shard=self.shard,
             tolerate=(Retryable,),

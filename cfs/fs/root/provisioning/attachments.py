@@ -1,9 +1,9 @@
 """Gives each `ReadWriteOnce` volume to one Kubernetes node at a time.
 
 A node states all the directories that it needs, so a request can be repeated, and the next one
-corrects whatever a reboot or a restore has left. It keeps them while it has a session in any shard.
-Once it has none and another node asks, its certificates are revoked before the directory moves: a
-node that was only cut off must not write when it returns.
+corrects whatever a reboot or a restore has left. It keeps them while any shard hears from it. Once
+it has been silent for a minute and another node asks, its certificates are revoked before the
+directory moves: a node that was only cut off must not write when it returns.
 
 The table is one secret of the root group: a msgpack array [1, [`Holder`, ...]]. Each site has its
 own, and a full backup does not save it, because the holders are members of only one cluster.
@@ -107,7 +107,7 @@ class Attachments:
         return [holder for holder in holders if holder.name in members]
 
     async def _without_sessions(self, names: set[str]) -> set[str]:
-        """Return the members that have no open session; none unless every shard says so."""
+        """Return the members whose sessions are over or parked; none unless every shard says so."""
         left = set(names)
         with trio.move_on_after(SEARCH_S):
             try:
