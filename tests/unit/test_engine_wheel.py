@@ -1,5 +1,7 @@
 """pip installs the engine's wheel of a release, and the engine then loads."""
 
+import ast
+import hashlib
 import subprocess
 import sys
 import sysconfig
@@ -8,6 +10,7 @@ import pytest
 
 from cfs.net import native
 from tools.dist import architecture, engine, runtime
+from tools.shell import TOP
 
 
 @pytest.mark.skipif(native.why_missing() is not None, reason="needs the native engine")
@@ -24,3 +27,15 @@ def test_the_wheel_has_the_engine_its_licences_and_the_version_of_the_release(tm
     printed = subprocess.check_output([sys.executable, "-S", "-c", program], cwd=target)
     assert int(printed) == native.INTERFACE
     assert (target / "cfs_engine-7.8.9.dist-info/licenses/rust-ring-1").read_text() == "a notice"
+
+
+def test_a_changed_interface_has_a_new_number():
+    """Otherwise the previous release would load this engine, and fail at a missing method."""
+    stub = ast.parse((TOP / "engine/cfs_engine.pyi").read_text())
+    signatures = [
+        f"{node.name}({ast.unparse(node.args)})"
+        for node in ast.walk(stub)
+        if isinstance(node, ast.FunctionDef)
+    ]
+    digest = hashlib.sha256("\n".join(sorted(signatures)).encode()).hexdigest()[:12]
+    assert (native.INTERFACE, digest) == (9, "3d508e832946")
