@@ -11,6 +11,7 @@ import errno
 import os
 import stat
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import trio
@@ -120,7 +121,11 @@ class Contents:
         file.opens += 1
         return self.handles.open(file, flags)
 
-    async def keep(self, ino: int, until: Callable[[], Awaitable[object]]) -> None:
+    async def keep(self, ino: int, seconds: float) -> None:
+        """Keep a file's inode for some seconds, even if it is unlinked. Raises ENOENT."""
+        await self.keep_until(ino, partial(trio.sleep, seconds))
+
+    async def keep_until(self, ino: int, until: Callable[[], Awaitable[object]]) -> None:
         """Keep a file's inode, even if it is unlinked, while `until` runs in the background.
 
         Raises ENOENT.

@@ -5,7 +5,6 @@ Each operation is declared and documented here, and forwards to the component th
 
 from __future__ import annotations
 
-import functools
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from typing import Any
 
@@ -708,14 +707,14 @@ class Files:
 
         Raises ENOENT.
         """
-        await self._contents.keep(ino, functools.partial(trio.sleep, seconds))
+        await self._contents.keep(ino, seconds)
 
     async def keep_until(self, ino: int, until: Callable[[], Awaitable[object]]) -> None:
         """Keep a file's inode, even if it is unlinked, while `until` runs in the background.
 
         Raises ENOENT.
         """
-        await self._contents.keep(ino, until)
+        await self._contents.keep_until(ino, until)
 
     async def write(
         self,
