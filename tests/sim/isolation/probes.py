@@ -124,6 +124,7 @@ class Prober:
             elif method.request is not meta.Mutate and method not in NEED_AUTHORITY:
                 with self._collecting():
                     await self._vary(method, method.request)
+        await rogue.open_session()  # it was parked during the minute of waiting for locks
         for kind in OPERATIONS:
             with self._collecting():
                 await self._vary("meta.mutate", kind)
@@ -235,7 +236,8 @@ class Prober:
                 acquire = meta.Acquire(ino=values["ino"])
                 for extent in (place.extent, own_key, other_key):
                     commit = meta.Commit(ino=values["ino"], extents=(extent,))
-                    assert "another volume" in str(await rogue.mutate(shard, acquire, commit))
+                    reply = await rogue.mutate(shard, acquire, commit)
+                    assert "another volume" in str(reply), reply
                 record = requests.build(JournalRecord, values)
                 reply = await rogue.call("meta.journal", replace(record, commit=commit))
                 assert "another volume" in str(reply), reply

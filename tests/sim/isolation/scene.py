@@ -13,6 +13,7 @@ import random
 from collections.abc import Iterable
 from typing import Any
 
+import msgspec
 import trio
 
 from cfs.core.api import meta, root
@@ -280,10 +281,15 @@ class Rogue:
     async def new_session(self) -> None:
         self.session = (await self.call("root.session", root.NewSession(client="rogue"))).session
         self.sequence = dict.fromkeys(SHARDS, 1)
+        await self.open_session()
+
+    async def open_session(self) -> None:
         for shard in SHARDS:
-            reply = await self.call(
-                "meta.session", meta.OpenSession(shard=shard, session=self.session)
-            )
+            request = meta.OpenSession(shard=shard, session=self.session)
+            reply = await self.call("meta.session", request)
+            if getattr(reply, "revocations", 0):
+                informed = msgspec.structs.replace(request, revocations=reply.revocations)
+                reply = await self.call("meta.session", informed)
             assert not isinstance(reply, CfsError), reply
 
     async def leave(self) -> None:
