@@ -20,9 +20,10 @@ from tests.upgrade.software import PREVIOUS
 from tests.upgrade.test_upgrade import assert_whole
 
 FIRST, REST = ("meta1", "storage1", "mnt"), ("meta2", "meta3", "storage2", "storage3", "mnt2")
-NEW_COMMANDS = (("admin", "findings", "--accept-loss"),)
+NEW_COMMANDS = (("admin", "sessions"), ("admin", "set", "silent_session_s", "1d"))
 """Commands that the previous level refuses."""
 GROWTH = (
+    ("admin", "findings", "--accept-loss"),
     ("node", "maintenance", "storage1", "--for", "1s", "--detach"),
     ("class", "create", "copies", "--disks", "any", "--profile", "1+1"),
     ("admin", "groups", "set", 64),

@@ -49,7 +49,7 @@ def checkpoint(index):
 
 def listed(index, encoding):
     request = ListHeld(groups=(0,), group_count=1, omit=encoding)
-    rows, _ = page_of(SimpleNamespace(usable=True, index=index), request, 1000)
+    rows, _ = page_of(SimpleNamespace(usable=True, is_sound=True, index=index), request, 1000)
     return [row.segment for row in rows]
 
 
