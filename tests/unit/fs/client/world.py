@@ -325,8 +325,8 @@ class World:
     scope = DEFAULT_SCOPE
     """The scope of the clients that connect next."""
 
-    def __init__(self) -> None:
-        self.clock = Clock()
+    def __init__(self, clock: Any = None) -> None:
+        self.clock = clock or Clock()
         self.shared = SharedGroup(1)
         self.disks_full = False
         self.lock_grace_s = LOCK_GRACE_S
@@ -461,8 +461,8 @@ def reclaim_at_once(monkeypatch: Any) -> None:
 
 
 @contextlib.asynccontextmanager
-async def open_world() -> AsyncIterator[World]:
-    world = World()
+async def open_world(clock: Any = None) -> AsyncIterator[World]:
+    world = World(clock)
     async with trio.open_nursery() as nursery:
         world.nursery = nursery
         for service in world.services.values():

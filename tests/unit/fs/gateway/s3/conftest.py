@@ -1,4 +1,4 @@
-"""Fixtures for the S3 tests: one shared gateway, and a new bucket for each test."""
+"""Fixtures for the S3 tests: a gateway for each module, and a new bucket for each test."""
 
 import pytest
 
@@ -6,18 +6,18 @@ from tests.unit.fs.gateway.s3.served import NUMBERS, serve
 from tests.unit.fs.gateway.s3.users import serve_users
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def served(request):
     with serve(getattr(request, "param", 1)) as running:
         yield running
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def s3(served):
     return served.client()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def users():
     with serve_users() as running:
         yield running

@@ -30,7 +30,6 @@ from cfs.fs.gateway.served_volumes import ServedVolumes
 from cfs.net.http import connection
 from cfs.net.http.service import Service
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
-from tests.unit.fs.client import world as world_in_memory
 from tests.unit.fs.client.world import World, open_world
 
 ROOT = Key(access="ROOT", secret="root's secret", user="root", uid=0, gid=0)
@@ -56,7 +55,7 @@ BOTH_LAYOUTS = pytest.mark.parametrize(
     "served",
     [pytest.param(1, id="dot-s3", marks=pytest.mark.acceptance), pytest.param(4, id="annexes")],
     indirect=True,
-    scope="session",
+    scope="module",
 )
 """Runs a test with both the old and the new storage layout of the S3 gateway's internal files.
 
@@ -111,11 +110,7 @@ class Served:
 
     async def _run(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
-        with mock.patch.object(world_in_memory, "Clock", SystemClock):
-            await self._serve()
-
-    async def _serve(self) -> None:
-        async with open_world() as world, trio.open_nursery() as nursery:
+        async with open_world(SystemClock()) as world, trio.open_nursery() as nursery:
             self.world = world
             world.map = replace(world.map, level=self.level)
             access = AccessTable(self._access, volumes=await self._make_volumes())

@@ -26,7 +26,7 @@ from cfs.fs.gateway.s3.objects.tree import GATEWAY
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 from tests.unit.fs.gateway.s3.served import NUMBERS, ROOT
 
-ANNEXES = pytest.mark.parametrize("served", [4], indirect=True, scope="session")
+ANNEXES = pytest.mark.parametrize("served", [4], indirect=True, scope="module")
 TAGGED = {"StringEquals": {"s3:ExistingObjectTag/public": "yes"}}
 
 
