@@ -245,7 +245,7 @@ def test_the_largest_map_does_not_grow_under_a_view(tmp_path):
         pytest.skip("address space is limited")
     with contextlib.closing(LmdbStore(tmp_path, map_bytes=largest_map_bytes())) as store:
         store.write([(b"a", b"1")], sync=True)
-        assert store._map_bytes == store._map_bytes_max
+        assert store._map_bytes == MAP_BYTES_MAX
     assert (tmp_path / "data.mdb").stat().st_size < 1 << 20
     with contextlib.closing(LmdbStore(tmp_path)) as store:
         assert store.get(b"a") == b"1"
