@@ -18,6 +18,7 @@ from cfs.core.errors import FsError
 from cfs.fs.client import intake, recovery_log
 from cfs.fs.client.recovery_log import Event
 from cfs.fs.data.native_reader import NativeReader
+from cfs.fs.disk.descriptor import Descriptor
 from cfs.fs.gateway.fuse.attachment import MountOptions
 from cfs.fs.gateway.fuse.kernel import mount, streaming
 from cfs.fs.gateway.fuse.kernel.metering import Meter
@@ -84,7 +85,8 @@ def run(request, monkeypatch):
             files.client.recovery_log.start(log, b"")
             writer = Writer(world, files, Kernel(theirs), Meter())
             writer.log = log
-            operations, session, _ = mount.build(files, ours.fileno(), MountOptions(), writer.meter)
+            device = Descriptor(ours.fileno())
+            operations, session, _ = mount.build(files, device, MountOptions(), writer.meter)
             operations.replies.invalidator.start(world.nursery)
             world.nursery.start_soon(session.serve, world.nursery)
             await writer.begin()
