@@ -434,6 +434,7 @@ def _empty_nodes(
     """Report storage nodes without placement groups: new, drained or lost nodes."""
     stores = {node.node_id: stat for node, stat in _running_stores(nodes)}
     held = {node_id for members in cluster_map.placement for node_id in members}
+    held |= {move.source for move in cluster_map.moves}  # it cannot be removed before they end
     messages = {
         NodeState.IN: "holds no data yet: run cfs admin rebalance",
         NodeState.DRAINING: "is drained: run cfs node remove",
