@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import json
 import os
 import random
 import subprocess
@@ -58,6 +59,10 @@ def reconnected(link):
         link.connected.set()
 
 
+def silent_sessions(admin):
+    return json.loads(cfs_json("admin", "sessions", *admin).stdout)["sessions"]
+
+
 def contents(directory):
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
@@ -95,7 +100,7 @@ def test_programs_survive_ten_minutes_offline(cluster, laptop, tmp_path):
         back_at = time.monotonic() + OFFLINE_S
         time.sleep(100)
         assert all(process.poll() is None for process in jobs.values())
-        (row,) = cfs_json("admin", "sessions", *admin)["sessions"]
+        (row,) = silent_sessions(admin)
         assert (row["client"], row["silent_s"] >= 90) == ("laptop", True)
         assert min(row["changing"], row["locked"], row["open"]) > 0
         run("ls", "-lR", cluster.mount, timeout=30)  # an onlooker takes the leases, but no change
@@ -115,7 +120,7 @@ def test_programs_survive_ten_minutes_offline(cluster, laptop, tmp_path):
     assert (cluster.mount / "shell/log").read_text().split() == [str(n) for n in range(1, 101)]
     run("git", "-C", cluster.mount / "git", "fsck", "--strict")
     assert int(run("git", "-C", cluster.mount / "git", "rev-list", "--count", "HEAD").stdout) == 20
-    assert not cfs_json("admin", "sessions", *admin)["sessions"]
+    assert not silent_sessions(admin)
     assert not [problem for problem in cluster.status()["problems"] if "laptop" in problem]
 
 
@@ -147,7 +152,7 @@ def test_an_administrator_ends_only_a_silent_session(cluster, laptop):
         fcntl.flock(held, fcntl.LOCK_EX)
         link.connected.clear()
         time.sleep(8)
-        (row,) = cfs_json("admin", "sessions", *admin)["sessions"]
+        (row,) = silent_sessions(admin)
         print(cfs("admin", "sessions", *admin).stdout)
         cfs("admin", "sessions", "--end", row["session"], *admin)
         run("flock", "-n", cluster.mount / "held", "true", timeout=30)
