@@ -46,7 +46,14 @@ TABLE = {
     8: "the protections against stalls and unnoticed losses in docs/upgrade-reference.md",
     9: "large disks, few machines, silent clients, and more in docs/upgrade-reference.md",
     10: "temporary keys, notifications, and more in docs/upgrade-reference.md",
+    11: "fewer commits for synced changes and for files that pass between clients",
 }
+NATIVE_JOURNALS = 11
+"""From this level, the native engine of a metadata node stores journal records."""
+DIRECTORY_JOURNALS = 11
+"""From this level, `fsync` journals the queued operations of a delegated directory."""
+READER_FLUSHES = 11
+"""From this level, a reader has a delegation flushed instead of recalled."""
 NOTIFICATIONS = 10
 """The feature level for bucket notifications, and for the events that shards store for them."""
 META_MIRROR = 10

@@ -28,6 +28,7 @@ PREVIOUS = {
     7: "0d6da52f",
     8: "7c296790",
     9: "90f0599c",
+    10: "76352f68",
 }
 """The last commit at each later feature level, beside whose nodes this version must run."""
 RELEASED = 8
