@@ -47,8 +47,9 @@ def touched(kv: Reader, op: ClientOp) -> Touched:
     if not names:
         return Touched(tuple(inos), (), frozenset(shard_of(Ino(ino)) for ino in row.about(op)))
     home = shard_of(Ino(names[0][0]))
-    here = tuple(ino for ino in inos if shard_of(Ino(ino)) == home)
-    return Touched(here, tuple(dict.fromkeys(names)), frozenset(shard_of(Ino(i)) for i in inos))
+    shards = frozenset([shard_of(Ino(ino)) for ino in inos])
+    here = inos if len(shards) == 1 else [ino for ino in inos if shard_of(Ino(ino)) == home]
+    return Touched(tuple(here), tuple(dict.fromkeys(names)), shards)
 
 
 def has_remote_ancestors(kv: Reader, op: Rename) -> bool:

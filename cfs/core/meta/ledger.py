@@ -41,7 +41,7 @@ class Ledger:
         uses = quota.count(draft, changed)
         if self.enforced and draft.state.limits and (uses or self._promised):
             quota.check(self.usage, uses, self._promised)
-        if self.enforced and draft.state.unrecorded:  # so the shard is at level 7
+        if uses and self.enforced and draft.state.unrecorded:  # so the shard is at level 7
             self._check_range(uses)
         return uses
 

@@ -262,10 +262,11 @@ class Locking:
 
     def holds_locks(self, ino: int, owner: int | None = None) -> bool:
         """Return whether the POSIX `owner`, or any local owner, may hold locks on a file."""
-        return any(
+        records = self.client.locks.of(ino)
+        return bool(records) and any(
             (record.ranges or record.busy or record.unsure)
             and (owner is None or key == (False, owner))
-            for key, record in self.client.locks.of(ino).items()
+            for key, record in records.items()
         )
 
     def drop_locks(self, ino: int, owner: int | None = None) -> bool:

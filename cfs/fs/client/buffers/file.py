@@ -221,8 +221,10 @@ class File:
         The allocated size cannot be predicted when data is overwritten, unless the file keeps its
         size and has no holes before or after.
         """
-        if not self.unclean or self.suspect:
-            return not self.unclean
+        if not self.unclean:
+            return True
+        if self.suspect:
+            return False
         attr, flushing = self.inode.attr, self.flushing
         if not self.base_size:
             return flushing is None or not self.dirty
@@ -298,7 +300,7 @@ class File:
 
     def view(self, attr: Attr) -> Attr:
         """Return `attr` updated with uncommitted local changes."""
-        is_resized = self.inode.modes & Lease.WRITE and attr.size != self.size
+        is_resized = attr.size != self.size and self.inode.modes & Lease.WRITE
         if self.unclean or (is_resized and stat.S_ISREG(attr.mode)):  # a directory can be open too
             return msgspec.structs.replace(
                 attr,

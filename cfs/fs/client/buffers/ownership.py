@@ -108,9 +108,9 @@ class Ownership:
 
     def write_leased(self) -> list[File]:
         """Return the files with a WRITE lease, without visiting every open file."""
-        self._maybe_leased = {
-            f: None for f in self._maybe_leased if f.inode.lease.modes & Lease.WRITE
-        }
+        write = int(Lease.WRITE)
+        for file in [f for f in self._maybe_leased if not f.inode.lease.modes & write]:
+            del self._maybe_leased[file]
         return list(self._maybe_leased)
 
     def fail(self, file: File, error: CfsError) -> None:
@@ -137,7 +137,7 @@ class Ownership:
             return
         if file.inode.modes & Lease.WRITE:
             self.files.move_to_end(file)
-            inline = sum(len(tile.inline) for tile in file.tiles)
+            inline = sum(len(tile.inline) for tile in file.tiles) if file.tiles else 0
             if len(file.tiles) > TILES_IDLE_MAX or inline > INLINE_IDLE_MAX:
                 file.tiles, file.tiles_epoch = [], -1
             self._settled += 1

@@ -103,7 +103,7 @@ class Delegations:
     def owned(self, ino: int) -> Inode | None:
         """Return the inode if this client holds its WRITE lease; ignores session expiry."""
         inode = self._cache.use(ino)
-        if inode is None or not inode.writable or inode.attr is None:
+        if inode is None or not inode.lease.is_writable or inode.attr is None:
             return None
         return inode
 

@@ -100,8 +100,9 @@ class IdleWrites:
                 versions.pop(inode.ino, None)
             elif before.get(inode.ino) == versions.get(inode.ino, -1):
                 idle.append(inode)
-        trusted, expects = self._session.trusted, self._delegations.trees.expects
-        return [inode for inode in idle if trusted(inode.shard) and not expects(inode.ino)]
+        trusted = set(filter(self._session.trusted, {inode.shard for inode in idle}))
+        expected = self._delegations.trees.expected()
+        return [inode for inode in idle if inode.shard in trusted and inode.ino not in expected]
 
     def _suspend(self, idle: list[Inode]) -> None:
         """Suspend the idle leases that are worth it, and downgrade the others and the oldest."""

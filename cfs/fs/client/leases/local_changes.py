@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import errno
 import stat
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -369,7 +370,7 @@ class LocalChanges:
         ):
             return None
         now = self._clock.time_ns()
-        inos = tuple(i for i in (op.parent, op.new_parent, source.ino, overwritten) if i)
+        inos = tuple(filter(None, (op.parent, op.new_parent, source.ino, overwritten)))
         self._put(lane, replace(op, ino=source.ino, replaces=overwritten, time_ns=now), inos)
         self._set_name(old, op.name, 0, 0)
         self._set_name(new, op.new_name, source.ino, source.kind)
@@ -415,7 +416,11 @@ class LocalChanges:
         """Change an inode's attributes if that needs no waiting."""
         inode = self._delegations.owned(op.ino)
         lane = self._session.trusted_lane(inode.shard) if inode is not None else None
-        if inode is None or lane is None or self._held(op.ino, lane) is None:
+        if (
+            inode is None
+            or lane is None
+            or not (self._held(op.ino, lane) and self._admits(lane, ()))
+        ):
             return None
         attr = cached_attr(inode)
         file = inode.file
@@ -516,7 +521,7 @@ class LocalChanges:
         if ledger.blocked:
             for ino, _ in entries:
                 ledger.check_directory(ino)
-        shard = -1
+        shard, parents = -1, []
         for ino, name in entries:
             inode = delegations.local_directory(ino)
             if inode is None or shard not in {-1, inode.shard} or not inode.decides(name):
@@ -524,11 +529,11 @@ class LocalChanges:
             if _is_flagged(inode):
                 return None
             shard = inode.shard
+            parents.append(ino)
         lane = self._session.trusted_lane(shard)
-        parents = tuple(ino for ino, _ in entries)
         return lane if lane is not None and self._admits(lane, parents) else None
 
-    def _admits(self, lane: Lane, inos: tuple[int, ...]) -> bool:
+    def _admits(self, lane: Lane, inos: Sequence[int]) -> bool:
         """Return whether the calling program may queue a change. Raises EIO if it is fenced."""
         program = self._queue.programs.current()
         return self._session.may_change(program) and self._queue.admits(lane, inos)
@@ -555,14 +560,15 @@ class LocalChanges:
     def _held(self, ino: int, lane: Lane) -> Inode | None:
         """Return a cached inode if its lease lets this client change it without a round trip.
 
-        The inode must be in the shard of the send queue `lane`.
+        The inode must be in the shard of the send queue `lane`. The caller checks `_admits`.
         """
         inode = self._delegations.owned(ino)
         if inode is None or self._session.trusted_lane(inode.shard) is not lane:
             return None
         if cached_attr(inode).protection is not None:
             return None
-        return inode if self._admits(lane, (ino,)) else None
+        in_flight = self._queue.in_flight
+        return None if in_flight.bars and in_flight.conflicts((ino,)) else inode
 
     def _removable(self, ino: int, lane: Lane) -> Inode | None:
         """Return the inode if it may be unlinked without waiting for its metadata shard.

@@ -67,10 +67,12 @@ class TreeLeases:
         self._retaken: OrderedDict[int, float] = OrderedDict()
         """The version of each inode when its lease was taken back."""
 
-    def expects(self, ino: int) -> bool:
-        """Return whether a removal in progress is about to need an inode's lease."""
-        covered_at = self._covered_at.get(ino, -math.inf)
-        return trio.current_time() < min(covered_at + KEPT_S, self._removed_at + PAUSE_S)
+    def expected(self) -> set[int]:
+        """Return the inodes whose leases a removal in progress is about to need."""
+        now = trio.current_time()
+        if now >= self._removed_at + PAUSE_S:
+            return set()
+        return {ino for ino, at in self._covered_at.items() if now < at + KEPT_S}
 
     def downgraded(self, inode: Inode) -> None:
         """Note that an idle WRITE lease was given up."""

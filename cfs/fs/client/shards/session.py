@@ -92,6 +92,8 @@ class Session:
         pacer: Pacer,
     ) -> None:
         self._pacer = pacer
+        self._now = trio.lowlevel.current_clock().current_time
+        """`trio.current_time` without its two calls. Every cached answer reads the clock."""
         self.id = 0
         self.predecessor = 0
         """See `meta.Renew`."""
@@ -121,12 +123,12 @@ class Session:
     def trusted(self, shard: int) -> bool:
         """Return whether the leases in `shard` are currently valid."""
         state = self._shards.get(shard)
-        return state is not None and trio.current_time() < state.trust_until
+        return state is not None and self._now() < state.trust_until
 
     def trust_left_s(self, shard: int) -> float:
         """Return how many seconds the leases in `shard` stay valid without a renewal."""
         state = self._shards.get(shard)
-        return 0.0 if state is None else max(0.0, state.trust_until - trio.current_time())
+        return 0.0 if state is None else max(0.0, state.trust_until - self._now())
 
     def silent_s(self) -> float:
         """Return how many seconds the most overdue shard session has been expired, or 0.0."""
@@ -321,7 +323,7 @@ class Session:
     def trusted_lane(self, shard: int) -> Lane | None:
         """Return the shard's send queue for file data operations if its leases are valid."""
         state = self._shards.get(shard)
-        return state.data if state and trio.current_time() < state.trust_until else None
+        return state.data if state and self._now() < state.trust_until else None
 
     def data_lane_of(self, shard: int) -> Lane:
         """Return the data lane of a shard in use, whether or not its leases are valid."""

@@ -76,6 +76,8 @@ class Attributes(Handlers):
         for_read = flags & GETATTR_FH
         if not self.invalidator.pending(ino) and ino not in self.entries.guarded:
             attr = self.files.try_getattr(ino)
+            if attr is not None and not for_read and stat.S_ISDIR(attr.mode):
+                return self._of_directory(attr)
             if attr is not None and not (
                 self.invalidator.padding_hides(ino, attr.size)
                 or self.replies.moves.is_due(attr)
@@ -89,6 +91,16 @@ class Attributes(Handlers):
                 attr = self.replies.visible(attr)
                 return message.attributes(attr, attr_s, renumber=self.replies.renumber)
         return self._getattr(ino, fh if for_read else None)
+
+    def _of_directory(self, attr: Attr) -> HandlerResult:
+        """Answer the GETATTR that follows every change of a directory, which has no pages."""
+        replies = self.replies
+        if replies.moves.is_due(attr):
+            return self._getattr(attr.ino, None)
+        self.inodes.reported(attr)
+        shown = attr if replies.overlay is None else replies.visible(attr)
+        attr_s = self.files.trust_left_s(attr.ino)
+        return message.attributes(shown, attr_s, renumber=replies.renumber)
 
     async def _getattr(self, ino: int, fh: int | None) -> bytes:
         trusted = self.files.client.session.trusted(shard_of(Ino(ino)))

@@ -77,12 +77,13 @@ class Contents(Handlers):
         """The end of each inode's latest append that has to wait."""
 
     def _opened(self, fh: int, ino: int, flags: int, thread: int, *, is_new: bool = False) -> bytes:
-        self.files.handle(fh).opener = thread
+        handle = self.files.handle(fh)
+        handle.opener = thread
         self.replies.journals.opened(fh, ino)
         self.replaced.opened(thread)
         reply_flags = 0
         flags &= self.open_flags
-        self.files.handle(fh).flags &= self.open_flags
+        handle.flags &= self.open_flags
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self._reads.note_loan(ino)
             if flags & os.O_APPEND:

@@ -109,10 +109,10 @@ class Entries:
         The timeout is at most `left_s`, the guaranteed remainder of the lease. `raced` is the
         thread that applies the reply, if it may do so without the directory lock.
         """
-        now = trio.current_time()
-        if self._changing and (parent, name) in self._changing:
+        if left_s <= 0 or not self.enabled or (self._changing and (parent, name) in self._changing):
             return 0.0
-        if left_s <= 0 or not self.enabled or now < self._pauses.get(parent, (0.0, 0.0))[0]:
+        now = trio.current_time()
+        if parent in self._pauses and now < self._pauses[parent][0]:
             return 0.0
         may_change = not is_directory and now < self._changed_until.get(parent, 0.0)
         if self._has_turn(parent) or (may_change and not self._is_delegated(parent)):

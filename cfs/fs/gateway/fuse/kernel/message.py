@@ -22,6 +22,8 @@ from __future__ import annotations
 from struct import Struct
 from typing import Any
 
+import msgspec
+
 from cfs.core.api.meta import Attr
 from cfs.core.errors import Malformed
 from cfs.fs.client.numbers import reported
@@ -51,7 +53,6 @@ _SYMLINK = 0o120000
 _TYPE = 0o170000
 _HEADER_SIZE = HEADER.size
 _WRITE = int(Opcode.WRITE)
-_NOTHING: tuple[Any, ...] = ()
 _NO_ATTR = (0,) * 16
 
 
@@ -60,21 +61,18 @@ HEAD_BYTES = HEADER.size + SPAN.size
 """Size of the headers that precede the data of a WRITE request."""
 
 
-class Request:
+class Request(msgspec.Struct, eq=False, gc=False):
     """A decoded FUSE request. `data` is a buffer view, valid only until the next request."""
 
-    __slots__ = ("data", "fields", "gid", "names", "node", "opcode", "pid", "uid", "unique")
-
-    def __init__(self, opcode: int, unique: int, node: int, uid: int, gid: int, pid: int) -> None:
-        self.opcode = opcode
-        self.unique = unique
-        self.node = node
-        self.uid = uid
-        self.gid = gid
-        self.pid = pid
-        self.fields: tuple[Any, ...] = _NOTHING
-        self.names: list[bytes] | tuple[bytes, ...] = _NOTHING
-        self.data: memoryview
+    opcode: int
+    unique: int
+    node: int
+    uid: int
+    gid: int
+    pid: int
+    fields: tuple[Any, ...] = ()
+    names: list[bytes] | tuple[bytes, ...] = ()
+    data: memoryview = memoryview(b"")
 
 
 def decode(buffer: memoryview, count: int, tail: memoryview | None = None) -> Request:
@@ -102,7 +100,7 @@ def decode(buffer: memoryview, count: int, tail: memoryview | None = None) -> Re
             request.fields = body.unpack_from(buffer, at)
             at += body.size
         if names:
-            parts = bytes(buffer[at:end]).split(b"\0", names)
+            parts = buffer[at:end].tobytes().split(b"\0", names)
             if len(parts) <= names:
                 raise Malformed(f"request {opcode} has an unterminated name", unique=unique)
             request.names = parts

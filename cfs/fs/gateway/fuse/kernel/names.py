@@ -47,6 +47,8 @@ class Names(Handlers):
             return self._absent(parent, name, error)
         if attr is None or self.aliases.has_moved(attr.ino, parent, name):
             return self._lookup(self.files.lookup, parent, name, caller, request.pid)
+        if not self.invalidator.padding_hides(attr.ino, attr.size):
+            return self.entry(attr, parent, name, thread=request.pid)
         entry = functools.partial(self.entry, attr, parent, name, thread=request.pid)
         return self.sized_reply(attr, entry)
 
@@ -223,7 +225,8 @@ class Names(Handlers):
         return self._renamed(names, flags)
 
     def _renamed(self, names: tuple[Name, Name], flags: int) -> bytes:
-        self.aliases.renamed(*names, exchange=bool(flags & RENAME_EXCHANGE))
-        for name in names:
+        exchange = bool(flags & RENAME_EXCHANGE)
+        self.aliases.renamed(*names, exchange=exchange)
+        for name in names if exchange else names[1:]:
             self.inodes.named(self.files.said(*name) or 0, *name)
         return DONE
