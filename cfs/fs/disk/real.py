@@ -13,7 +13,6 @@ import ctypes
 import errno
 import fcntl
 import functools
-import mmap
 import os
 import stat
 from collections.abc import Iterator, Sequence
@@ -134,7 +133,15 @@ class RealFile:
         return b"".join(pieces)
 
     def read_stored(self, offset: int, length: int) -> bytes:
-        """Read with O_DIRECT, which writes back dirty pages and bypasses the cache."""
+        """Read from the disk itself, with O_DIRECT where the file system has it."""
+        if (data := self.read_direct(offset, length)) is not None:
+            return bytes(data)
+        self.sync()
+        self.forget(offset, length)
+        return self.pread(offset, length)
+
+    def read_direct(self, offset: int, length: int) -> memoryview | None:
+        """Read with O_DIRECT, which writes back dirty pages first; None if that is unsupported."""
         with self._descriptor as descriptor:
             direct = _open_direct(descriptor)
         if direct >= 0:
@@ -145,9 +152,7 @@ class RealFile:
                     raise
             finally:
                 os.close(direct)
-        self.sync()
-        self.forget(offset, length)
-        return self.pread(offset, length)
+        return None
 
     def pread_now(self, offset: int, length: int) -> bytes | bytearray | None:
         """Read from the page cache only; return None if that would need disk I/O."""
@@ -389,21 +394,19 @@ def _copy_into(stage: memoryview, parts: Sequence[bytes | bytearray | memoryview
         yield filled
 
 
-def _read_direct(descriptor: int, offset: int, length: int) -> bytes:
+def _read_direct(descriptor: int, offset: int, length: int) -> memoryview:
     """Read a range in whole blocks into aligned memory, as open(2) wants it for O_DIRECT."""
     if not length:
-        return b""
+        return memoryview(b"")
     first = offset // _DIRECT_BYTES * _DIRECT_BYTES
     size = -(-(offset + length) // _DIRECT_BYTES) * _DIRECT_BYTES - first
-    with mmap.mmap(-1, size) as buffer, memoryview(buffer) as view:
-        filled = 0
-        while filled < size:
-            with view[filled:] as rest:
-                count = os.preadv(descriptor, [rest], first + filled)
-            filled += count
-            if count == 0 or count % _DIRECT_BYTES:  # the end of the file
-                break
-        return bytes(view[offset - first : min(filled, offset - first + length)])
+    view, filled = pages.uninitialized(size), 0
+    while filled < size:
+        count = os.preadv(descriptor, [view[filled:]], first + filled)
+        filled += count
+        if count == 0 or count % _DIRECT_BYTES:  # the end of the file
+            break
+    return view[offset - first : min(filled, offset - first + length)]
 
 
 def _skip(parts: list[memoryview], count: int) -> list[memoryview]:
