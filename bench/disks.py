@@ -28,6 +28,7 @@ from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.store import ChunkRef, FindChunks, PublishChunks, PutFragment
 from cfs.core.ids import make_segment_id
 from cfs.core.levels import newest
+from cfs.fs.node import malloc
 from cfs.fs.store import presence
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import FragmentEntry
@@ -292,20 +293,22 @@ def anonymous_mb():
 
 def measure_start(top, options):
     image, memory = new_image(top / "start.img"), None
-    print(f"| Start of {options.disks} disks | Elapsed | Disk time of each | CPU time | Memory |")
-    print("|---|---|---|---|---|")
+    print(
+        f"| Start of {options.disks} disks | Elapsed | Disk time of each | CPU time of the node "
+        "| CPU time of the model | Memory |\n|---|---|---|---|---|---|"
+    )
     for case, prepare in (("after a stop", fill_for_start), ("after a crash", crash_while_writing)):
         with mounted(image, top / "build") as path:
             prepare(path / "disk")
         with HardDisks(copies(image, options.disks)) as disks:
-            memory = memory or anonymous_mb()
+            memory, model_cpu = memory or anonymous_mb(), disks.cpu_s()
             began, cpu, busy_s = time.monotonic(), time.process_time(), list(disks.busy_s)
             with ThreadPoolExecutor(options.disks) as pool:
                 opened = list(pool.map(open_disk, (path / "disk" for path in disks.paths)))
             busiest = max(now - then for now, then in zip(disks.busy_s, busy_s, strict=True))
             print(
                 f"| {case} | {time.monotonic() - began:.0f} s | {busiest:.0f} s "
-                f"| {time.process_time() - cpu:.0f} s "
+                f"| {time.process_time() - cpu:.0f} s | {disks.cpu_s() - model_cpu:.0f} s "
                 f"| {(anonymous_mb() - memory) / options.disks:.0f} MB for each |",
                 flush=True,
             )
@@ -325,6 +328,7 @@ def main():
     options = parser.parse_args()
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"there is no part {unknown.pop()}")
+    malloc.keep_freed(malloc.DATA)  # as a storage node does
     for part in options.parts or PARTS:
         (top := options.directory.absolute() / part).mkdir(parents=True)
         try:

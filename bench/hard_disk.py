@@ -12,6 +12,7 @@ import stat
 import subprocess
 import time
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 import pyfuse3
 import trio
@@ -125,6 +126,7 @@ class HardDisks:
             arguments = top, self._images, self.seeks, self.busy_s
             server = self._context.Process(target=_serve, args=arguments)
             server.start()
+            self._pid = server.pid
             undo.callback(server.join)
             undo.callback(server.kill)
             while not top.is_mount():
@@ -136,6 +138,11 @@ class HardDisks:
                 self.paths.append(undo.enter_context(mount))
             self._undo = undo.pop_all()
         return self
+
+    def cpu_s(self):
+        """Return the CPU time of the model's process, which omits that of the loop devices."""
+        fields = Path(f"/proc/{self._pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def __exit__(self, *_error):
         self._undo.close()

@@ -3,11 +3,15 @@
     python -m bench.scrub DIRECTORY [--disks 1 4 20] [--kib 1024 64] [--mib 128]
 
 The logs, indexes, threads and scrubber are real. Each disk has one head, which reads 200 MB a
-second and takes 10 ms to reach any position but the next. The data itself comes from the page
-cache, so that the machine's own disk is not measured. The fragments have random ids.
+second and takes 10 ms to reach any position but the next. A real disk delivers a direct read
+without the CPU, so the model copies nothing either: it hands out mapped pages of the file. The last
+column has the CPU time of the same scrub without the model, on the disk that holds DIRECTORY, which
+includes the kernel's part. The fragments have random ids.
 """
 
 import argparse
+import mmap
+import os
 import random
 import shutil
 import threading
@@ -20,7 +24,8 @@ import trio
 from cfs.core.api.methods import STORE_VERIFY
 from cfs.core.api.scrub import VerifyFragments
 from cfs.core.levels import newest
-from cfs.fs.disk.real import RealDirectory
+from cfs.fs.disk.real import RealDirectory, RealFile
+from cfs.fs.node import malloc
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.index_files import IndexFiles
@@ -38,29 +43,30 @@ class Head:
 
     def __init__(self):
         self.lock, self.at, self.seeks = threading.Lock(), None, 0
+        self.is_modelled, self.free_at = True, 0.0
 
-    def read(self, file, offset, length):
+    def move(self, file, offset, length):
+        """Queue a read, and wait for its end. The disk goes on to the next without the CPU."""
         with self.lock:
             moves = self.at != (file, offset)
-            done = time.monotonic() + SEEK_S * moves + length / BYTES_PER_S
+            seconds = SEEK_S * moves + length / BYTES_PER_S
+            done = self.free_at = max(self.free_at, time.monotonic()) + seconds
             self.at, self.seeks = (file, offset + length), self.seeks + moves
-            data = file.pread(offset, length)
-            time.sleep(max(0.0, done - time.monotonic()))
-            return data
+        time.sleep(max(0.0, done - time.monotonic()))
 
 
-class HardFile:
-    def __init__(self, file, head):
-        self._file, self._head = file, head
+class HardFile(RealFile):
+    def __init__(self, descriptor, head):
+        super().__init__(descriptor)
+        self._number, self._head, self._pages = descriptor, head, None
 
-    def __getattr__(self, name):
-        return getattr(self._file, name)
-
-    def pread(self, offset, length):
-        return self._head.read(self._file, offset, length)
-
-    def forget(self, offset, length):
-        pass
+    def read_direct(self, offset, length):
+        if not self._head.is_modelled:
+            return super().read_direct(offset, length)
+        if self._pages is None:
+            self._pages = memoryview(mmap.mmap(self._number, 0, prot=mmap.PROT_READ))
+        self._head.move(self, offset, length)
+        return self._pages[offset : offset + length]
 
 
 class HardDirectory(RealDirectory):
@@ -69,7 +75,7 @@ class HardDirectory(RealDirectory):
         self.head = Head()
 
     def open(self, name, *, create=False):
-        return HardFile(super().open(name, create=create), self.head)
+        return HardFile(os.open(self.path / name, os.O_RDWR | os.O_CREAT * create), self.head)
 
 
 def filled_disk(path, number, fragment_bytes, total_bytes):
@@ -98,7 +104,7 @@ def filled_disk(path, number, fragment_bytes, total_bytes):
     return disk
 
 
-async def scrub(disks):
+async def scrub(disks, count=ROUNDS + 1):
     """Return the bytes, seconds and CPU seconds of the fastest of several scrubs."""
     committers = [Committer(disk, TrioThreads()) for disk in disks]
     scrubber = Scrubber(
@@ -112,7 +118,7 @@ async def scrub(disks):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(scrubber.run)
         await trio.sleep(1)
-        for _ in range(ROUNDS + 1):  # the first fills the page cache
+        for _ in range(count):  # the first fills the page cache
             began, cpu, size = time.monotonic(), time.process_time(), 0
             request, end = VerifyFragments(bytes_max=1 << 40), False
             while not end:
@@ -122,7 +128,23 @@ async def scrub(disks):
                 size, end = size + reply.bytes_read, reply.end
             rounds.append((size, time.monotonic() - began, time.process_time() - cpu))
         nursery.cancel_scope.cancel()
-    return min(rounds[1:], key=lambda result: result[1])
+    return min(rounds[-ROUNDS:], key=lambda result: result[1])
+
+
+def measure(disks):
+    """Return the figures of one row of the table."""
+    for disk in disks:
+        disk.head.seeks, disk.head.is_modelled = 0, True
+    size, seconds, cpu = trio.run(scrub, disks)
+    for disk in disks:
+        disk.head.is_modelled = False
+    _, _, real_cpu = trio.run(scrub, disks, 1)
+    seeks = sum(disk.head.seeks for disk in disks) / (ROUNDS + 1)
+    share = size / seconds / (len(disks) * BYTES_PER_S)
+    return (
+        f"{size / seconds / 1e6:.0f} | {100 * share:.0f} % | {seeks / size * 1e9:.0f} "
+        f"| {cpu / size * 1e9:.2f} | {real_cpu / size * 1e9:.2f}"
+    )
 
 
 def main():
@@ -132,8 +154,11 @@ def main():
     parser.add_argument("--kib", type=int, nargs="+", default=[1024, 64], help="fragment sizes")
     parser.add_argument("--mib", type=int, default=128, help="data on each disk")
     options = parser.parse_args()
-    print("| Disks | Fragments | MB/s | Of the sequential rate | Seeks per GB | CPU s per GB |")
-    print("|---|---|---|---|---|---|")
+    malloc.keep_freed(malloc.DATA)  # as a storage node does
+    print(
+        "| Disks | Fragments | MB/s | Of the sequential rate | Seeks per GB | CPU s per GB "
+        "| With real reads |\n|---|---|---|---|---|---|---|"
+    )
     for kib in options.kib:
         top = options.directory / f"scrub{kib}"
         top.mkdir(parents=True)
@@ -142,15 +167,7 @@ def main():
             for count in sorted(options.disks):
                 while len(disks) < count:
                     disks.append(filled_disk(top, len(disks), kib << 10, options.mib << 20))
-                seeks = -sum(disk.head.seeks for disk in disks)
-                size, seconds, cpu = trio.run(scrub, disks)
-                seeks += sum(disk.head.seeks for disk in disks)
-                share = size / seconds / (count * BYTES_PER_S)
-                print(
-                    f"| {count} | {kib} KiB | {size / seconds / 1e6:.0f} | {100 * share:.0f} % "
-                    f"| {seeks / (ROUNDS + 1) / size * 1e9:.0f} | {cpu / size * 1e9:.2f} |",
-                    flush=True,
-                )
+                print(f"| {count} | {kib} KiB | {measure(disks)} |", flush=True)
         finally:
             for disk in disks:
                 disk.close()

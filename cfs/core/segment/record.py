@@ -49,6 +49,7 @@ call) and are compacted into full segments by their owner, so 4 KiB for all it i
 from __future__ import annotations
 
 import enum
+import functools
 import struct
 from collections.abc import Callable, Iterable, Iterator
 
@@ -77,6 +78,8 @@ That takes 512 block checksums and a header of 2,112 bytes. Segments are up to 4
 RECORD_VERSION = _FORMAT.version
 RECORD_MAGIC = b"CFSr"
 TOMBSTONES_MAX = PAYLOAD_BYTES_MAX // 30
+_UNLOCKED_BLOCKS_MIN = 4
+"""The checksums of fewer blocks take less time than passing the GIL to another thread."""
 
 _header = struct.Struct(">4sBBH16sHHIQQQI")
 _crc = struct.Struct(">I")
@@ -169,6 +172,21 @@ def blocks_match(crcs: bytes, first: int, data: bytes | bytearray | memoryview) 
     return checksum_blocks(data) == wanted
 
 
+def payload_matches(crcs: bytes, payload: memoryview) -> bool:
+    """Like `blocks_match` for a whole payload, but let other threads run meanwhile.
+
+    A CRC is linear, so that of all full blocks follows from theirs, and one call can check it.
+    """
+    count = len(payload) // BLOCK_BYTES
+    if not _UNLOCKED_BLOCKS_MIN <= count <= len(crcs) // _crc.size:
+        return blocks_match(crcs, 0, payload)
+    (a, b, c, d), joint = _shift_tables(), 0
+    for crc in struct.unpack_from(f">{count}I", crcs):
+        joint = crc ^ a[joint & 255] ^ b[joint >> 8 & 255] ^ c[joint >> 16 & 255] ^ d[joint >> 24]
+    full, rest = payload[: count * BLOCK_BYTES], payload[count * BLOCK_BYTES :]
+    return _crc32c_native(full, 0, 1) == joint and blocks_match(crcs, count, rest)
+
+
 def encode_header(record: Record, place: bytes) -> bytes:
     """Encode a fragment log record header, including its block checksums."""
     assert len(record.block_crcs) == 4 * -(-record.payload_length // BLOCK_BYTES)
@@ -247,6 +265,14 @@ def decode_tombstones(payload: bytes) -> Iterator[Tombstone]:
     """Read the payload of a tombstone record that matched its checksums."""
     for segment, index, volume, offset in _tombstone.iter_unpack(payload):
         yield Tombstone(SegmentId(segment), index, volume, offset)
+
+
+@functools.cache
+def _shift_tables() -> list[list[int]]:
+    """Return what each value of each byte of a CRC contributes to the CRC one block later."""
+    zeroes = bytes(BLOCK_BYTES)
+    base = _crc32c(zeroes)
+    return [[_crc32c(zeroes, byte << at) ^ base for byte in range(256)] for at in (0, 8, 16, 24)]
 
 
 def _crc32c(data: bytes | bytearray | memoryview, value: int = 0) -> int:

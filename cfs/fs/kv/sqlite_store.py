@@ -15,6 +15,7 @@ from __future__ import annotations
 import errno
 import sqlite3
 import threading
+from binascii import unhexlify
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -39,6 +40,14 @@ _CRC_BYTES = 4
 _DAMAGE = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 _GET = "SELECT value FROM pairs WHERE key = ?"
 _SCAN = "SELECT key, value FROM pairs WHERE key >= ? AND key < ? ORDER BY key {} LIMIT ?"
+_GET_MANY = "SELECT key, value FROM pairs WHERE key IN ({})"
+_AS_ONE_ROW = (
+    "SELECT group_concat(hex(key)), group_concat(hex(value)), "
+    "max(typeof(key) != 'blob' OR typeof(value) != 'blob') FROM ({})"
+)
+"""Python releases the GIL for every row. Among twenty busy threads, winning it back costs several
+times as much as the row. Older versions of SQLite cut a joined value at a zero byte, hence `hex`.
+"""
 
 
 class SqliteStore:
@@ -72,15 +81,24 @@ class SqliteStore:
         rows = self._query(_GET, (key,))
         return self._checked(key, rows[0][0]) if rows else None
 
+    def get_many(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """Return the values of those keys that are stored."""
+        parts = (tuple(keys[at : at + BATCH_PAIRS]) for at in range(0, len(keys), BATCH_PAIRS))
+        return {
+            key: self._checked(key, stored)
+            for part in parts
+            for key, stored in self._pairs(_GET_MANY.format(",".join("?" * len(part))), part)
+        }
+
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the key-value pairs of a key range in order."""
         statement, count = _SCAN.format("DESC" if reverse else "ASC"), _BATCH_PAIRS_FIRST
         while True:
-            rows = self._query(statement, (start, end, count))
+            rows = self._pairs(statement, (start, end, count))
             for key, stored in rows:
-                if not (isinstance(key, bytes) and start <= key < end):
+                if not start <= key < end:
                     raise Corrupt(f"{self._file}: its keys are out of order")
                 yield key, self._checked(key, stored)
                 start, end = (start, key) if reverse else (key + b"\0", end)
@@ -153,6 +171,15 @@ class SqliteStore:
             self._connection.execute(
                 statement.format(",".join([mark] * len(part))), [*chain(*part)]
             )
+
+    def _pairs(self, statement: str, arguments: tuple[object, ...]) -> list[tuple[bytes, bytes]]:
+        ((keys, values, is_mistyped),) = self._query(_AS_ONE_ROW.format(statement), arguments)
+        if is_mistyped is None:
+            return []
+        if is_mistyped:
+            raise Corrupt(f"{self._file}: a key or value is not a byte string")
+        keys, values = (map(unhexlify, (column or b"").split(b",")) for column in (keys, values))
+        return list(zip(keys, values, strict=True))
 
     def _query(self, statement: str, arguments: tuple[object, ...]) -> list[Any]:
         with self._lock:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import threading
 from bisect import bisect_right
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 
 import lmdb
@@ -19,6 +19,7 @@ from sortedcontainers import SortedDict
 
 from cfs.core.errors import CfsError, Corrupt, Unavailable
 from cfs.core.kv import Reader, Store, prefix_end
+from cfs.fs.kv.sqlite_store import SqliteStore
 
 _PARTIAL = b"Mpartial"
 
@@ -62,6 +63,19 @@ class BufferedPairs:
             if store is self._store:
                 raise self.damage(error) from error
         return self.get(key)
+
+    def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the value of each key, or None."""
+        with self.lock:
+            levels = self._frozen, self.pending
+            newer = {key: level[key] for level in levels if level for key in keys if key in level}
+        if not isinstance(store := self._store, SqliteStore):
+            return [self.get(key) for key in keys]
+        try:
+            values = store.get_many([key for key in keys if key not in newer]) | newer
+        except Corrupt as error:
+            raise self.damage(error) from error
+        return [values.get(key) for key in keys]
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs with `start <= key < end` in order."""

@@ -1,7 +1,7 @@
 """Scrubs one disk in the order of its logs, and repairs the fragments that failed a read.
 
 Each disk has its own passes, so all disks of a node work at once and a hung one stops no other. A
-step verifies a few megabytes of neighbouring fragments with one read. A disk that accepts no
+step verifies neighbouring fragments with a few large, direct reads. A disk that accepts no
 changes is left alone: nothing on it can be repaired, and the cluster rebuilds all of it.
 
 The positions of the background pass and of an on-demand scrub are saved in the disk's index, so
@@ -28,15 +28,19 @@ from cfs.fs.store.reporter import Reporter
 from cfs.fs.store.verify import Row, runs_of
 from cfs.net.log import LOG
 from cfs.net.ports import WallClock
-from cfs.net.tasks import open_tasks
+from cfs.net.tasks import open_tasks, run_until_error
 from cfs.net.workers import Worker, listed
 
 STEP_BYTES_MIN = 4 << 20
 STEP_BYTES_MAX = 16 << 20
 """The most bytes of one step. A hard disk reads them in eight times the duration of a seek."""
+IDLE_STEP_FACTOR = 8
+"""On an idle node, on-demand steps are this much larger, because the disk rests between two."""
 STEP_ROWS_MAX = 1024
+READS_AT_ONCE = 2
+"""The disk reads one run of fragments while the previous one is verified."""
 STEPS_PER_S = 4
-PAGE = 64
+PAGE = 512
 FRESH_S = 3600
 """Fragments younger than this are left to the next background pass.
 
@@ -259,8 +263,11 @@ class DiskScrubber:
         rows = [row for row in rows if row[2].written_ns not in recent]
         step = Step(fragments=len(rows), bytes_read=sum(entry.length for _, _, entry in rows))
         suspects: list[Row] = []
-        for run in runs_of(rows):
-            suspects += await self.committer.read(self._disk.suspects_in, run)
+
+        async def read(run: list[Row]) -> None:
+            suspects.extend(await self.committer.read(self._disk.suspects_in, run))
+
+        await run_until_error(read, runs_of(rows), at_once=READS_AT_ONCE)
         if rows:
             self._note_speed(step.bytes_read, trio.current_time() - began)
         for segment, index, _ in suspects:
@@ -349,8 +356,9 @@ class DiskScrubber:
 def _next_rows(disk: Disk, position: bytes, bytes_max: int) -> tuple[list[Row], bytes | None]:
     """List the fragments of one step, and the position after them, which is None at the end."""
     rows: list[Row] = []
-    size = 0
-    while page := disk.walk(position, PAGE):
+    size, total = 0, disk.counts().total
+    expected = bytes_max * total.fragments // max(1, total.stored)
+    while page := disk.walk(position, min(PAGE, max(expected, len(rows)) + 1)):
         for after, segment, index, entry in page:
             size += entry.span
             if rows and (size > bytes_max or len(rows) >= STEP_ROWS_MAX):

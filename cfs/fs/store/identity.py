@@ -109,13 +109,15 @@ def peek(path: Path) -> Identity | None:
 
 def _find(directory: Directory, name: str) -> tuple[Identity | None, list[Identity | None]]:
     """Return the first valid disk identity, if any, and all copies. Raises Refused, Newer."""
-    names = set(directory.names())
-    copies = [_read(directory, file_name) for file_name in _NAMES if file_name in names]
+    copies = []
+    for file_name in _NAMES:  # a full disk has too many files to list them for this
+        with suppress(FileNotFoundError):
+            copies.append(_read(directory, file_name))
     for identity in copies:
         if identity is not None and identity.format != FORMAT:
             raise _FORMAT.later(identity.format)
     valid = next((identity for identity in copies if identity is not None), None)
-    if valid is None and (copies or any(file_name.endswith(".volume") for file_name in names)):
+    if valid is None and (copies or any(each.endswith(".volume") for each in directory.names())):
         raise Refused(
             f"{name} has volumes but no readable {_NAMES[0]}: restore that file, or empty the"
             " directory and let the cluster repair it"

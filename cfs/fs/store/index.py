@@ -203,7 +203,7 @@ class FragmentIndex:
         if self.is_ordered:
             cursor = cursor if is_in_log else LOG_START + _location.pack(*end)
             after, until = cursor[: _location.size], cursor[_location.size :]
-            steps = islice(self._in_log(b"L" + after + b"\0", b"L" + until), limit)
+            steps = self._in_log(b"L" + after + b"\0", b"L" + until, limit)
             return [
                 (place + until, segment, index, entry) for place, segment, index, entry in steps
             ]
@@ -213,14 +213,14 @@ class FragmentIndex:
 
     def following(self, place: bytes, limit: int) -> list[Step]:
         """List the fragments after a place in the log, each with its own. It must be ordered."""
-        return list(islice(self._in_log(b"L" + place + b"\0", b"M"), limit))
+        return self._in_log(b"L" + place + b"\0", b"M", limit)
 
     def in_file(
         self, volume: int, offset: int, limit: int
     ) -> list[tuple[bytes, int, FragmentEntry]]:
         """List the fragments of a log file from an offset on. The index must be ordered."""
         start, end = b"L" + _location.pack(volume, offset), b"L" + _u32.pack(volume + 1)
-        return [row[1:] for row in islice(self._in_log(start, end), limit)]
+        return [row[1:] for row in self._in_log(start, end, limit)]
 
     def write_times(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, int]]:
         """Yield the segment and `written_ns` of the fragments from `start` up to `end`, if any."""
@@ -457,16 +457,20 @@ class FragmentIndex:
         """Close the fragment index; uncommitted changes are replayed at the next open."""
         self.pairs.close()
 
-    def _in_log(self, start: bytes, end: bytes) -> Iterator[Step]:
-        for key, name in self._scan(start, end):
-            value = self._get(b"F" + name)
-            if value is not None and _log_key(entry := _decode(value)) == key:
-                yield key[1:], name[:16], _u16.unpack_from(name, 16)[0], entry
-                continue
-            with self._lock:  # wait for the end of a change that may be half done
-                pass
-            if self._get(key) is not None:
-                raise self.pairs.damage(f"it lacks the entry of fragment {name.hex()}")
+    def _in_log(self, start: bytes, end: bytes, limit: int) -> list[Step]:
+        steps: list[Step] = []
+        order = self._scan(start, end)
+        while page := list(islice(order, limit - len(steps))):
+            values = self.pairs.get_many([b"F" + name for _, name in page])
+            for (key, name), value in zip(page, values, strict=True):
+                if value is not None and _log_key(entry := _decode(value)) == key:
+                    steps.append((key[1:], name[:16], _u16.unpack_from(name, 16)[0], entry))
+                    continue
+                with self._lock:  # wait for the end of a change that may be half done
+                    pass
+                if self._get(key) is not None:
+                    raise self.pairs.damage(f"it lacks the entry of fragment {name.hex()}")
+        return steps
 
     def _unlist(self, segment: bytes, index: int, entry: FragmentEntry, *, was_read: bool) -> None:
         """Drop everything that refers to an entry which has been removed or replaced."""

@@ -31,7 +31,7 @@ import contextlib
 import errno
 
 from cfs.core.errors import Corrupt, NoSpace
-from cfs.core.segment.record import ALIGNMENT, RecordKind, decode_tombstones
+from cfs.core.segment.record import ALIGNMENT, RecordKind, aligned, decode_tombstones
 from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.index import PENDING_MAX, FragmentIndex
 from cfs.fs.store.scan import Gap, ScannedRecord, scan_volume
@@ -225,7 +225,8 @@ class _Reader:
     def _windowed(self, offset: int, length: int) -> bytes:
         at = offset - self._window_at
         if at < 0 or at + length > len(self._window):
-            size = max(length, _WINDOW_BYTES)
-            self._window = self._log.read_stored(self._volume, offset, size)
+            kept = self._window[at:] if at >= 0 else b""  # reading it again would cost a seek
+            size = aligned(max(length - len(kept), _WINDOW_BYTES))
+            self._window = kept + self._log.read_stored(self._volume, offset + len(kept), size)
             self._window_at, at = offset, 0
         return self._window[at : at + length]

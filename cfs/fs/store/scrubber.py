@@ -174,17 +174,22 @@ class Scrubber:
             await disk.loaded.wait()
         demand_ms = self._demand_of(request.after, disks)
         left = [disk for disk in disks if not disk.is_done_with(demand_ms)]
-        size = min(disk_scrubber.STEP_BYTES_MAX, max(1, request.bytes_max // max(1, len(left))))
+        share = max(1, request.bytes_max // max(1, len(left)))
         total, deadline = Step(), trio.current_time() + CALL_S
 
         async def verify_disk(disk: DiskScrubber) -> None:
+            size = min(disk_scrubber.STEP_BYTES_MAX, share)
             while not disk.is_done_with(demand_ms):
                 began, calls = trio.current_time(), self._client_calls()
                 step = await disk.demand_step(demand_ms, size, repair=request.repair)
                 total.fragments += step.fragments
                 total.bytes_read += step.bytes_read
                 total.findings += step.findings
-                if self._client_calls() != calls:
+                size = min(disk_scrubber.STEP_BYTES_MAX, share)
+                if self._client_calls() == calls:
+                    room = (request.bytes_max - total.bytes_read) // len(left)
+                    size = max(size, min(size * disk_scrubber.IDLE_STEP_FACTOR, room))
+                else:
                     pause_s = (trio.current_time() - began) * (1 / BUSY_SHARE - 1)
                     await trio.sleep(min(pause_s, CALL_S))
                 if (

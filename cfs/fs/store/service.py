@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from typing import Any
 
@@ -459,15 +460,23 @@ class StorageService:
         limit = max(1, min(request.limit, LIST_LIMIT_MAX))
         recent = recent_ns(self._clock.time_ns(), request.age_min_s)
         rows: dict[tuple[bytes, int], FragmentEntry] = {}
+        stops: list[tuple[bytes, int]] = []
 
-        async def list_disk(committer: Committer) -> None:
+        async def list_disk(count: int, committer: Committer) -> None:
             page = await committer.call(
-                committer.disk.after, request.after, request.after_index, limit, recent
+                committer.disk.after, request.after, request.after_index, count, recent
             )
             rows.update({(segment, index): entry for segment, index, entry in page})
+            if len(page) == count:
+                stops.append(page[-1][:2])
 
-        await on_each(self.committers(), list_disk)
+        # Segments are spread over the disks, so twice its share of each is usually enough.
+        share = min(limit, 2 * limit // len(self.committers()) + 4)
+        await on_each(self.committers(), partial(list_disk, share))
         chosen = sorted(rows)[:limit]
+        if stops and (len(chosen) < limit or chosen[-1] > min(stops)):
+            await on_each(self.committers(), partial(list_disk, limit))
+            chosen = sorted(rows)[:limit]
         # More may follow if a disk filled its page or the merged list was truncated.
         return ListFragmentsReply(
             fragments=tuple(self._info(s, i, rows[s, i]) for s, i in chosen),

@@ -59,8 +59,11 @@ from cfs.net.ports import Calls, Threads
 from cfs.net.tasks import run_all, run_until_error
 
 PAGE_ROWS = 2000
-PAGE_SCANNED_MAX = 50_000
-"""The most index entries scanned per disk for one page of a fragment listing (about 0.2 s)."""
+PAGE_SCANNED_MAX = 100_000
+"""The most index entries that all disks together scan for one page of a fragment listing.
+
+They share one interpreter, which needs about a second for these.
+"""
 FETCHES_MAX = 256
 FETCHES_AT_ONCE = 4
 FETCHES_PER_DISK = 2
@@ -139,7 +142,9 @@ class Transfers:
 
         async def list_disk(committer: Committer) -> None:
             try:
-                page, stop = await committer.call(page_of, committer.disk, request, limit)
+                page, stop = await committer.call(
+                    page_of, committer.disk, request, limit, len(committers)
+                )
             except (CfsError, OSError) as error:
                 is_unreadable = committer.disk.damaged or isinstance(error, OSError)
                 has_failed = committer.disk.fenced or isinstance(committer.disk.measured, OSError)
@@ -375,7 +380,9 @@ class Transfers:
         return Stack(cluster_map, self._node_id, segment)
 
 
-def page_of(disk: Disk, request: ListHeld, limit: int) -> tuple[list[Held], _Key | None]:
+def page_of(
+    disk: Disk, request: ListHeld, limit: int, disks: int = 1
+) -> tuple[list[Held], _Key | None]:
     """List a batch of fragments in some placement groups, with the next cursor or None."""
     groups = frozenset(request.groups)
     rows: list[Held] = []
@@ -407,7 +414,7 @@ def page_of(disk: Disk, request: ListHeld, limit: int) -> tuple[list[Held], _Key
                     tiered=bool(entry.stub),
                 )
             )
-        if len(rows) >= limit or scanned >= PAGE_SCANNED_MAX:
+        if len(rows) >= limit or scanned * disks >= PAGE_SCANNED_MAX:
             return rows, (segment, index)
     return rows, None
 

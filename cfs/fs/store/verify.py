@@ -9,14 +9,20 @@ from collections.abc import Iterable, Sequence
 
 from cfs.core.errors import NotFound
 from cfs.core.levels import Newer
-from cfs.core.segment.record import RecordKind, blocks_match, decode_header, place_of
+from cfs.core.segment.record import (
+    RecordKind,
+    blocks_match,
+    decode_header,
+    payload_matches,
+    place_of,
+)
 from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.index import FragmentIndex
 from cfs.fs.store.volume import VolumeLog
 
 Row = tuple[bytes, int, FragmentEntry]
 """A fragment's segment, index and entry."""
-RUN_BYTES_MAX = 16 << 20
+RUN_BYTES_MAX = 10 << 20
 GAP_BYTES_MAX = 1 << 20
 """The longest gap that a run reads over. A hard disk needs twice as long for a seek."""
 
@@ -43,7 +49,7 @@ def suspects_in(log: VolumeLog, disk_id: bytes, run: Sequence[Row]) -> list[Row]
     """
     first, last = run[0][2], run[-1][2]
     try:
-        data = _read_uncached(log, first.volume, first.offset, last.offset + last.span)
+        data = log.read_uncached(first.volume, first.offset, last.offset + last.span - first.offset)
     except (NotFound, OSError):
         return list(run)
     return [row for row in run if _damage_in(data[row[2].offset - first.offset :], disk_id, *row)]
@@ -81,20 +87,13 @@ def _damage_at(
 ) -> str:
     """Describe the damage in a fragment's record, or return "" if it is intact."""
     try:
-        data = _read_uncached(log, entry.volume, entry.offset, entry.offset + entry.span)
+        log.forget(entry.volume, entry.offset, entry.span)  # only the cached copy may be damaged
+        data = log.read_uncached(entry.volume, entry.offset, entry.span)
     except NotFound as error:
         return str(error)
     except OSError as error:
         return f"it cannot be read ({error.strerror or error})"
     return _damage_in(data, disk_id, segment, index, entry)
-
-
-def _read_uncached(log: VolumeLog, volume: int, start: int, end: int) -> memoryview:
-    """Read a range from the disk, and leave the page cache to more useful data."""
-    log.forget(volume, start, end - start)
-    data = log.read(volume, start, end - start)
-    log.forget(volume, start, end - start)
-    return memoryview(data)
 
 
 def _damage_in(
@@ -105,7 +104,7 @@ def _damage_in(
         return f"its volume {entry.volume} ends inside it"
     data = data[: entry.length]
     start = entry.payload_at - entry.offset
-    if not blocks_match(entry.block_crcs, 0, data[start:]):
+    if not payload_matches(entry.block_crcs, data[start:]):
         return f"its bytes in volume {entry.volume} do not match their checksums"
     try:
         record = decode_header(data[:start], place_of(disk_id, entry.volume, entry.offset))

@@ -206,6 +206,21 @@ class VolumeLog:
         with self._files.using(volume) as file:
             return file.pread(offset, length)
 
+    def read_uncached(self, volume: int, offset: int, length: int) -> memoryview:
+        """Read a synced range from the disk, and leave the page cache to more useful data."""
+        with self._files.using(volume) as file:
+            try:
+                data = file.read_direct(offset, length) if isinstance(file, RealFile) else None
+            except OSError as error:
+                if error.errno not in (errno.EMFILE, errno.ENFILE):  # no fault of the disk
+                    raise
+                data = None
+            if data is None:
+                _forget(file, offset, length)
+                data = memoryview(file.pread(offset, length))
+                _forget(file, offset, length)
+            return data
+
     def forget(self, volume: int, offset: int, length: int) -> None:
         """Drop a range from the page cache, so that the next read comes from disk."""
         with self._files.using(volume) as file:

@@ -65,7 +65,7 @@ class HardDisk:
         for each in random.Random(number).sample(self.numbers, fragments):
             store(self.disk, make_put(each, PAYLOAD))
         self.bytes_per_s, self.bytes_read, self.spent_s = BYTES_PER_S, 0, 0.0
-        self.hangs = False
+        self.hangs, self.free_at = False, 0.0
 
     async def run(self, function, *args):
         HardDisk.current, self.spent_s = self, 0.0
@@ -73,7 +73,8 @@ class HardDisk:
             return function(*args)
         finally:
             HardDisk.current = None
-            await trio.sleep(self.spent_s + 1e9 * self.hangs)
+            self.free_at = max(self.free_at, trio.current_time()) + self.spent_s  # it has one head
+            await trio.sleep_until(self.free_at + 1e9 * self.hangs)
 
     def damage(self, number):
         entry = self.disk.find(segment_of(number), 0)[1]

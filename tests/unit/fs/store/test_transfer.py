@@ -172,8 +172,10 @@ def test_the_fragments_of_a_request_are_read_back_together_in_log_order(monkeypa
         for number in (5, 2, 8, 1, 9):
             await world.store(number)
         node, reads = world.nodes[1], []
-        read = node.disk.log.read
-        monkeypatch.setattr(node.disk.log, "read", lambda *at: reads.append(at) or read(*at))
+        read = node.disk.log.read_uncached
+        monkeypatch.setattr(
+            node.disk.log, "read_uncached", lambda *at: reads.append(at) or read(*at)
+        )
         request = FetchFragments(fragments=tuple(wanted(n, 0, (2, 1), (3, 2)) for n in range(10)))
         done = (await node.call("store.fetch", request)).fragments
         assert [number for number, each in enumerate(done) if each.digest] == [1, 2, 5, 8, 9]

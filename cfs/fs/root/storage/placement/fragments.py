@@ -147,7 +147,7 @@ class Fragments:
         call_bytes = max(CALL_BYTES, per_second)
 
         async def serve(node: int, rows: Sequence[Wanted]) -> None:
-            for page in pages(rows, call_bytes):
+            for page in pages(in_write_order(rows), call_bytes):
                 left = [row for row in page if row[0] not in failed]
                 answers = await self._fetch_page(context, node, left)
                 for (group, fetch), done in zip(left, answers, strict=True):
@@ -323,6 +323,18 @@ def bytes_of(fetch: Fetch) -> int:
     if fetch.tiered:
         return ALIGNMENT
     return fragment_length(fetch.segment_length, Profile(fetch.data, fetch.parity))
+
+
+def in_write_order(rows: Iterable[Wanted]) -> list[Wanted]:
+    """Order the fragments from each source by segment id, across placement groups.
+
+    Ids rise as a client writes, so the source's disks pass over that client's data once, and not
+    once for each group. The sources keep their order, which differs between the receiving nodes.
+    """
+    by_source: dict[int, list[Wanted]] = {}
+    for row in rows:
+        by_source.setdefault(row[1].holders[0][0], []).append(row)
+    return [row for own in by_source.values() for row in sorted(own, key=lambda r: r[1].segment)]
 
 
 def pages(rows: Sequence[Wanted], call_bytes: int) -> list[list[Wanted]]:
