@@ -10,6 +10,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from cfs.core.ids import ROOT_GROUP
 from cfs.core.kv import MemoryStore, Writer
 from cfs.core.raft.message import Config
 from cfs.fs.kv.lmdb_store import LmdbStore
@@ -19,7 +20,7 @@ from cfs.fs.meta.state.state import State
 KEYS = st.binary(min_size=1, max_size=3).map(lambda b: bytes(x % 4 for x in b))
 VALUES = st.binary(max_size=4)
 CHANGES = st.lists(st.tuples(KEYS, st.none() | VALUES), max_size=12)
-GROUPS = st.sampled_from([1, 2])
+GROUPS = st.sampled_from([ROOT_GROUP, 2])
 
 
 def change(kv: Writer, changes: list[tuple[bytes, bytes | None]]) -> None:
@@ -52,10 +53,10 @@ class StateMachine(RuleBasedStateMachine):
         self.models = {}
         self.durable = {}
         self.flushing = False
-        for group in (1, 2):
+        for group in (ROOT_GROUP, 2):
             self.state.create(group, Config(voters=(1,)))
             self.models[group] = MemoryStore()
-        self.durable = {1: (0, {}), 2: (0, {})}
+        self.durable = {ROOT_GROUP: (0, {}), 2: (0, {})}
         self.flush_to = dict(self.durable)
 
     def teardown(self) -> None:
@@ -102,7 +103,7 @@ class StateMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.flushing)
     @rule()
     def begin_flush(self) -> None:
-        self.flush_to = {group: self.snapshot(group) for group in (1, 2)}
+        self.flush_to = {group: self.snapshot(group) for group in (ROOT_GROUP, 2)}
         self.flushing = self.state.begin_flush()
 
     @precondition(lambda self: self.flushing)

@@ -3,6 +3,7 @@
 import os
 import random
 import time
+from contextlib import closing
 
 import pytest
 import trio
@@ -12,6 +13,8 @@ from cfs.core.kv import Writer
 from cfs.fs.disk.memory import MemoryDirectory
 from cfs.fs.kv import prefetch
 from cfs.fs.kv.lmdb_store import LmdbStore
+from cfs.fs.kv.warmer import Warmer
+from cfs.net.system import TrioThreads
 from tests.unit.fs.meta import host_cluster
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="loop devices need root")
@@ -72,6 +75,29 @@ def test_threads_take_the_page_faults(tmp_path, monkeypatch, prefetches):
         faults = trio.run(main, disks.paths[0])
         assert disks.seeks[0] > READS // 2
     assert faults < 10 if prefetches else faults > READS
+
+
+def test_an_eviction_is_noticed_before_the_first_fault(tmp_path, monkeypatch):
+    monkeypatch.setattr(prefetch, "_cold_until", 0.0)
+    monkeypatch.setattr(prefetch, "COLD_S", 600)
+    image = new_image(tmp_path / "disk.img", 1 << 28)
+
+    async def main(store):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(Warmer(store.file, TrioThreads(), lambda: 1 << 40).run)  # too large
+            with trio.fail_after(60):
+                while not prefetch.is_cold():  # noqa: ASYNC110 - a poll
+                    await trio.sleep(0.01)
+            faults = prefetch.thread_faults()
+            for key in KEYS[::1000]:
+                assert await prefetch.restarting(store.get, key) == VALUE
+            assert prefetch.thread_faults() == faults
+            nursery.cancel_scope.cancel()
+
+    with mounted(image, tmp_path / "build") as path, closing(LmdbStore(path)) as store:
+        store.write([(key, VALUE) for key in KEYS], sync=True)
+    with HardDisks([image]) as disks, closing(LmdbStore(disks.paths[0], prefetches=True)) as store:
+        trio.run(main, store)
 
 
 async def beat(gaps, scope):

@@ -74,6 +74,12 @@ def read_head(kv: Reader) -> Head:
     return records.get(kv, Head, HEAD_KEY) or Head()
 
 
+def read_entry(kv: Reader, number: int) -> Entry | None:
+    """Return one entry, if it is kept. Unlike a scan, this can be served from a record cache."""
+    record = records.get(kv, AuditRecord, _key(number))
+    return None if record is None else _entry(record)
+
+
 def read_entries(kv: Reader, after: int, limit: int) -> tuple[Entry, ...]:
     """Return up to `limit` entries numbered above `after`, oldest first."""
     stored = islice(kv.scan(_key(after + 1), prefix_end(AUDIT_PREFIX)), limit)

@@ -81,6 +81,12 @@ def is_cold() -> bool:
     return monotonic() < _cold_until
 
 
+def expect_faults() -> None:
+    """Make the process cold before a read has waited, because pages have left the cache."""
+    global _cold_until  # noqa: PLW0603 - the state of the process
+    _cold_until = monotonic() + COLD_S
+
+
 def first_time(read: Hashable) -> Restartable | None:
     """Return the work that a read may interrupt, if there is any and it has not done so before."""
     work = _thread.work

@@ -15,7 +15,7 @@ Invariants:
 * `digest` is the sum modulo 2^128 of blake2b-128(u32 key length, key, value) over the records of
   a group, so replicas at equal applied index have equal digests and any order of changes agrees.
 * Records read from LMDB or written by a flush are cached in two generations. The cache always
-  matches LMDB, and any overlay takes precedence over it.
+  matches LMDB, and any overlay takes precedence over it. The root group is also `resident`.
 * A group's records lie in a *slot*; a snapshot fills a fresh slot, and one transaction points the
   group to it, so a crash leaves the old state or the new one. Slots without a group are wiped.
 
@@ -38,7 +38,8 @@ import lmdb
 
 from cfs.core import levels
 from cfs.core.errors import Corrupt, Unavailable
-from cfs.core.kv import ViewableStore, prefix_end
+from cfs.core.ids import ROOT_GROUP
+from cfs.core.kv import Reader, ViewableStore, prefix_end
 from cfs.core.raft.message import Config, SnapshotMeta
 from cfs.fs.meta.state.change_log import ChangeLog
 from cfs.fs.meta.state.group_record import (
@@ -55,6 +56,7 @@ from cfs.fs.meta.state.group_record import (
     slot_range,
 )
 from cfs.fs.meta.state.overlay import Changes, Layer, merged
+from cfs.fs.meta.state.resident import Resident
 from cfs.fs.meta.state.tracker import Tracker
 from cfs.fs.meta.state.transaction import Transaction
 from cfs.net.caches import cache_limit
@@ -179,9 +181,9 @@ class GroupState:
 
     def __init__(self, state: State, group: int, record: GroupRecord) -> None:
         self._state = state
-        self._store = state.store
         self.group = group
         self.slot = record.slot
+        self._store = self._reader()
         self._prefix = pack_slot(record.slot)
         self.applied = record.applied
         self.term = record.term
@@ -359,7 +361,10 @@ class GroupState:
     def end_flush(self, record: GroupRecord) -> None:
         """Move the changes that were flushed to LMDB into the read cache."""
         assert self._flushing is not None
-        self._clean.update(self._flushing.values)
+        flushed = self._flushing.values
+        if isinstance(self._store, Resident):
+            self._store.follow((self._prefix + key, value) for key, value in flushed.items())
+        self._clean.update(flushed)
         self._state.clean_bytes += self._flushing_bytes
         self._flushing = None
         self.flushed = SnapshotMeta(index=record.applied, term=record.term, config=record.config)
@@ -390,6 +395,7 @@ class GroupState:
         self.change_log = None
         self.dirty = False
         self.slot = record.slot
+        self._store = self._reader()
         self._prefix = pack_slot(record.slot)
         self.applied, self.term, self.config = record.applied, record.term, record.config
         self.level = record.level
@@ -397,6 +403,10 @@ class GroupState:
         self.recent.clear()
         self.tracker = self._stored_tracker()
         self.flushed = SnapshotMeta(index=record.applied, term=record.term, config=record.config)
+
+    def _reader(self) -> Reader:
+        store = self._state.store
+        return Resident(store, self.slot) if self.group == ROOT_GROUP else store
 
     def _stored_tracker(self) -> Tracker | None:
         if self.level < levels.SITE_RESUME:

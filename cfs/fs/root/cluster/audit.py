@@ -19,7 +19,15 @@ from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_ADMIN, ROOT_AUDIT
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.levels import TRUSTED_TIME
-from cfs.core.root.audit import Audit, AuditWithExpiry, read_entries, read_head, safe_time_ms
+from cfs.core.root.audit import (
+    Audit,
+    AuditWithExpiry,
+    read_entries,
+    read_entry,
+    read_head,
+    safe_time_ms,
+)
+from cfs.fs.kv.prefetch import restarting
 from cfs.fs.membership.audit import log_action
 from cfs.fs.root.runtime.dispatcher import Table, read_request
 from cfs.fs.root.runtime.replica import RootReplica
@@ -102,8 +110,8 @@ class AuditLog:
         number = 0
         if self._replica.require().level >= AUDIT_LEVEL:
             number = await self._replica.propose(self._command(action))
-        stored = read_entries(self._replica.state, number - 1, 1) if number else ()
-        log_action("audit", action, anchor="".join(f"{e.number}:{e.digest}" for e in stored))
+        stored = read_entry(self._replica.state, number) if number else None
+        log_action("audit", action, anchor=f"{number}:{stored.digest}" if stored else "")
         return number
 
     def _command(self, action: Action) -> Audit:
@@ -116,6 +124,9 @@ class AuditLog:
         return Audit(action=action, now_ms=safe_time_ms(replica.state, now_ms, expiry_ms))
 
     async def _list(self, request: admin.AuditList, _by: str) -> admin.AuditPage:
+        return await restarting(self._page, request)
+
+    def _page(self, request: admin.AuditList) -> admin.AuditPage:
         head = read_head(self._replica.state)
         limit = min(max(request.limit, 0), PAGE_MAX)
         after = head.last - limit if request.after is None else min(request.after, head.last)

@@ -47,7 +47,7 @@ class ClusterClock:
             yield from future_time(f"snapshot {newest.name}", newest.created_ms, now_ms)
         head = audit.read_head(state)
         for number in sorted({head.first, head.last} - {0}):  # the first one delays expiry
-            for entry in audit.read_entries(state, number - 1, 1):
+            if entry := audit.read_entry(state, number):
                 yield from future_time(f"audit entry {entry.number}", entry.at_ms, now_ms)
         if (site := sites.read_site(state)) is not None:
             yield from future_time("the last recovery point", site.moment_ms, now_ms)

@@ -19,6 +19,7 @@ def test_only_an_evicted_file_that_fits_is_read(
     file, offsets = tmp_path / "data.mdb", []
     file.write_bytes(bytes(2500))
     assert warmer._memory_bytes() > 1 << 20
+    monkeypatch.setattr(warmer, "SAMPLED_PAGES", 0)
     monkeypatch.setattr(warmer, "PIECE_BYTES", 1000)
     monkeypatch.setattr(warmer, "_memory_bytes", lambda: 5000)
     monkeypatch.setattr(warmer, "thread_faults", lambda: faults_per_s * round(trio.current_time()))
