@@ -11,7 +11,7 @@ it, or when its process is known to be gone. So does one that has no changes to 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 
 import trio
 
@@ -19,7 +19,7 @@ from cfs.core import levels
 from cfs.core.api.session import SilentSession, SilentSessions
 from cfs.core.errors import NotFound, Refused, Retryable
 from cfs.core.ids import ROOT_INO
-from cfs.core.meta import file_locks, read, records
+from cfs.core.meta import file_locks, keys, read, records
 from cfs.fs.meta.leases.leases import FORGET_S, LeaseTable, Parked
 from cfs.fs.meta.leases.recalls import AWAKE_S, Recalls
 from cfs.fs.meta.leases.revocations import Revocations
@@ -48,7 +48,7 @@ class Silences:
         clock: WallClock,
         level: Callable[[], int],
         silent_session_s: Callable[[], float],
-        orphans: Collection[int],
+        orphans: set[int],
     ) -> None:
         self._group = group
         self._table = table
@@ -60,9 +60,15 @@ class Silences:
         self._orphans = orphans
         self._inherited: frozenset[int] = frozenset()
         """The inodes that were unlinked before this term, which an absent client may have open."""
+        self._read_to = math.inf
+        """If there were too many of those, the last that was read. Any higher inode may be one."""
 
     def adopt(self) -> None:
-        """Load the open sessions from the replicated state, once the orphans are known."""
+        """Load the open sessions, and as many unlinked inodes as a parked session can pin."""
+        orphans = read.orphans(self._group.state, 0, PINS_MAX)  # the reaper finds the others
+        self._orphans.update(orphans)
+        if len(orphans) == PINS_MAX:
+            self._read_to = orphans[-1]
         table = self._table
         for session, record in read.sessions(self._group.state).items():
             if record.silent_since_ns:
@@ -72,11 +78,13 @@ class Silences:
         table.absent = set(table.unasserted)
         self._inherited = frozenset(self._orphans if table.absent else ())
 
-    def protected(self) -> Collection[int]:
-        """Return the unlinked inodes that sessions with unknown pins may have open."""
+    def unprotected(self, inos: Iterable[int]) -> list[int]:
+        """Return the unlinked inodes that no session with unknown pins can have open."""
         waited_s = trio.current_time() - self._recalls.term_over_at
         is_over = self._level() < levels.SILENT_SESSIONS and waited_s >= self._revocations.grace_s()
-        return () if is_over or not self._table.absent else self._inherited
+        if is_over or not self._table.absent:
+            return list(inos)
+        return [ino for ino in inos if ino <= self._read_to and ino not in self._inherited]
 
     async def sweep(self, sessions: Iterable[int]) -> None:
         """Park or expire those of these sessions, and of the table's, that are due."""
@@ -119,10 +127,15 @@ class Silences:
         if len(others) >= BOUNDS.sessions and session not in others:
             await self._revocations.expire(session)
             return
-        pins = sorted(self._pins(session, record), key=lambda i: (i not in self._orphans, i))
+        pins = sorted(self._pins(session, record), key=lambda i: (not self._is_unlinked(i), i))
         since_ns = self._clock.time_ns() - int(self._silent_s(session, record) * 1e9)
         parked = Parked(record.name, tuple(pins[:PINS_MAX]))
         await self._revocations.park(session, parked, max(1, since_ns))
+
+    def _is_unlinked(self, ino: int) -> bool:
+        if ino in self._orphans:
+            return True
+        return ino > self._read_to and self._group.state.get(keys.orphan(ino)) is not None
 
     def _pins(self, session: int, record: records.Session) -> set[int]:
         """Return the inodes that a silent client may have open."""

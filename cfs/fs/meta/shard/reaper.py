@@ -15,6 +15,7 @@ import trio
 
 from cfs.core.errors import Retryable
 from cfs.core.meta import commands, read, results
+from cfs.fs.kv.prefetch import restarting
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.log import LOG
 
@@ -31,8 +32,9 @@ Most files have fewer records.
 BATCH = 32
 """The number of unlinked inodes reclaimed per Raft log entry."""
 RESCAN_S = 30.0
-ORPHANS_MAX = 1 << 20
-"""The unlinked inodes that one rescan reads."""
+ORPHANS_MAX = 1 << 17
+"""The unlinked inodes that one rescan adds to the queue, unless as many are waiting there."""
+PAGE = 1024
 GATHER_S = 0.1
 """An extra delay before deleting unlinked inodes, so that more fit in each Raft log entry."""
 
@@ -60,8 +62,8 @@ async def reap(leader: ShardLeader) -> None:
         with trio.move_on_at(min(rescan_at, _due_at(leader))):
             await leader.reap.wait()
         if trio.current_time() >= rescan_at:
-            untracked = _rescan(leader, untracked)
-            rescan_at += RESCAN_S
+            untracked = await _rescan(leader, untracked)
+            rescan_at = trio.current_time() + RESCAN_S
 
 
 def _due_at(leader: ShardLeader) -> float:
@@ -69,16 +71,24 @@ def _due_at(leader: ShardLeader) -> float:
     return next(iter(leader.lingering.values()), math.inf) + GATHER_S
 
 
-def _rescan(leader: ShardLeader, before: set[int]) -> set[int]:
+async def _rescan(leader: ShardLeader, before: set[int]) -> set[int]:
     """Find the unlinked inodes that are missing from the leader's in-memory deletion queue.
 
-    Requests that are cancelled after being proposed leave them behind.
+    Requests that are cancelled after being proposed leave them behind, and a new leader loads only
+    the first of a large backlog.
 
     Only those also seen in the previous scan (`before`) are adopted, because a new one may not be
     pinned yet.
     """
-    untracked = set(read.orphans(leader.group.state, 0, ORPHANS_MAX)) - leader.orphans
-    leader.orphans.update(untracked & before)
+    untracked: set[int] = set()
+    if sum(not leader.table.opened(ino) for ino in leader.orphans) >= ORPHANS_MAX:
+        return untracked
+    page: Sequence[int] = (0,)
+    while page and (room := ORPHANS_MAX - len(untracked)):
+        await trio.lowlevel.checkpoint()
+        page = await restarting(read.orphans, leader.group.state, page[-1], min(PAGE, room))
+        leader.orphans.update(before.intersection(page))
+        untracked.update(ino for ino in page if ino not in leader.orphans)
     return untracked
 
 

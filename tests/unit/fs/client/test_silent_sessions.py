@@ -19,6 +19,7 @@ from cfs.core.ledger import UNIDENTIFIED
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.meta.leases import revocations, silent_sessions
+from cfs.fs.meta.shard import reaper
 from cfs.fs.meta.shard.leader import ShardLeader
 from tests.unit.fs.client.test_stalls import READ, WRITE, is_free, no_journals  # noqa: F401
 from tests.unit.fs.client.test_write_grace import LARGE, heal_after
@@ -439,9 +440,38 @@ def test_a_write_that_waits_for_memory_in_a_full_cluster_fails() -> None:
     run(scenario, seeds=1)
 
 
-def test_a_new_leader_keeps_any_number_of_unlinked_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    orphans = read.orphans  # below, each inode counts as a million
-    monkeypatch.setattr(read, "orphans", lambda kv, after, limit: orphans(kv, after, limit >> 20))
+def test_a_new_leader_reads_few_unlinked_files_and_protects_and_reclaims_all(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(silent_sessions, "PINS_MAX", 2)
+    monkeypatch.setattr(reaper, "ORPHANS_MAX", 2)
+    monkeypatch.setattr(reaper, "PAGE", 1)
+    monkeypatch.setattr(reaper, "RESCAN_S", 3)
+
+    async def scenario(world: World) -> None:
+        a, _, work = await clients(world)
+        handles = dict([await temporary(a, work) for _ in range(9)])
+        world.cut.add("a")
+        world.lead(3 - world.shared.leader)
+        await trio.sleep(30)
+        assert len(leader_of(world).orphans) == 2
+        assert not leader_of(world).silences.unprotected(handles)
+        world.cut.clear()
+        await trio.sleep(5)
+        for fh in handles.values():
+            assert await a.read(fh, 0, 9) == b"scratch"
+            await a.release(fh)
+        await trio.sleep(60)
+        assert not read.orphans(world.shared.state, 0, 1)
+
+    run(scenario, seeds=1)
+
+
+def test_a_new_leader_keeps_as_many_unlinked_files_as_a_session_can_pin(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(silent_sessions, "PINS_MAX", 3)
+    monkeypatch.setattr(reaper, "ORPHANS_MAX", 1)
 
     async def scenario(world: World) -> None:
         a, _, work = await clients(world)
