@@ -545,7 +545,7 @@ def removed_not_reaped() -> None:
             leader.orphaned = saved
 
     mutation.Mutations._after = after  # type: ignore[method-assign]
-    reaper._rescan = lambda _leader, _before: set()  # a rescan would find them after a minute
+    reaper.ORPHANS_MAX = 0  # a rescan would find them after a minute
 
 
 @bug(

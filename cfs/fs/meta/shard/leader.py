@@ -44,7 +44,7 @@ from cfs.core.errors import (
     SessionUnknown,
     Unavailable,
 )
-from cfs.core.ids import SERIAL_MAX, Ino, ShardId, serial_start, shard_of
+from cfs.core.ids import Ino, ShardId, serial_start, shard_of
 from cfs.core.leases.leader import is_fresh
 from cfs.core.meta import commands, keys, mirror, quota, read, reservations, visibility
 from cfs.core.meta.intents import Phase
@@ -232,7 +232,6 @@ class ShardLeader:
     def _adopt(self) -> None:
         """Load orphans, sessions and prepared transactions from the replicated state."""
         state = self.group.state
-        self.orphans.update(read.orphans(state, 0, SERIAL_MAX))  # all, for `protected`
         self.silences.adopt()
         for part in read.open_transactions(state):
             if part.phase is Phase.PREPARED:
@@ -496,10 +495,7 @@ class ShardLeader:
         began wait until every stalled client has returned or is parked.
         """
         table = self.table
-        if table.unasserted:
-            inos = ()
-        elif protected := self.silences.protected():
-            inos = [i for i in inos if i not in protected]
+        inos = () if table.unasserted else self.silences.unprotected(inos)
         free = [i for i in dict.fromkeys(inos) if not table.opened(i) and i not in self._reaping]
         done = trio.Event()
         for ino in free:
