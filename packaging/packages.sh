@@ -15,7 +15,7 @@ elif [ -x /usr/bin/cargo ] || ! command -v cargo >/dev/null; then
   packages="$packages ca-certificates rustc cargo"
   [ "${1:-}" = check ] && packages="$packages rust-clippy rustfmt"
 fi
-[ "${1:-}" = test ] && packages="$packages git make tar rsync acl attr ccache sqlite3 dbench strace e2fsprogs mount iproute2 nftables xfsprogs rclone restic s3cmd awscli s3fs"
+[ "${1:-}" = test ] && packages="$packages git make tar rsync acl attr ccache sqlite3 dbench strace e2fsprogs mount iproute2 nftables xfsprogs btrfs-progs rclone restic s3cmd awscli s3fs"
 [ "${1:-}" = guests ] && packages="$packages git iproute2 mmdebstrap nftables systemd-container"
 case "${1:-}" in dist | guests | test) packages="$packages git openssl patchelf" ;; esac
 case "${1:-}" in dist | guests) packages="$packages rpm" ;; esac

@@ -7,10 +7,12 @@ from contextlib import closing
 
 import pytest
 
-from cfs.fs.store.tidying import Compactor, HolePuncher
+from cfs.fs.store.tidying import SPARE_FILES, Compactor, HolePuncher
 from tests.system.cluster import run, until
 from tests.unit.fs.store.rig import delete, make_put, read, store
+from tests.unit.fs.store.test_dedupe import ref
 from tests.unit.fs.store.test_large_disks import noise, open_real
+from tests.unit.seeds import rare
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="loop devices need root")
 
@@ -73,7 +75,8 @@ def assert_intact(disk):
     assert not disk.current_warnings()
 
 
-def test_deleted_space_returns_also_on_a_copy(top):
+@pytest.mark.parametrize("options", ["-aX", *rare("-a")])
+def test_deleted_space_returns_also_on_a_copy(top, options):
     with closing(open_real(top / "disk", 9)) as disk:
         fill(disk)
         before = free(top)
@@ -82,12 +85,35 @@ def test_deleted_space_returns_also_on_a_copy(top):
         assert_returned(top, before)
     with closing(open_real(top / "disk", 9)) as disk:
         assert tidy(disk) == 0
-    run("cp", "-a", "--sparse=never", "--reflink=never", top / "disk", top / "copy")
+    run("rsync", options, f"{top}/disk/", top / "copy")
     before = free(top)
     with closing(open_real(top / "copy", 9)) as disk:
         assert tidy(disk) == (COUNT - len(DOOMED) if top.name == "btrfs" else 0)
         assert_returned(top, before)
         assert_intact(disk)
+
+
+@pytest.mark.acceptance
+def test_files_index_and_space_follow_the_data_after_twenty_fills(top):
+    count, index_bytes, before = 400, [], free(top)
+    for first in range(0, 20 * count, count):
+        with closing(open_real(top / "disk", 9)) as disk:
+            disk.log.volume_bytes_max = FILE_BYTES
+            for start in range(first, first + count, 100):  # a file each
+                store(disk, *(make_put(n, noise(n, 50_000)) for n in range(start, start + 100)))
+            disk.dedupe.publish([ref(n, n) for n in range(first, first + count)])
+            disk.dedupe.flush(urgently=True)
+            disk.checkpoint()
+            delete(disk, *(n for n in range(first, first + count) if n % 100))
+            tidy(disk)
+        index_bytes.append(sum(file.stat().st_size for file in top.glob("disk/index/*")))
+    kept = range(0, 20 * count, 100)
+    assert len(list(top.glob("disk/*.volume"))) <= SPARE_FILES + 4 < len(kept)
+    assert index_bytes[-1] <= 2 * index_bytes[0]
+    wanted = before - 2 * len(kept) * 50_000
+    until(lambda: free(top) >= wanted, seconds=30, what="the space has returned")
+    with closing(open_real(top / "disk", 9)) as disk:
+        assert all(read(disk, n) == noise(n, 50_000) for n in kept)
 
 
 def test_a_disk_that_another_program_has_filled_opens_and_deletes(top):

@@ -17,7 +17,7 @@ from tests.system.test_snapshots import admin
 from tests.upgrade.contents import differences, fill, pictures
 from tests.upgrade.fleet import Fleet
 from tests.upgrade.software import PREVIOUS, RELEASED
-from tests.upgrade.test_upgrade import assert_whole
+from tests.upgrade.test_upgrade import assert_whole, await_conversion
 
 FIRST, REST = ("meta1", "storage1", "mnt"), ("meta2", "meta3", "storage2", "storage3", "mnt2")
 NEW_COMMANDS = {
@@ -129,6 +129,7 @@ def test_a_rolling_upgrade_and_growth_keep_everything(clusters, level, previous,
             seconds=120,
             what=f"{command} succeeds",
         )
+    await_conversion(cluster)
     assert not differences(was, pictures(cluster, mounts[1]))
     assert_whole(cluster)
     assert "upgrade" in previous.cfs("status", *admin(cluster), check=False).stderr

@@ -95,6 +95,19 @@ def names_versions(status):
     return any("run version" in message for message in status["problems"]) == (len(running) > 1)
 
 
+def await_conversion(cluster):
+    """Wait until the running storage nodes have replaced every index in LMDB."""
+    indexes = [file.parent / "index" for file in cluster.state.glob("storage*/**/*.volume")]
+    assert indexes
+    until(
+        lambda: all(
+            (i / "fragments.db").exists() and not (i / "data.mdb").exists() for i in indexes
+        ),
+        seconds=120,
+        what="the disks are converted",
+    )
+
+
 def assert_whole(cluster):
     """Assert that fsck and scrub, which also compares replicas, find no problems."""
     scrub(cluster)
@@ -151,6 +164,7 @@ def test_old_software_is_refused_once_the_upgrade_is_finished(fleet, was, old, n
         in new.cfs("admin", "upgrade", "status", *admin(cluster)).stdout
     )
 
+    await_conversion(cluster)
     new.cfs("admin", "backup", tmp_path / "backup", *admin(cluster))
     token = new.cfs("node", "token", "--role", "client", *admin(cluster)).stdout.strip()
     for args, message in (
