@@ -16,8 +16,8 @@ from cfs.fs.gateway.s3.protocol.scalars import read_decimal
 from cfs.net.http.message import Request, Response
 
 XML = {"content-type": "application/xml"}
-DOCUMENT_BYTES_MAX = 2 << 20
-"""Maximum XML request size: enough for 1,000 keys to delete or 10,000 parts."""
+DOCUMENT_BYTES_MAX = 4 << 20
+"""Maximum XML request size: enough for 1,000 keys to delete, or 10,000 parts with SHA-512."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

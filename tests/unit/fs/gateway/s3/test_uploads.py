@@ -220,3 +220,13 @@ def test_an_upload_completed_twice_at_once_is_complete(s3, served, bucket):
         with ThreadPoolExecutor(3) as pool:
             done = list(pool.map(complete, clients, [upload] * 3, [parts] * 3))
         assert len({entry["ETag"] for entry in done}) == 1
+
+
+def test_the_list_of_10000_parts_with_the_longest_checksums_is_not_too_large(s3, bucket):
+    """It must fit into `DOCUMENT_BYTES_MAX` of `protocol.request`, which refuses a larger list."""
+    upload = begin(s3, bucket)
+    for digits, code in ((32, "InvalidPart"), (320, "EntityTooLarge")):
+        part = {"ETag": f'"{"0" * digits}"', "ChecksumSHA512": "A" * 86 + "=="}
+        parts = [{"PartNumber": number, **part} for number in range(1, 10_001)]
+        with pytest.raises(ClientError, match=code):
+            complete(s3, upload, parts)
