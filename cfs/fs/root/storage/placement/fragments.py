@@ -284,6 +284,7 @@ class Fragments:
         kept: list[int] = []
 
         async def verify(owner: int) -> None:
+            owed[owner].sort(key=lambda pair: pair[1].segment)  # as the owner has stored them
             for start in range(0, len(owed[owner]), CALL_FRAGMENTS):
                 rows = owed[owner][start : start + CALL_FRAGMENTS]
                 kept.append(await self._verify_and_drop(context, node, owner, rows))
