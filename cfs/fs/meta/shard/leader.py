@@ -736,7 +736,7 @@ class ShardLeader:
 
         async def step() -> None:
             self.locks.sweep()
-            page = self._session_sweep.next_page(self.group.state)
+            page = await restarting(self._session_sweep.next_page, self.group.state)
             await self.silences.sweep(session for session, record in page.items() if record.open)
             obsolete = self._session_sweep.obsolete(page, trio.current_time())
             if self._level() >= levels.LARGE_CLUSTERS:
