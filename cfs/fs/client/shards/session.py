@@ -32,7 +32,14 @@ from cfs.core.api.methods import (
     ReplyT,
     RequestT,
 )
-from cfs.core.errors import CfsError, DeadlineExceeded, FsError, SessionExpired, SessionUnknown
+from cfs.core.errors import (
+    CfsError,
+    DeadlineExceeded,
+    FsError,
+    SessionExpired,
+    SessionUnknown,
+    Unavailable,
+)
 from cfs.core.ids import Ino, ShardId, group_of, shard_of
 from cfs.fs.client.leases.drops import DROPS_MAX, Drops
 from cfs.fs.client.leases.queue import Queue
@@ -109,7 +116,7 @@ class Session:
         self._nursery: trio.Nursery | None = None
         self._reasserting: set[int] = set()
         self._numberings: dict[int, SequenceNumbers] = {}
-        self._stopped = False
+        self._stopped = self._has_ended = False
         self._distrust_until = -math.inf
 
     async def start(self, nursery: trio.Nursery, session: int) -> None:
@@ -412,6 +419,8 @@ class Session:
             if state.trust_until != seen and trio.current_time() < state.trust_until:
                 return
             shard = state.shard
+            if self._has_ended:  # a background request has crossed the end, and must not undo it
+                raise Unavailable(f"session {self.id} has ended")
             first = not state.term_s
             held = () if expired or first else tuple(self._held(state))
             if not expired:
@@ -518,7 +527,7 @@ class Session:
 
     async def end(self) -> None:
         """End the session in every shard, best effort, so other clients need not await expiry."""
-        self._stopped = True
+        self._stopped = self._has_ended = True
         by_node: dict[int, list[int]] = {}
         for state in self._shards.values():
             node = self._router.leader(group_of(ShardId(state.shard)))

@@ -6,6 +6,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from cfs.core.api.meta import Release
+from cfs.core.errors import Unavailable
 from cfs.core.meta import commands, read
 from cfs.fs.meta.leases.leases import FORGET_S
 from cfs.fs.meta.shard import session_sweep
@@ -28,6 +30,21 @@ def test_ended_sessions_are_deleted_with_their_replies(level: int, kept: set[str
         assert {record.name for record in read.sessions(state).values()} == kept
         assert bool(list(state.scan(b"a", b"b"))) == ("writer" in kept)
         assert await staying.read_file("/f") == b"x"
+
+    run(scenario, seeds=1)
+
+
+def test_a_late_request_does_not_reopen_an_ended_session() -> None:
+    async def scenario(world: World) -> None:
+        files = await world.client("writer")
+        await write(files, b"f", b"x")
+        await files.close()
+        await trio.sleep(1)
+        with pytest.raises(Unavailable, match="has ended"):
+            await files.client.session.mutate(
+                0, Release(inos=(2,)), deadline=files.client.deadline()
+            )
+        assert not any(record.open for record in read.sessions(world.shared.state).values())
 
     run(scenario, seeds=1)
 
