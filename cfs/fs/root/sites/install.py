@@ -445,6 +445,11 @@ class Installer:
 
     async def _record(self, journal: bytes, phase: bytes, steps: list[Step]) -> bytes:
         data = msgspec.msgpack.encode(steps)
+        if (
+            len(data) > copying.RECORD_BYTES_MAX
+            and (await self._files.getattr(self._journals)).volume
+        ):
+            raise _Obstacle(f"its {len(steps):,} changes are too many to install together")
         await copying.write_record(self._files, self._journals, journal + b"." + phase, data)
         return phase
 

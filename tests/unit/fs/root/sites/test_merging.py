@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from cfs.core.api.annex import ANNEX_LEVEL
 from cfs.core.api.locking import OFFSET_MAX, LockKind
@@ -21,9 +22,10 @@ from cfs.core.meta import acl
 from cfs.fs.client.annexes import S3_METADATA_XATTR
 from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import identity
-from cfs.fs.root.sites import install, merging
+from cfs.fs.root.sites import copying, install, merging
 from cfs.fs.root.sites.differences import ANNEX_PART, Tree
 from cfs.fs.root.sites.merge_plan import Options
+from cfs.fs.root.sites.set_aside import SetAside
 from tests.system.cluster import full
 from tests.unit.fs.root.sites.diverged import (
     CHANGES,
@@ -476,5 +478,29 @@ def test_a_lock_is_noticed_among_more_files_than_failback_locks(
         await holder.setlk(ino, 7, 0, OFFSET_MAX, LockKind.NONE, 1, wait=False, flock=flock)
         await sites.apply(b"/d")
         assert await contents(sites.b) == dict.fromkeys(common, "a")
+
+    with_sites(scenario)
+
+
+@pytest.mark.parametrize(
+    ("volume", "bytes_max", "is_merged"), [(1, 16, False), (1, 4096, True), (0, 16, True)]
+)
+def test_no_journal_is_written_that_a_recovery_would_ignore(
+    monkeypatch: pytest.MonkeyPatch, volume: int, bytes_max: int, *, is_merged: bool
+) -> None:
+    monkeypatch.setattr(copying, "RECORD_BYTES_MAX", bytes_max)
+
+    async def scenario(sites: Sites) -> None:
+        await sites.diverge(files("/d/f"))
+        await edit(sites.a, {"/d/f": "a"})
+        journals, getattr_ = await SetAside(sites.b, MARK).directory(b"work"), sites.b.getattr
+
+        async def in_volume(ino: int) -> Any:
+            return replace(await getattr_(ino), volume=volume if ino == journals else 0)
+
+        monkeypatch.setattr(sites.b, "getattr", in_volume)
+        conflicts = await sites.merge()
+        assert await sites.b.read_file("/d/f") == (b"a" if is_merged else b"common")
+        assert ["too many" in c.reason for c in conflicts.values()] == ([] if is_merged else [True])
 
     with_sites(scenario)
