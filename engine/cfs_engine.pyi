@@ -10,6 +10,7 @@ _Totals: TypeAlias = tuple[list[int], float, int]  # requests per latency bucket
 VERSION: str
 INTERFACE: int
 FRAGMENTS_ALPN: bytes
+JOURNALS_ALPN: bytes
 PUTS_ALPN: bytes
 
 @final
@@ -225,7 +226,31 @@ class VolumeKey:
 class JournalLink:
     """A connection to a metadata node. The constructor blocks for up to 5 s; raises OSError."""
 
-    def __new__(cls, trust: Trust, host: str, port: int, uri: str, hello: bytes) -> JournalLink: ...
+    def __new__(
+        cls, trust: Trust, host: str, port: int, uri: str, hello: bytes, alpn: bytes | None = None
+    ) -> JournalLink: ...
+    def fileno(self) -> int: ...
+    def send(self, record: bytes) -> None:
+        """Send a record without waiting. After OSError, the link must not be used again."""
+
+    def receive(self) -> tuple[bool, bytes]:
+        """Return whether the record was kept, and the reply or error. Raises like `send`."""
+
+@final
+class JournalStore:
+    """Implements `cfs.fs.meta.log.tail.JournalStore`. A lent file must have `fileno`."""
+
+    def __new__(cls, latency_bounds_s: Sequence[float]) -> JournalStore: ...
+    def adopt(self, trust: Trust, socket: int, python: int) -> None:
+        """Serve an accepted socket, and relay to a blocking Unix socket. Raises OSError."""
+
+    def grant(self, grant: object) -> None: ...
+    def revoke(self, group: int, prefix: bytes) -> list[bytes]: ...
+    def lend(self, file: object, tail: object) -> None: ...
+    def recall(self) -> bool: ...
+    def reclaim(self) -> tuple[int, list[tuple[int, bytes]], int]: ...
+    def report(self) -> dict[str, _Totals]:
+        """Return the records stored since the last call, by member URI."""
 
 class _Run(TypedDict):
     offset: int
@@ -255,9 +280,9 @@ def encrypted_bytes() -> int:
     """Return the bytes of plaintext that `VolumeKey.encrypt` has processed in this process."""
 
 def set_failpoint(name: str, armed: bool) -> bool:
-    """For tests: make the next `fetch`, `serve`, `send` or `intake` panic; return the old state.
+    """For tests: make the next `fetch`, `serve`, `send`, `intake` or `journal` panic.
 
-    While `tiny` is armed, caches, pools and queues have tiny limits.
+    Returns the old state. While `tiny` is armed, caches, pools and queues have tiny limits.
     """
 
 def serve_burst(

@@ -11,6 +11,7 @@ supervision   keeps the failure of a background task from ending its node
 workers       the status of the background workers of a process
 native        access to the optional native engine
 engine_events delivers the events and statistics of native threads
+relayed       a connection whose TLS ends in the native engine
 silence       keepalive: when a silent peer is pinged and when it is disconnected
 congestion    recognises a slow link
 calls         pending outgoing calls

@@ -98,7 +98,7 @@ class Server:
         """Serve RPC requests until cancelled, then close every connection."""
         task_status.started()
         try:
-            await self._listener.serve(self._serve)
+            await self._listener.serve(self.serve)
         finally:
             for peer in list(self.peers):
                 peer.close("the server is shutting down")
@@ -112,7 +112,8 @@ class Server:
                 self.outgrown.note(peer)
                 peer.close_outdated()
 
-    async def _serve(self, connection: Connection) -> None:
+    async def serve(self, connection: Connection) -> None:
+        """Answer the requests of one accepted connection until it ends."""
         try:
             account = self._accounts.enter(connection.peer_role, connection.peer_name)
         except Unavailable as error:

@@ -80,7 +80,7 @@ _META = "meta"
 _CLIENTS = frozenset({"client", "gateway", "reader"})
 
 Adopt = Callable[[socket.socket], None]
-"""Takes over an accepted socket by duplicating it."""
+"""Takes over an accepted socket by duplicating it, or raises OSError to leave it to RPC."""
 
 
 class ExpiredAccess(enum.Enum):

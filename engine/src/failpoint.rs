@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 pub static FETCH: Failpoint = Failpoint(AtomicBool::new(false));
 pub static INTAKE: Failpoint = Failpoint(AtomicBool::new(false));
+pub static JOURNAL: Failpoint = Failpoint(AtomicBool::new(false));
 pub static SEND: Failpoint = Failpoint(AtomicBool::new(false));
 pub static SERVE: Failpoint = Failpoint(AtomicBool::new(false));
 pub static TINY: Failpoint = Failpoint(AtomicBool::new(false));

@@ -163,7 +163,7 @@ fn an_intake_accepts_only_the_next_write_of_its_grant() {
 
 #[test]
 fn rpc_headers_stay_within_limits() {
-    let valid = Header { kind: 3, request: 1, message_bytes: 9 }.encode(0);
+    let valid = Header { kind: 3, method: 0, request: 1, message_bytes: 9 }.encode();
     fuzz(50_000, |random| {
         let mut bytes = random.mutate(&valid[..36]);
         bytes.resize(36, 0);

@@ -13,6 +13,7 @@ contents        opening, writing, syncing and closing files
 reader          reading files, and readahead
 loans           lends the extents of open files to the native engine
 bursts          lets the native engine append to a file's fsync journal
+journal_links   the connections on which the engine sends journal records
 intake          lets the native engine acknowledge consecutive large writes
 ranges          fallocate, lseek and copy_file_range
 locking         flock and byte-range locks

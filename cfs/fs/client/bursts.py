@@ -28,11 +28,9 @@ from cfs.fs.client.buffers.file import File
 from cfs.fs.client.buffers.journal import Journal
 from cfs.fs.client.contents import Contents
 from cfs.fs.client.handles import Handle
-from cfs.net import hello
+from cfs.fs.client.journal_links import JournalLinks
 from cfs.net.boot_clock import boot_time_s
-from cfs.net.certificates import member_uri
 from cfs.net.log import LOG
-from cfs.net.tasks import try_start
 
 if TYPE_CHECKING:
     import cfs_engine
@@ -47,8 +45,6 @@ SINGLE_S = 0.003
 """A burst of a single record is worthwhile if it stops the event loop for at most this long."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.005, 10.0
 """The pause after a burst that was not worthwhile, which doubles until one is."""
-LINK_IDLE_S = 2.0
-"""An unused connection is closed within twice this time, before the node would ping it."""
 
 
 class Grant(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,18 +75,16 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Bursts:
-    """Decides when the engine serves one client's fsyncs, and keeps its connections."""
+    """Decides when the engine serves one client's fsyncs."""
 
     def __init__(
         self, contents: Contents, trust: cfs_engine.Trust, cipher: Callable[[], ChunkCipher]
     ) -> None:
         self._contents = contents
         self._client = contents.client
-        self._trust = trust
         self._cipher = cipher
-        self._links: dict[int, cfs_engine.JournalLink] = {}
-        self._connecting: set[int] = set()
-        self._used: set[int] = set()
+        self._links = JournalLinks(self._client, trust)
+        self._client.router.send_record = self._links.send
         self._pause_s = PAUSE_S_MIN
         self._resume_at = -math.inf
         self._synced_ino = 0
@@ -118,20 +112,22 @@ class Bursts:
 
         handle = self._contents.handles.handle(fh)
         journal = self._client.writeback.idle_journal(handle.file)
-        if journal is None or not self._permits(handle, journal) or not self._connect(journal):
+        if journal is None or not self._permits(handle, journal):
+            return None
+        if (links := self._links.idle(journal.quorum)) is None:
             return None
         grant = self._grant(fh, handle, journal)
         key = self._cipher().native[grant.key_version]
-        quorum = [(self._links[n], msgspec.msgpack.encode(a)) for n, a in journal.quorum.items()]
+        quorum = list(zip(links, map(msgspec.msgpack.encode, journal.quorum.values()), strict=True))
         mark = self._client.recovery_log.lend(handle.file.ino)
         try:
             outcome = cfs_engine.serve_burst(device, first, grant, key, quorum, mark)
         except OSError as error:
-            self._fail(str(error))
+            self._fail(journal, str(error))
             return None
         self._apply(handle.file, journal, outcome)
         if outcome.error is not None:
-            self._fail(outcome.error)
+            self._fail(journal, outcome.error)
         elif len(outcome.durable) > 1 or (outcome.durable and _seconds(outcome) <= SINGLE_S):
             self._pause_s = PAUSE_S_MIN
         else:
@@ -195,52 +191,14 @@ class Bursts:
         elif not file.dirty:
             client.recovery_log.cleaned(file.ino)
 
-    def _fail(self, reason: str) -> None:
+    def _fail(self, journal: Journal, reason: str) -> None:
         LOG.debug("burst_failed", reason=reason)
-        self._links.clear()
+        self._links.close(journal.quorum)
         self._pause()
 
     def _pause(self) -> None:
         self.defer(self._pause_s)
         self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
-
-    def _connect(self, journal: Journal) -> bool:
-        """Return whether the quorum is connected; if not, connect in the background."""
-        self._used.update(journal.quorum)
-        missing = journal.quorum.keys() - self._links.keys()
-        for node in missing - self._connecting:
-            self._connecting.add(node)
-            try_start(self._client.nursery, self._keep_link, node)
-        return not missing
-
-    async def _keep_link(self, node: int) -> None:
-        try:
-            link = self._links[node] = await self._dial(node)
-        except OSError as error:
-            self._fail(str(error))
-            return
-        finally:
-            self._connecting.discard(node)
-        self._used.add(node)
-        while self._links.get(node) is link:
-            if node not in self._used:
-                del self._links[node]
-                return
-            self._used.remove(node)
-            await trio.sleep(LINK_IDLE_S)
-
-    async def _dial(self, node_id: int) -> cfs_engine.JournalLink:
-        import cfs_engine  # noqa: PLC0415 - optional
-
-        cluster = self._client.router.cluster_map()
-        node = cluster.node(node_id)
-        if node is None:
-            raise ConnectionError(f"node {node_id} has left the cluster")
-        uri = member_uri(cluster.cluster_id, node.role, node.member_name)
-        greeting = msgspec.msgpack.encode(hello.ours(level=cluster.level))
-        return await trio.to_thread.run_sync(
-            cfs_engine.JournalLink, self._trust, node.host, node.port, uri, greeting
-        )
 
 
 def _seconds(outcome: cfs_engine.BurstOutcome) -> float:

@@ -204,6 +204,10 @@ class RealFile:
         with self._descriptor as descriptor:
             os.ftruncate(descriptor, size)
 
+    def fileno(self) -> int:
+        """Return the descriptor, for a caller that keeps the file open meanwhile."""
+        return self._descriptor.number
+
     def size(self) -> int:
         """Return the file size in bytes."""
         with self._descriptor as descriptor:

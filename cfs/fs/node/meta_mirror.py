@@ -81,9 +81,16 @@ class MetaMirror:
     async def _run(self, mirror: Mirror, host: Host) -> None:
         worker = Worker("mirror")
 
+        async def tend(wanted: int, used_bytes: int) -> bool:
+            if wanted:  # a new copy would miss the engine's writes
+                await host.writer.keep_tail()
+            else:
+                host.writer.lends_tail = True
+            return await self._process.threads.run(mirror.tend, wanted, used_bytes)
+
         async def step() -> None:
             used_bytes = host.log.bytes_used() + self.store.bytes_used()
-            while await self._process.threads.run(mirror.tend, self._wanted(host), used_bytes):
+            while await tend(self._wanted(host), used_bytes):
                 worker.state = "copying"
             worker.state, worker.progress = "idle", ", ".join(map(str, mirror.complete))
 

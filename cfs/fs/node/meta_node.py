@@ -37,6 +37,7 @@ from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.kv.warmer import Warmer
 from cfs.fs.membership.audit import AuditReporter
 from cfs.fs.membership.heartbeat import HeartbeatSender
+from cfs.fs.meta.journal.link_server import LinkServer, NativeLinkServer
 from cfs.fs.meta.journal.service import JournalService
 from cfs.fs.meta.log.log_owner import NOTE_NAME, require_own_log, votes
 from cfs.fs.meta.log.wal import Wal
@@ -74,6 +75,7 @@ from cfs.net.log import LOG
 from cfs.net.peer import Peer
 from cfs.net.retry import any_error, retry
 from cfs.net.supervision import keep_running
+from cfs.net.tls import TlsTransport
 
 SESSION_RETRY_S = 0.5
 
@@ -141,7 +143,10 @@ class MetaNode:
             admit=self.host.catch_up.admit,
             is_held=lambda: process.view.map.held,
         )
-        self.journals = JournalService(self.host, self.service.shard_leader, self._belongs)
+        self._journal_links = self._link_server()
+        self.journals = JournalService(
+            self.host, self.service.shard_leader, self._belongs, self._linked
+        )
         self.leaders = Leaders(
             node=node,
             pool=process.pool,
@@ -152,6 +157,15 @@ class MetaNode:
         self._links = SiteLinks(process.directory, lambda: self.root_server.vault)
         self.root_server = self._root_office(uploader)
         self.leaders.serve(self.root_server.handlers)
+
+    def _link_server(self) -> LinkServer | None:
+        process = self.process
+        if process.trust is not None and isinstance(process.transport, TlsTransport):
+            return NativeLinkServer(process.transport, process.trust, process.usage)
+        return process.ports.journal_links
+
+    def _linked(self, peer: Peer) -> str | None:
+        return self._journal_links.linked(peer) if self._journal_links else None
 
     def _belongs(self, session: int, peer: Peer) -> bool:
         return self._numbers.belongs(session, str(peer.role), peer.name, proven=peer.scope.tenant)
@@ -305,6 +319,8 @@ class MetaNode:
         nursery.start_soon(keep_running, self.exporter.run)
         nursery.start_soon(keep_running, partial(self._keys.follow, self._uploader))
         nursery.start_soon(keep_running, self.journals.run, self.leaders)
+        if self._journal_links is not None:
+            nursery.start_soon(keep_running, self._journal_links.run, server, self.host.writer)
         LOG.info("node_serving", role="meta", host=process.member.host, port=server.port)
         supervisor.notify_ready()
         await server.run()
@@ -337,10 +353,12 @@ class MetaNode:
 
     def counters(self) -> dict[str, int]:
         """Return this process's counters for the heartbeat."""
+        in_engine = self._journal_links.stored_count if self._journal_links else 0
         return {
             **self.process.counters.snapshot(),
             "chunks_packed": self.packer.packed_chunks,
-            "journal_records": self.journals.kept_count,
+            "journal_records": self.journals.kept_count + in_engine,
+            "engine_journal_records": in_engine,
             **self.mirror.counters(),
         }
 

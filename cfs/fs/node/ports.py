@@ -31,6 +31,7 @@ from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 if TYPE_CHECKING:
     from cfs.core.kv import ViewableStore
     from cfs.fs.bucket.port import Account, Bucket
+    from cfs.fs.meta.journal.link_server import LinkServer
     from cfs.fs.store.layout import DiskHandle, DiskPath
     from cfs.fs.store.tier.link import Buckets
 
@@ -63,6 +64,8 @@ class Ports(Protocol):
     core_count: int
     inline_log: bool
     """Write a metadata node's log in the event loop: for the simulator."""
+    journal_links: LinkServer | None
+    """A stand-in for a metadata node's native engine: for the simulator."""
     meta_reserve_bytes: int
     """Space preallocated for each of the metadata log and state, for use on a full disk."""
 
@@ -134,6 +137,7 @@ class SystemPorts:
     """
 
     inline_log = False
+    journal_links: LinkServer | None = None
     meta_reserve_bytes = 32 << 20
 
     def __init__(self, directory: Path) -> None:

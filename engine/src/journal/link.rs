@@ -1,38 +1,43 @@
 //! An RPC connection to a metadata node (`cfs.net.frame`) that only calls `meta.journal`.
 //!
-//! Replies are compared with the bytes that Python expects, and never decoded.
+//! Replies are passed to Python or compared with the bytes that it expects, and never decoded.
 
 use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Instant;
 
 use crate::net::stream::{Endpoint, Stream};
 use crate::net::trust::Trust;
 
+/// Asks for the node's engine (`relay`). The frames are the same without it.
+pub const ALPN: &[u8] = b"cfs-journals/1";
 const MAGIC: &[u8; 4] = b"CFS\x01";
-const HEADER_BYTES: usize = 40;
+pub const HEADER_BYTES: usize = 40;
 const CHECKSUM_AT: usize = 36;
-/// The limit of a HELLO, which is longer than any acknowledgement.
-pub const MESSAGE_BYTES_MAX: usize = 4096;
+/// A burst's record is at most a whole journal, of 512 KiB.
+pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 const HELLO: u8 = 1;
-const REQUEST: u8 = 2;
-const REPLY: u8 = 3;
-const JOURNAL_METHOD: u16 = 35;
+pub const REQUEST: u8 = 2;
+pub const REPLY: u8 = 3;
+const ERROR: u8 = 4;
+pub const JOURNAL_METHOD: u16 = 35;
 
 #[derive(Debug, PartialEq)]
 pub struct Header {
     pub kind: u8,
+    pub method: u16,
     pub request: u64,
     pub message_bytes: usize,
 }
 
 impl Header {
-    pub fn encode(&self, method: u16) -> [u8; HEADER_BYTES] {
+    pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..4].copy_from_slice(MAGIC);
         bytes[4] = self.kind;
-        bytes[6..8].copy_from_slice(&method.to_be_bytes());
+        bytes[6..8].copy_from_slice(&self.method.to_be_bytes());
         bytes[8..16].copy_from_slice(&self.request.to_be_bytes());
         bytes[16..20].copy_from_slice(&(self.message_bytes as u32).to_be_bytes());
         let checksum = crc32c::crc32c(&bytes[..CHECKSUM_AT]);
@@ -49,11 +54,19 @@ impl Header {
             && u32_at(CHECKSUM_AT)? == crc32c::crc32c(&bytes[..CHECKSUM_AT])
             && (flags, payload_bytes) == (0, 0)
             && message_bytes <= MESSAGE_BYTES_MAX;
-        valid.then_some(Self { kind: bytes[4], request, message_bytes })
+        valid.then_some(Self {
+            kind: bytes[4],
+            method: u16::from_be_bytes([bytes[6], bytes[7]]),
+            request,
+            message_bytes,
+        })
     }
 }
 
-/// A link must be dropped after any error.
+/// The message of the expected frame, or that of an ERROR frame.
+pub type Answer = Result<Vec<u8>, Vec<u8>>;
+
+/// A link must be dropped after any I/O error.
 pub struct Link {
     stream: Stream,
     request: u64,
@@ -64,13 +77,14 @@ impl Link {
     pub fn connect(
         trust: &Arc<Trust>,
         endpoint: &Endpoint,
+        alpn: Option<&[u8]>,
         hello: &[u8],
         deadline: Instant,
     ) -> io::Result<Self> {
-        let stream = Stream::connect(trust, endpoint, None, deadline)?;
+        let stream = Stream::offer(trust, endpoint, alpn, deadline)?;
         let mut link = Self { stream, request: 0 };
         link.send(HELLO, 0, hello, deadline)?;
-        link.receive(HELLO, deadline)?;
+        link.receive(HELLO, deadline)?.map_err(|_| declined())?;
         Ok(link)
     }
 
@@ -82,25 +96,40 @@ impl Link {
 
     /// Wait for the reply to the last `append`, which must equal `acknowledgement`.
     pub fn confirm(&mut self, acknowledgement: &[u8], deadline: Instant) -> io::Result<()> {
-        if self.receive(REPLY, deadline)? != acknowledgement {
+        if self.reply(deadline)?.map_err(|_| declined())? != acknowledgement {
             return Err(io::Error::other("the shard's term or voters changed"));
         }
         Ok(())
     }
 
-    fn send(&mut self, kind: u8, method: u16, message: &[u8], deadline: Instant) -> io::Result<()> {
-        let header = Header { kind, request: self.request, message_bytes: message.len() };
-        self.stream.send(&[&header.encode(method), message], deadline)
+    /// Wait for the reply to the last `append`.
+    pub fn reply(&mut self, deadline: Instant) -> io::Result<Answer> {
+        self.receive(REPLY, deadline)
     }
 
-    fn receive(&mut self, kind: u8, deadline: Instant) -> io::Result<Vec<u8>> {
+    fn send(&mut self, kind: u8, method: u16, message: &[u8], deadline: Instant) -> io::Result<()> {
+        let header = Header { kind, method, request: self.request, message_bytes: message.len() };
+        self.stream.send(&[&header.encode(), message], deadline)
+    }
+
+    fn receive(&mut self, kind: u8, deadline: Instant) -> io::Result<Answer> {
         let mut bytes = [0; HEADER_BYTES];
         self.stream.receive(&mut bytes, deadline)?;
         let header = Header::decode(&bytes)
-            .filter(|header| (header.kind, header.request) == (kind, self.request))
-            .ok_or_else(|| io::Error::other("the metadata node declined"))?;
+            .filter(|header| [kind, ERROR].contains(&header.kind) && header.request == self.request)
+            .ok_or_else(declined)?;
         let mut message = vec![0; header.message_bytes];
         self.stream.receive(&mut message, deadline)?;
-        Ok(message)
+        Ok(if header.kind == kind { Ok(message) } else { Err(message) })
     }
+}
+
+impl AsFd for Link {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stream.as_fd()
+    }
+}
+
+fn declined() -> io::Error {
+    io::Error::other("the metadata node declined")
 }

@@ -69,6 +69,20 @@ impl Stream {
         alpn: Option<&[u8]>,
         deadline: Instant,
     ) -> io::Result<Self> {
+        let stream = Self::offer(trust, endpoint, alpn, deadline)?;
+        if stream.tls.alpn_protocol() != alpn {
+            return Err(io::Error::new(ErrorKind::Unsupported, "the node runs without the engine"));
+        }
+        Ok(stream)
+    }
+
+    /// Connect to a node, whose RPC server answers if the node does not speak `alpn`.
+    pub fn offer(
+        trust: &Arc<Trust>,
+        endpoint: &Endpoint,
+        alpn: Option<&[u8]>,
+        deadline: Instant,
+    ) -> io::Result<Self> {
         let socket = dial(endpoint, trust.rdma, deadline)?;
         let mut config = trust.policy().client.clone();
         config.alpn_protocols.extend(alpn.map(<[u8]>::to_vec));
@@ -77,9 +91,6 @@ impl Stream {
             Self::handshake(trust, socket, tls.map_err(io::Error::other)?.into(), deadline)?;
         if stream.peer != endpoint.uri {
             return Err(refused(format!("it names {}", stream.peer)));
-        }
-        if stream.tls.alpn_protocol() != alpn {
-            return Err(io::Error::new(ErrorKind::Unsupported, "the node runs without the engine"));
         }
         Ok(stream)
     }
@@ -107,6 +118,17 @@ impl Stream {
     /// The peer's member URI, `cfs://<cluster>/<role>/<name>`.
     pub fn peer(&self) -> &str {
         &self.peer
+    }
+
+    /// The peer's certificate, in DER.
+    pub fn certificate(&self) -> Option<&[u8]> {
+        Some(self.tls.peer_certificates()?.first()?)
+    }
+
+    /// Return whether input has already left the socket. If not, the caller polls for it.
+    pub fn has_input(&mut self) -> bool {
+        self.awaits_peer = false;
+        !self.socket.buffer().is_empty() || !self.tls.wants_read()
     }
 
     pub fn speaks(&self, alpn: &[u8]) -> bool {

@@ -1,10 +1,10 @@
-//! The Python classes for bursts of small fsyncs. Their calls wait, and release the GIL meanwhile.
+//! The Python classes for bursts of small fsyncs. A call that waits releases the GIL.
 
 #![forbid(unsafe_code)]
 
 use std::cell::RefCell;
 use std::fs::File;
-use std::os::fd::RawFd;
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -30,6 +30,7 @@ pub struct JournalLink(Mutex<Link>);
 #[pymethods]
 impl JournalLink {
     #[new]
+    #[pyo3(signature = (trust, host, port, uri, hello, alpn = None))]
     fn new(
         py: Python<'_>,
         trust: &Trust,
@@ -37,10 +38,25 @@ impl JournalLink {
         port: u16,
         uri: String,
         hello: &[u8],
+        alpn: Option<&[u8]>,
     ) -> PyResult<Self> {
         let (endpoint, deadline) = (Endpoint { host, port, uri }, Instant::now() + CONNECT_TIMEOUT);
-        let link = py.detach(|| contain(|| Link::connect(&trust.0, &endpoint, hello, deadline)))?;
+        let link =
+            py.detach(|| contain(|| Link::connect(&trust.0, &endpoint, alpn, hello, deadline)))?;
         Ok(Self(Mutex::new(link)))
+    }
+
+    fn fileno(&self) -> RawFd {
+        self.0.lock().as_fd().as_raw_fd()
+    }
+
+    fn send(&self, record: &[u8]) -> PyResult<()> {
+        Ok(contain(|| self.0.lock().append(record, Instant::now()))?)
+    }
+
+    fn receive(&self) -> PyResult<(bool, Vec<u8>)> {
+        let answer = contain(|| self.0.lock().reply(Instant::now()))?;
+        Ok((answer.is_ok(), answer.unwrap_or_else(|error| error)))
     }
 }
 

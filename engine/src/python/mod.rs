@@ -3,6 +3,7 @@
 //! Their methods run in the event loop and hold the GIL, so none waits for the network or a disk.
 
 mod journal;
+mod journal_store;
 mod put;
 mod reader;
 mod server;
@@ -26,6 +27,8 @@ use crate::net::trust::{self, Policy};
 pub fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("FRAGMENTS_ALPN", ALPN)?;
     module.add_class::<Trust>()?;
+    module.add("JOURNALS_ALPN", crate::journal::link::ALPN)?;
+    module.add_class::<journal_store::JournalStore>()?;
     module.add_class::<journal::JournalLink>()?;
     module.add_function(wrap_pyfunction!(journal::serve_burst, module)?)?;
     module.add_function(wrap_pyfunction!(set_failpoint, module)?)?;
@@ -44,6 +47,7 @@ fn set_failpoint(name: &str, armed: bool) -> PyResult<bool> {
     match name {
         "fetch" => Ok(failpoint::FETCH.set(armed)),
         "intake" => Ok(failpoint::INTAKE.set(armed)),
+        "journal" => Ok(failpoint::JOURNAL.set(armed)),
         "send" => Ok(failpoint::SEND.set(armed)),
         "serve" => Ok(failpoint::SERVE.set(armed)),
         "tiny" => Ok(failpoint::TINY.set(armed)),

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import trio
 
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap
-from cfs.core.api.methods import ROOT_SESSION, ROOT_STATUS, Method, ReplyT, RequestT
+from cfs.core.api.methods import META_JOURNAL, ROOT_SESSION, ROOT_STATUS, Method, ReplyT, RequestT
 from cfs.core.errors import DeadlineExceeded, Refused, Retryable, Revoked
 from cfs.core.ids import ROOT_GROUP
 from cfs.fs.client.limits import Limits
@@ -35,6 +35,8 @@ class Router:
         self._logged_stale = False
         self.sent: Counter[str] = Counter()
         """The number of RPCs sent, by method."""
+        self.send_record: Callable[[int, Any, ReplyCallback], bool] = lambda *_: False
+        """Tries to send a journal record on a link of the engine; see `journal_links`."""
         self._leaders = Leaders(
             self._call, self.voters, attempt_s=limits.attempt_s, refresh=self._refresh
         )
@@ -95,6 +97,8 @@ class Router:
         See `EagerCalls`.
         """
         self.sent[method] += 1
+        if method == META_JOURNAL and self.send_record(node, request, on_reply):
+            return
         self._calls.start_call(node, method, request, on_reply, timeout_s=self._limits.attempt_s)
 
     async def _call(

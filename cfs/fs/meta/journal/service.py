@@ -3,6 +3,10 @@
 A follower's state may lag, so it accepts any record that belongs to the sender; the leader
 validates. Raft terms fence records as they fence entries. A replica that has answered a term's
 collection reports that term or a later one from then on, so no earlier leader finds a majority.
+
+With a record, the replica grants the native engine the journal's next ones, if it would admit any
+that a correct client sends. A grant ends before its records are read (`records`), before an entry
+is applied, at a freeze, and when the replica's term, role or doubt changes or it stops.
 """
 
 from __future__ import annotations
@@ -12,17 +16,19 @@ from typing import Any
 
 from cfs.core import levels
 from cfs.core.api.journal import Collect, Collected, JournalRecord, RecordKept, ReplayAll
-from cfs.core.api.meta import Empty
+from cfs.core.api.meta import Empty, ExtentKind
 from cfs.core.api.methods import META_COLLECT, META_JOURNAL, META_REPLAY
 from cfs.core.errors import Unavailable
-from cfs.core.ids import ALL_VOLUMES, GroupId, Ino, group_of, shard_of, shard_of_group
-from cfs.core.meta import journal, read, volumes
+from cfs.core.ids import GroupId, Ino, group_of, shard_of, shard_of_group
+from cfs.core.meta import read
 from cfs.fs.meta.leases.leases import not_owned
+from cfs.fs.meta.log import granted
 from cfs.fs.meta.log.lone_writer import WAIT_S
 from cfs.fs.meta.replicas.host import Group, Host
 from cfs.fs.meta.shard.leader import Belongs, ShardLeader
 from cfs.fs.meta.transactions.leaders import CALL_S, Leaders
 from cfs.net.handlers import Context, Handler, handles
+from cfs.net.peer import Peer
 from cfs.net.periodic import run_periodically
 from cfs.net.tasks import run_all
 from cfs.net.workers import Worker
@@ -35,13 +41,18 @@ class JournalService:
     """Serves the fsync journal RPCs for all Raft replicas on one metadata node."""
 
     def __init__(
-        self, host: Host, leader_of: Callable[[int], ShardLeader], belongs: Belongs
+        self,
+        host: Host,
+        leader_of: Callable[[int], ShardLeader],
+        belongs: Belongs,
+        linked: Callable[[Peer], str | None] = lambda _peer: None,
     ) -> None:
         self._host = host
         self._leader_of = leader_of
         self._belongs = belongs
+        self._linked = linked
         self.kept_count = 0
-        """The number of fsync journal records accepted since startup."""
+        """The number of fsync journal records that Python has accepted since startup."""
         self.handlers: Mapping[str, Handler] = {
             **handles(META_JOURNAL, self._store),
             **handles(META_COLLECT, self._collect),
@@ -75,7 +86,7 @@ class JournalService:
     def _store(
         self, context: Context, record: JournalRecord, _payload: Any
     ) -> RecordKept | Awaitable[RecordKept]:
-        journal.check(record)
+        granted.check(record, context.peer.scope.volume)
         shard, peer = shard_of(Ino(record.journal.ino)), context.peer
         group = self._group(group_of(shard))
         # A record stays until `at` is applied, so only a spare follower's lag is allowed for.
@@ -85,9 +96,6 @@ class JournalService:
         session = record.journal.session
         if not self._belongs(session, peer):
             raise not_owned(session, peer)
-        # A record takes effect only under its session's WRITE lease, which confines its inode.
-        if peer.scope.volume != ALL_VOLUMES:
-            volumes.check_extents(peer.scope.volume, record.commit.extents)
         voters: tuple[int, ...] = ()
         if group.is_leader:
             leader = self._leader_of(shard)
@@ -102,7 +110,23 @@ class JournalService:
         group.journals.add(record, peer.name)
         self.kept_count += 1
         reply = RecordKept(term=group.term, voters=voters)
+        if (uri := self._linked(peer)) and self._may_grant(group, peer, record):
+            terms = granted.Terms(peer.scope.volume, at_max)
+            group.journals.grant(record, peer.name, uri, terms, reply)
         return reply if self._write(record.journal.ino) else self._once_written(reply)
+
+    def _may_grant(self, group: Group, peer: Peer, record: JournalRecord) -> bool:
+        """Return whether the admission of a record also holds for its successors.
+
+        Each record of a tenant is metered, and each under a quota is estimated. Only a record with
+        data shows that the client's key, which never gets older, is not retired.
+        """
+        if group.level < levels.NATIVE_JOURNALS or peer.scope.tenant:
+            return False
+        return not group.is_leader or (
+            not read.totals(group.state).limits
+            and any(extent.kind is ExtentKind.INLINE for extent in record.commit.extents)
+        )
 
     def _write(self, ino: int) -> bool:
         """Start writing the log, and return whether it is already durable."""

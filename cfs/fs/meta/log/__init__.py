@@ -5,6 +5,8 @@ wal         group commit, replay and space reclamation
 wal_live    tracks the records that each group still needs
 wal_replay  rebuilds each group's log from the records
 wal_check   verifies the log on disk, for scrub
+tail        the interface through which the native engine appends journal records
+granted     decodes and checks those records
 backlog     entries retained on disk for lagging replicas
 log_writer  fills one batch while the previous one syncs
 log_thread  the thread that appends and syncs

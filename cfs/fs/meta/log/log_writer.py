@@ -6,6 +6,8 @@ caller continues.
 
 On a full disk a batch, and everything after it, waits for space, and `full` is set. To the replicas
 this looks like a stalled disk: they neither acknowledge anything nor lead.
+
+While the native engine has a grant and no batch is in flight, it has the log's tail (`tail`).
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from cfs.core.errors import Unavailable
 from cfs.core.raft.message import Save
 from cfs.fs.disk.latency import Latency
 from cfs.fs.meta.log.log_thread import LogThread
+from cfs.fs.meta.log.tail import Grant, JournalStore
 from cfs.fs.meta.log.wal import LogFailed, LogFull, Prepared, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.net.histogram import Histogram
@@ -90,6 +93,10 @@ class LogWriter:
         """The latency histogram of write-ahead log batch writes."""
         self.latency = Latency()
         self._submitted_at = 0.0
+        self.store: JournalStore | None = None
+        """The native engine, if it serves this node's journal links."""
+        self.lends_tail = True
+        self._grant_count = 0
 
     def start(self, nursery: trio.Nursery) -> None:
         """Start the write-ahead log writer thread; call this from the event loop.
@@ -116,6 +123,24 @@ class LogWriter:
     def add(self, record: Record) -> None:
         """Add a record to the next write-ahead log batch."""
         self._filling.records.append(record)
+
+    def grant(self, grant: Grant) -> None:
+        """Let the engine store a journal's records; it gets the tail after the next batch."""
+        assert self.store is not None
+        self.store.grant(grant)
+        self._grant_count += 1
+
+    def revoke(self, grant: Grant) -> list[bytes]:
+        """End a grant without blocking; see `JournalStore.revoke`."""
+        assert self.store is not None
+        self._grant_count -= 1
+        return self.store.revoke(grant.group, grant.prefix)
+
+    async def keep_tail(self) -> None:
+        """Wait until the engine has stopped writing, which lasts until `lends_tail` is set."""
+        self.lends_tail = False
+        while self.store is not None and not self.store.recall():  # noqa: ASYNC110 - one sync
+            await trio.sleep(_LOCK_S)
 
     @property
     def has_records(self) -> bool:
@@ -303,6 +328,9 @@ class LogWriter:
             for waiter in batch.waiters:
                 waiter.set()
         self._done(batch.saves, error)
+        if self._grant_count and self.lends_tail and self._in_flight is None:
+            assert self.store is not None
+            self._wal.lend(self.store)
 
 
 def _nothing() -> None:

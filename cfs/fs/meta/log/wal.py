@@ -20,11 +20,14 @@ Decides when records are durable and when segments may be removed. `wal_format` 
 * The last segment has a reserve of allocated blocks. While the disk is low on space no new segment
   is opened, because it might not get a reserve; `reserve_spent` signals that the host should
   `renew`.
+* Between two batches, the zeroes at the end may be lent to the native engine (`tail`). The next
+  batch first takes them back, and fails if a write or sync of the engine has failed.
 """
 
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
@@ -34,6 +37,8 @@ from cfs.core.raft.message import LogEntry
 from cfs.fs.disk.advice import plain, remedy_of
 from cfs.fs.disk.port import Directory, File
 from cfs.fs.disk.reserve import Reserve
+from cfs.fs.meta.log import granted
+from cfs.fs.meta.log.tail import JournalStore, Tail
 from cfs.fs.meta.log.wal_check import log_damage
 from cfs.fs.meta.log.wal_format import (
     PADDED,
@@ -89,11 +94,12 @@ class LogFull(CfsError):
 class Prepared(NamedTuple):
     """A batch of write-ahead log records that is ready to be written.
 
-    `parts` is None if the batch opens a segment and is encoded then.
+    `parts` is None if the batch opens a segment and is encoded then, or if it `awaits_tail`.
     """
 
     records: Sequence[Record]
     parts: list[bytes | memoryview] | None
+    awaits_tail: bool = False
 
 
 class Wal:
@@ -131,6 +137,7 @@ class Wal:
         """The size of the last write-ahead log segment after its first batch."""
         self._records = 0
         """The number of records in the last segment after its first batch, which has no limit."""
+        self._borrower: JournalStore | None = None
         self._low = False
         self._batch = 1
         self._failed = False
@@ -156,6 +163,9 @@ class Wal:
 
         Does not block. Encoding here keeps the committing thread's use of the GIL short.
         """
+        if self._borrower is not None:
+            self._borrower.recall()
+            return Prepared(records, None, awaits_tail=True)
         is_full = self._offset >= self._segment_bytes or self._records >= SEGMENT_RECORDS
         if self._file is None or self._offset == 0 or (is_full and not self._low):
             return Prepared(records, None)
@@ -169,7 +179,8 @@ class Wal:
         if self._failed:
             raise LogFailed("the write-ahead log failed before: restart the node")
         try:
-            records, parts = prepared
+            self._reclaim()
+            records, parts, _ = self.prepare(prepared.records) if prepared.awaits_tail else prepared
             if parts is None:
                 self._open_segment(records)
             else:
@@ -183,6 +194,14 @@ class Wal:
                 f"the write-ahead log failed ({reason}), so this node stops: check its disk, "
                 "then start it"
             ) from error
+
+    def lend(self, store: JournalStore) -> None:
+        """Let the engine write over the zeroes at the end of the log, until the next batch."""
+        if self._file is not None and self._borrower is None and not self._failed:
+            with suppress(OSError):  # no descriptor is free
+                tail = Tail(self._sequence, self._offset, self._batch, self._padded_to)
+                store.lend(self._file, tail)
+                self._borrower = store
 
     def give_up(self) -> None:
         """Make all further write-ahead log writes fail, after giving up on a full disk.
@@ -257,10 +276,31 @@ class Wal:
     def close(self) -> None:
         """Close the write-ahead log file; completed writes are already durable."""
         if self._file is not None:
+            with suppress(OSError):  # the next start reads what the disk has
+                self._reclaim()
             self._file.close()
             self._file = None
 
     # --- writing -------------------------------------------------------------------------------
+
+    def _reclaim(self) -> None:
+        """Take back a lent tail, and account for the engine's batches. Raises its OSError."""
+        store, self._borrower = self._borrower, None
+        if store is None:
+            return
+        assert self._file is not None
+        self._offset, written, code = store.reclaim()
+        self._sizes[self._sequence] = self._offset
+        self._batch += len(written)
+        self._records += len(written)
+        for group, body in written:
+            self._track(Record(Kind.GRANTED, group, granted.decode(body)), self._sequence)
+        if code == errno.ENOSPC:  # a copy-on-write file system needs space to overwrite
+            self._roll_back()
+        elif code:
+            with suppress(OSError):  # as in `_put`
+                self._file.truncate(self._offset)
+            raise OSError(code, os.strerror(code))
 
     def _encode(self, records: Sequence[Record], offset: int) -> list[bytes | memoryview]:
         if offset < self._padded_to or _has_journals(records):
@@ -278,10 +318,7 @@ class Wal:
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            self._file.truncate(self._offset)
-            self._padded_to = 0
-            self._reserve.forget()
-            self._refill()
+            self._roll_back()
             raise LogFull(f"no free space for {size} bytes of the log") from error
         try:
             self._file.sync()
@@ -295,6 +332,14 @@ class Wal:
         self._records += len(records)
         for record in records:
             self._track(record, self._sequence)
+        self._refill()
+
+    def _roll_back(self) -> None:
+        """Remove a batch that did not fit on the disk."""
+        assert self._file is not None
+        self._file.truncate(self._offset)
+        self._padded_to = 0
+        self._reserve.forget()
         self._refill()
 
     def _refill(self) -> None:

@@ -30,6 +30,7 @@ A segment is a file `wal-<sequence, 16 hex digits>`. All numbers little endian.
     9 JOURNAL   [serial number, JournalRecord]: a client's small fsync (level 3)
     10 ENDED    array of serial numbers: the journals of these records have ended (level 3)
     11 PADDED   true: ends a batch that zeroes may follow (level 3)
+    12 GRANTED  [serial number, [volume, at_max], bytes]: an unchecked JournalRecord (level 11)
 
 A batch is one write and one sync, and counts only when complete. Bytes after the last complete
 batch of the last segment were either never acknowledged, or acknowledged and then damaged. The two
@@ -60,6 +61,7 @@ from cfs.core.api.journal import JournalRecord
 from cfs.core.errors import Corrupt
 from cfs.core.formats import UNREADABLE, Format
 from cfs.core.raft.message import HardState, LogEntry, SnapshotMeta
+from cfs.fs.meta.log.granted import Granted
 
 _FORMAT = Format("the write-ahead log", "the metadata node does not start")
 SEGMENT_MAGIC = b"CFSWAL%02d" % _FORMAT.version
@@ -96,6 +98,7 @@ class Kind(enum.IntEnum):
     JOURNAL = 9
     ENDED = 10
     PADDED = 11
+    GRANTED = 12
 
 
 _BODY: dict[int, Any] = {
@@ -110,6 +113,7 @@ _BODY: dict[int, Any] = {
     Kind.JOURNAL: tuple[int, JournalRecord],
     Kind.ENDED: tuple[int, ...],
     Kind.PADDED: bool,
+    Kind.GRANTED: Granted,
 }
 _DECODE = {int(kind): msgspec.msgpack.Decoder(body).decode for kind, body in _BODY.items()}
 _encode = msgspec.msgpack.Encoder().encode

@@ -58,6 +58,8 @@ class Live(msgspec.Struct):
                 self.doubtful = body
             case Kind.JOURNAL:
                 self.journals[body[0]] = body[1]
+            case Kind.GRANTED if (kept := body.record()) is not None:
+                self.journals[body.serial] = kept
             case Kind.ENDED:
                 for serial in body:
                     self.journals.pop(serial, None)

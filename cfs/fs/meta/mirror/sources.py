@@ -6,6 +6,7 @@ under the lock that writes take, so a copy gets the piece and later changes in t
 
 from __future__ import annotations
 
+import errno
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import closing
@@ -14,6 +15,7 @@ from typing import Any
 from cfs.core.errors import NoSpace
 from cfs.core.kv import ViewableStore
 from cfs.fs.disk.port import Directory, File
+from cfs.fs.disk.real import RealFile
 from cfs.fs.meta.mirror.copies import Copies, Copy, Receipt
 from cfs.fs.meta.mirror.copy_format import LogSizes, LogWrite, Record, StateChanges
 from cfs.fs.meta.state.group_record import META_PREFIX
@@ -106,6 +108,12 @@ class _Segment:
         self._file = file
         self.pread, self.read_stored, self.size = file.pread, file.read_stored, file.size
         self.allocate, self.allocated, self.close = file.allocate, file.allocated, file.close
+
+    def fileno(self) -> int:
+        """Return the descriptor. Raises OSError if writes to it would bypass a copy."""
+        if self._log.copies.current or not isinstance(self._file, RealFile):
+            raise OSError(errno.EBUSY, "the log is mirrored")
+        return self._file.fileno()
 
     def write_at(self, offset: int, parts: list[bytes | memoryview]) -> None:
         with self._log.lock:

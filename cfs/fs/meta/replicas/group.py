@@ -324,6 +324,7 @@ class Group:
         if self.paused or self.removed:
             return
         if self.applier.held:
+            self.journals.end_grants()
             self.applier.apply_held(self._peers())
             self._applied()
         if self._inbox:
@@ -367,6 +368,7 @@ class Group:
 
     def fail_all(self, reason: str) -> None:
         """Fail all pending proposals and reads with Unavailable, as this Raft replica stops."""
+        self.journals.end_grants()
         self._waiters.fail_all(Unavailable(f"group {self.group}: {reason}"))
         self._progress.unpark_all()
 
@@ -419,6 +421,7 @@ class Group:
         effects = self.machine.step_many(events)
         if self.machine.doubtful and not self.doubtful:
             self.doubtful = True
+            self.journals.end_grants()
             self._host.note_doubt(self)
         if self.machine.withholds:
             self._host.spare_timer.start()
@@ -467,6 +470,7 @@ class Group:
                 raise AssertionError(effect)
 
     def _apply(self, entries: tuple[raft.LogEntry, ...]) -> None:
+        self.journals.end_grants()
         self.applier.apply(entries, self._peers())
         self._applied()
 
@@ -489,6 +493,7 @@ class Group:
         leads = now[0] == "leader"
         changed = now != self._notified
         if changed:
+            self.journals.end_grants()
             previous = self._notified
             self._notified = now
             if self.ready or (previous[0] == "leader" and (not leads or previous[1] != now[1])):

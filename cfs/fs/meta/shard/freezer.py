@@ -249,6 +249,7 @@ class Freezer:
 
     def _close(self, leader: Term, epoch: int, volume: int | None) -> None:
         if self.epoch != epoch:
+            self._group.journals.end_grants()
             self.thaw(self.epoch)
             self.epoch, self._closed_at = epoch, trio.current_time()
             leader.background(self._thaw_later, epoch)
