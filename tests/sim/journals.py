@@ -361,7 +361,8 @@ async def a_burst_that_ends_in_doubt_is_committed(scene: Scene) -> None:
 
     async def then(files: Any, fh: int) -> None:
         journal, bursts = files.handle(fh).file.journal, files.bursts(mock.MagicMock())
-        bursts._links = dict.fromkeys(journal.quorum)
+        bursts._links = mock.Mock(idle=list)
+        files.client.router.send_record = lambda *_: False
         with mock.patch("cfs_engine.serve_burst", return_value=outcome) as engine:
             assert bursts.serve(-1, fh, b"") is outcome
             assert bursts.serve(-1, fh, b"") is None
@@ -383,7 +384,8 @@ async def a_burst_that_sends_nothing_leaves_the_data_dirty(scene: Scene) -> None
 
     async def then(files: Any, fh: int) -> None:
         file, bursts = files.handle(fh).file, files.bursts(mock.MagicMock())
-        bursts._links = dict.fromkeys(file.journal.quorum)
+        bursts._links = mock.Mock(idle=list)
+        files.client.router.send_record = lambda *_: False
         await files.write(fh, len(CONTENTS), b"dirty")
         with mock.patch("cfs_engine.serve_burst", return_value=outcome) as engine:
             assert bursts.serve(-1, fh, b"") is outcome

@@ -29,6 +29,7 @@ from tests.sim.buckets import SimBuckets
 from tests.sim.clocks import Monotonic, SimWall
 from tests.sim.disks import Pairs, ProcessDirectory, SimDisk, SimStore
 from tests.sim.engine import CURRENT, INCARNATION, thaw
+from tests.sim.journal_store import SimLinks
 from tests.sim.network import SimTransport
 from tests.sim.versions import THIS, Version
 
@@ -38,6 +39,8 @@ DISK_FAULT_EXITS = (*NODE_DISK_EXITS, "DeadlineExceeded", "SessionExpired")
 """Errors with which a client's process may end during faults."""
 RESTART_S = 0.5
 """Delay between a simulated process's exit and its restart."""
+ENGINE_OFF_EVERY = 3
+"""One in this many starts of a metadata node is without the twin of the native engine."""
 
 
 class Incarnation:
@@ -126,6 +129,8 @@ class SimPorts:
         self.clock = machine.wall
         self.entropy = machine.entropy
         self.threads = SimThreads(machine, life)
+        has_engine = life.number % ENGINE_OFF_EVERY != 0
+        self.journal_links = SimLinks(self.threads, machine.trace) if has_engine else None
 
     def network(self, counters: Any) -> SimTransport:
         del counters

@@ -146,7 +146,7 @@ class Site:
             with self._starting:
                 for service in self.services():
                     service.keep_running()
-                for writer in self.writers["lmdb"]:
+                for writer in self.writers.get("lmdb", ()):
                     if writer.idle_s() > WATCHDOG_S:
                         writer.stop()
 
@@ -212,6 +212,23 @@ class Site:
             what=lambda: str({w.name: w.errors.read_text()[-300:] for w in stuck()}),
         )
 
+    def check_commits(self):
+        """Stop all programs, mount again, and require every commit that a writer has printed."""
+        for service in self.services():
+            service.stop()
+        for mount in self.mounts:  # so that only what the cluster has stored is checked
+            cfs("umount", "--force", mount, check=False)
+            self.cluster.second_mount(mount)
+        self.await_postgres()
+        print(dict(self.faults))
+        for kind, writers in self.writers.items():
+            rows, counter = committers.contents(kind, self.places[kind])
+            committed = [key for writer in writers for key in writer.committed()]
+            print(f"{kind}: {len(committed)} commits, {sum(w.starts for w in writers)} starts")
+            assert not [key for key in committed if key not in rows], kind
+            assert not [key for key, body in rows.items() if body != committers.body(key)], kind
+            assert counter == len(rows), kind
+
 
 @pytest.fixture
 def site(cluster, tmp_path):
@@ -247,17 +264,4 @@ def test_no_committed_transaction_is_lost(site):
     finally:
         site.calm.set()
         supervisor.join()
-    for service in site.services():
-        service.stop()
-    for mount in site.mounts:  # so that only what the cluster has stored is checked
-        cfs("umount", "--force", mount, check=False)
-        site.cluster.second_mount(mount)
-    site.await_postgres()
-    print(dict(site.faults))
-    for kind, writers in site.writers.items():
-        rows, counter = committers.contents(kind, site.places[kind])
-        committed = [key for writer in writers for key in writer.committed()]
-        print(f"{kind}: {len(committed)} commits, {sum(w.starts for w in writers)} starts")
-        assert not [key for key in committed if key not in rows], kind
-        assert not [key for key, body in rows.items() if body != committers.body(key)], kind
-        assert counter == len(rows), kind
+    site.check_commits()
