@@ -27,7 +27,7 @@ from typing import Any
 from tests.crash.base import BaseCluster
 from tests.crash.crash import KINDS, Choice, run_cases, to_pipe
 from tests.crash.table import Case, sequences
-from tests.sim.bugs import BUGS
+from tests.sim.command import BUGS
 
 
 def main(arguments: list[str]) -> int:

@@ -43,6 +43,7 @@ pairs         runs that combine features, and scenarios for everything that dele
 journals      scripted scenarios for fsync journals
 copies        scripted scenarios of reverted, copied and removed machines
 slow_disks    scripted scenarios of slow and hung disks
+journal_store the twin of the engine on metadata nodes; see `journal_grants` and `grant_bugs`
 images        snapshots of machines
 losses        scripted scenarios for lost and missing fragments
 everyday      a fault-free run that detects buffers in reference cycles

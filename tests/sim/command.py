@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import product
 from typing import Any
 
+from tests.sim import grant_bugs as _registers_grant_bugs  # noqa: F401
 from tests.sim import kept
 from tests.sim.bugs import BUGS, Bug
 from tests.sim.cluster import Shape
@@ -195,7 +196,7 @@ def detects(bug: Bug, seeds: range, *, at_once: int, show: bool) -> bool:
 
 def enable_bug(name: str) -> None:
     """Enable a deliberate bug in every CFS release that the simulator has loaded."""
-    if BUGS[name].pairs:  # these runs have only one release
+    if BUGS[name].apply.__module__ != "tests.sim.bugs":  # it patches the releases that it needs
         BUGS[name].apply()
         return
     for version in ALL:

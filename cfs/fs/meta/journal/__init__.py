@@ -3,6 +3,7 @@
 records   the records that one replica keeps, in memory and in the write-ahead log
 replayer  replays records into the Raft log before anything could end their journals
 service   the RPC methods: store a record, collect records, finish a replica's recovery
+link_server  lets the native engine store records, within the grants of `service`
 
 While a client holds WRITE on a file, no other operation can be ordered against its bytes. So the
 client (`cfs.fs.client.buffers.journal`) sends them directly to the shard's replicas and commits
