@@ -43,7 +43,7 @@ class LinkServer(Protocol):
         ...
 
     async def run(self, server: Server, writer: LogWriter) -> None:
-        """Give the store to the log writer, and serve links until cancelled."""
+        """Attach the store to the log writer, and serve links until cancelled."""
         ...
 
 
