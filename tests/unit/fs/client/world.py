@@ -71,7 +71,7 @@ class SharedGroup:
 class Group:
     """A fake Raft replica of a metadata shard, on one test node."""
 
-    journals = SimpleNamespace(by_serial=dict)
+    journals = SimpleNamespace(end_grants=lambda: None, by_serial=dict)
 
     def __init__(self, node: int, shared: SharedGroup) -> None:
         self.node = node
