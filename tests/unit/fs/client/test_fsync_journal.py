@@ -129,7 +129,9 @@ class Log:
         self.refuses = self.loses_replies = False
         a.client.router.start_call = self.start_call
         for group in world.groups.values():
-            group.journals = SimpleNamespace(by_serial=lambda: dict(enumerate(self.records)))
+            group.journals = SimpleNamespace(
+                end_grants=lambda: None, by_serial=lambda: dict(enumerate(self.records))
+            )
 
     def start_call(self, node, _method, record, on_reply):
         async def answer():

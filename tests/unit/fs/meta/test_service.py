@@ -27,7 +27,7 @@ SHARDS = 4
 class Group:
     """A fake single-replica Raft group that commits immediately."""
 
-    journals = SimpleNamespace(by_serial=dict)
+    journals = SimpleNamespace(end_grants=lambda: None, by_serial=dict)
 
     def __init__(self, shard):
         self.group = group_of(shard)
