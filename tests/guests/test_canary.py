@@ -123,14 +123,14 @@ def stop_and_verify_loads(machines, reader):
     assert reader.run(verify, timeout=UPGRADE_S).stdout.count(": OK") == written
 
 
-def assert_serving(machines, version):
+def assert_serving(machines, version, *, old=OLD):
     """Assert that all processes run a given release, no upgrade is pending and no I/O failed."""
     for guest in machines:
         until(lambda g=guest: versions(g) == {version}, seconds=60, what=version)
         assert guest.output("readlink /opt/cfs/current") == version
         assert guest.output("dpkg-query --show cfs").split() == ["cfs", version]
         left = set(guest.output("ls -A /opt/cfs").split()) - {"bin", "current", "previous"}
-        assert left == {OLD, version}
+        assert left == {old, version}
     assert_progress(machines)
     wait_for_health(machines[0])
 
