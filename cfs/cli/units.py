@@ -12,6 +12,7 @@ import typer
 from cfs.cli.output.report import report
 from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused
+from cfs.fs.disk.whole import write_whole
 from cfs.fs.node.control_groups import groups_of, unit_of
 from cfs.fs.node.processes import ProcessError
 
@@ -21,6 +22,9 @@ UNITS = {
     Role.CLIENT: "cfs-mount",
     Role.GATEWAY: "cfs-gateway",
 }
+SMB_UNIT = "cfs-smb-gateway"
+"""Runs the same member as `cfs-gateway`. Starting either stops the other."""
+DROP_INS = Path("/etc/systemd/system")
 BASE_DIRECTORY = Path("/var/lib/cfs")
 """The parent of the per-role directories that the systemd units use.
 
@@ -37,7 +41,26 @@ def units_of(homes: dict[str, Path]) -> list[str]:
                 f"no systemd unit starts a {role} in {home}: omit --start, or use "
                 f"directories in {BASE_DIRECTORY} and the roles {', '.join(UNITS)}"
             )
-    return [UNITS[Role(role)] for role in homes]
+    return [unit_for(Role(role)) for role in homes]
+
+
+def unit_for(role: Role) -> str:
+    """Return the systemd unit that runs a role on this machine."""
+    return SMB_UNIT if role == Role.GATEWAY and _is_enabled(SMB_UNIT) else UNITS[role]
+
+
+def start_command(role: Role, directory: Path) -> str:
+    """Return the command with which the operator starts a stopped node."""
+    if directory.absolute() == BASE_DIRECTORY / role and _is_enabled(UNITS[role]):
+        return f"systemctl start {UNITS[role]}"
+    return f"cfs serve {role} --dir {directory}"
+
+
+def preset_options(unit: str, options: str) -> None:
+    """Set a unit's options before `start`. Those from `systemctl edit` take precedence."""
+    path = DROP_INS / f"{unit}.service.d" / "10-setup.conf"
+    path.parent.mkdir(exist_ok=True)
+    write_whole(path, f'[Service]\nEnvironment="OPTIONS={options}"\n'.encode(), mode=0o644)
 
 
 def start(units: list[str], *, as_json: bool = False) -> None:
@@ -92,6 +115,10 @@ def enter_unit_of(pid: int) -> None:
                 err=True,
             )
             return
+
+
+def _is_enabled(unit: str) -> bool:
+    return _property(unit, "UnitFileState") == "enabled"
 
 
 def _property(unit: str, name: str) -> str:

@@ -16,6 +16,8 @@ from tests.system.cluster import cfs
 
 DOCS = Path(__file__).parents[2] / "docs"
 EXAMPLE = re.compile(r"^( {4,})\$ (cfs .*)\n((?:\1(?!\$ ).*\n)*)", re.MULTILINE)
+_UNIT_START = re.compile(r"(?<=next: )systemctl start cfs-(\w+)")
+"""Advice that differs for a test cluster, which has no systemd units."""
 _QUANTITY = re.compile(r"\b[0-9a-f]{8,}\b|\d+(?:[.,]\d+)*(?: ?(?:[KMGT]i?B|B|bytes|ms|s|min)\b)?")
 
 
@@ -79,6 +81,7 @@ def runbook(page, cluster, *, section=None):
         printed = done.stdout + done.stderr
         for shown, real in paths.items():
             printed = printed.replace(real, shown)
+        documented = _UNIT_START.sub(r"cfs serve \1 --dir /var/lib/cfs/\1", documented)
         assert done.returncode == exit_code, f"{command} printed:\n{printed}"
         compare(command, documented, printed)
 

@@ -17,6 +17,7 @@ import typer
 from cfs.cli.commands.status import fetch
 from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.report import Json, report
+from cfs.cli.units import start_command
 from cfs.cli.waiting import poll_while
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import Status
@@ -69,7 +70,7 @@ def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
     report(
         "emptied",
         f"{member.name} will start empty and rebuild {count} replicas{kept}\n"
-        f"next: cfs serve meta --dir {directory}",
+        f"next: {start_command(Role.META, directory)}",
         as_json=as_json,
         name=member.name,
         replicas=count,

@@ -19,6 +19,7 @@ import typer
 from cfs.cli.commands.own import mark, require_safe
 from cfs.cli.node_files import acting_as_owner, pin
 from cfs.cli.output.report import Json, report
+from cfs.cli.units import start_command
 from cfs.core.api.cluster import ClusterMap, Role
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.disk.media import mount_point
@@ -63,7 +64,7 @@ def replace_disk(
     next_step = (
         f"{member.name} is running and will use it within seconds"
         if processes.running(directory) is not None
-        else f"next: cfs serve storage --dir {directory}"
+        else f"next: {start_command(Role.STORAGE, directory)}"
     )
     outcome = (
         "was drained; that path becomes a new disk"

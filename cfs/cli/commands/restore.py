@@ -16,6 +16,8 @@ from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.meter import Meter
 from cfs.cli.output.report import Events, report
 from cfs.cli.survivor_check import require_lost_quorum
+from cfs.cli.units import start_command
+from cfs.core.api.cluster import Role
 from cfs.core.api.last_state import Position
 from cfs.core.errors import NotFound, Refused
 from cfs.core.kv import Writer
@@ -203,7 +205,8 @@ def _recover(directory: Path, *, confirmed: bool, as_json: bool) -> None:
         survivor.make_sole_voter()
     report(
         "recovered",
-        f"{member.name} is the only voter of its groups\nnext: cfs serve meta --dir {directory}; "
+        f"{member.name} is the only voter of its groups\n"
+        f"next: {start_command(Role.META, directory)}; "
         "the lost nodes are removed and revoked, so join new ones; then run cfs admin fsck\n"
         f"{HELD}",
         as_json=as_json,

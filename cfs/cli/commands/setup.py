@@ -91,7 +91,8 @@ def setup(
     machine = joining.JoinOptions(name=member.name, host=host, domain=current.domain, disks=paths)
     for role in ROLES:
         _join(role, machine)
-    units.start([*(units.UNITS[role] for role in ROLES), CONSOLE_UNIT], as_json=as_json)
+    _name_console(host)
+    units.start([*map(units.unit_for, ROLES), CONSOLE_UNIT], as_json=as_json)
     _report(_settled_status(admin, member.node_id), host, is_new=is_new, as_json=as_json)
 
 
@@ -168,6 +169,12 @@ def _join(role: Role, machine: joining.JoinOptions) -> None:
         reinstall.release_name(base / Role.ADMIN, role, options.name)
     token = decode_token(members.make_token(base / Role.ADMIN, role))
     joining.enrol(token, base / role, options)
+
+
+def _name_console(host: str) -> None:
+    """Make the console accept `host` and link to it; by default it knows only the host name."""
+    if host.isascii() and "%" not in host:  # a certificate can hold no other
+        units.preset_options(CONSOLE_UNIT, f"--listen :{CONSOLE_PORT} --domain {host}")
 
 
 def _settled_status(admin: Path, node_id: int) -> Status:

@@ -122,6 +122,20 @@ def test_units_start_only_nodes_in_the_standard_directories():
             units.units_of(wrong)
 
 
+@pytest.mark.parametrize(
+    ("state", "gateway", "command"),
+    [
+        ("enabled", "cfs-smb-gateway", "systemctl start cfs-storage"),
+        ("disabled", "cfs-gateway", "cfs serve storage --dir /var/lib/cfs/storage"),
+    ],
+)
+def test_members_are_started_by_the_units_that_are_enabled(monkeypatch, state, gateway, command):
+    monkeypatch.setattr(units, "_property", lambda *_: state)
+    assert units.units_of({"gateway": Path("/var/lib/cfs/gateway")}) == [gateway]
+    assert units.start_command("storage", Path("/var/lib/cfs/storage")) == command
+    assert units.start_command("storage", Path("/srv/s")) == "cfs serve storage --dir /srv/s"
+
+
 def test_the_directory_of_the_units_may_be_named_for_one_role_too(monkeypatch):
     done = []
     monkeypatch.setattr(members, "decode_tokens", lambda _: (SimpleNamespace(role="client"),))

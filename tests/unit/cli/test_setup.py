@@ -81,6 +81,17 @@ def test_the_profile_follows_the_devices_unless_it_is_chosen(run, disks, options
     assert NodeDirectory(units.BASE_DIRECTORY / "meta").load_map().profile == profile
 
 
+def test_the_console_gets_the_name_of_the_host_unless_the_operator_overrides_it(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(units, "DROP_INS", tmp_path)
+    for host in ("192.0.2.1", "nas.example", "fe80::1%eth0"):
+        setup._name_console(host)
+    (drop_in,) = tmp_path.glob("cfs-console.service.d/*")
+    assert '"OPTIONS=--listen :7480 --domain nas.example"' in drop_in.read_text()
+    assert drop_in.name < "override.conf"
+
+
 def test_later_starts_add_new_disks_and_tolerate_failed_ones(tmp_path, monkeypatch):
     parent, storage, added = tmp_path / "disks", tmp_path / "storage1", []
     for path in (storage, *(parent / name for name in ("a", "c", "lost+found"))):
