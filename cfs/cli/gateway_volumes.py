@@ -53,19 +53,21 @@ def with_volume(
 
 
 def warn_about_gateways(directory: Path, protocol: str, volume: str) -> None:
-    """Name the gateways that will not serve what was just set up for a volume."""
-    if volume in ("", DEFAULT_NAME):
+    """Name the gateways that will not serve what was just set up for a volume, or their lack."""
+    is_default = volume in ("", DEFAULT_NAME)
+    if is_default and protocol == "s3":  # a mount may serve it, which the status does not show
         return
     with suppress(CfsError):  # the change is made, and its result must still be shown
         status = fetch(directory)
         serving = [g for g in status.gateways if any(s.protocol == protocol for s in g.services)]
-        for name in (one_line(gateway.name) for gateway in serving if not gateway.all_volumes):
+        for name in (one_line(g.name) for g in serving if not (is_default or g.all_volumes)):
             advice = f"run cfs gateway allow-volumes {name}, then restart the gateway"
             typer.echo(f"! gateway {name} can serve only the default volume: {advice}", err=True)
         if not serving:
+            scope = "" if is_default else " for volumes"
             typer.echo(
-                f"! no gateway serves {protocol.upper()} for volumes yet: join a machine with the "
-                f"role gateway, and run cfs serve gateway --{protocol}",
+                f"! no gateway serves {protocol.upper()}{scope} yet: start one with --{protocol}; "
+                f"see docs/{protocol}.md",
                 err=True,
             )
 

@@ -36,7 +36,7 @@ from cfs.fs.display.escaping import one_line, stored_path
 from cfs.fs.gateway.smb.passwords import nt_hash
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.quantity import parse_size
-from cfs.fs.node.s3_identity import group_id, identity_of
+from cfs.fs.node.s3_identity import Identity, group_id, identity_of
 
 RELOAD_S = 1.5
 """Time allowed for a gateway to reload Samba after its poll."""
@@ -241,15 +241,19 @@ def add_user(
     The uid and groups are looked up on this machine and stored in the cluster, so gateways need no
     account for the user. A change disconnects the user's sessions.
     """
-    try:
+    known = {row.name: row for row in call_admin(directory, admin.SmbUserList()).users}
+    former = known.get(name.lower())
+    if user or _has_account(name):
         identity = identity_of(user or name, group)
-    except ConfigurationError as error:
-        raise ConfigurationError(f"{error}; use --user UID and --group GID") from None
+    elif former and former.name == name:
+        kept = () if also_in else former.groups
+        identity = Identity(user=name, uid=former.uid, gid=group_id(group, former.gid), groups=kept)
+    else:
+        raise ConfigurationError(f"this machine has no user {name}; choose a uid with --user UID")
     typed, name, uid, gid = name, name.lower(), identity["uid"], identity["gid"]
     further = (group_id(one.strip(), gid) for text in also_in or () for one in text.split(","))
     groups = tuple(sorted({*identity["groups"], *further}))
-    known = {row.name: row.uid for row in call_admin(directory, admin.SmbUserList()).users}
-    before = known.get(name, uid)
+    before = former.uid if former else uid
     if before != uid and typed != name:
         raise Refused(
             f"SMB names ignore case, and {name} exists with uid {before}: choose another name, "
@@ -272,6 +276,18 @@ def add_user(
         groups=groups,
         changed=changed,
     )
+    if former and (left := sorted(set(former.groups) - {gid, *groups})):
+        listed = ",".join(map(str, left))
+        typer.echo(f"! {name} has left the groups {listed}; --groups keeps them", err=True)
+
+
+def _has_account(name: str) -> bool:
+    """Return whether a login name is a user of this machine, or a uid."""
+    try:
+        identity_of(name, "")
+    except ConfigurationError:
+        return False
+    return True
 
 
 @users.command("list")
