@@ -46,6 +46,7 @@ def test_a_removed_tree_comes_back_as_it_was(cluster, trash):
     after = describe_tree(top)
     assert after == before
     assert trashed_paths(top) == []
+    assert "cfs trash keep" in cfs("trash", "list", top).stdout
 
 
 def test_purged_and_expired_files_leave_the_trash(cluster, trash):

@@ -162,7 +162,8 @@ def _marked_disks(
         elif disk.status.st_uid == 0:
             typer.echo(
                 f"! {quoted(disk.path)} was not given to {account.pw_name}, who can edit "
-                f"{CONFIGURATION}; if you added this disk, run: cfs node own --dir "
+                f"{CONFIGURATION}; if its disk has failed or is not mounted, see cfs status; "
+                "if you added this disk, run: cfs node own --dir "
                 f"{quoted(node.path)} --disk {quoted(disk.path)}",
                 err=True,
             )

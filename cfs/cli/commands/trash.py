@@ -54,6 +54,9 @@ def list_trash(
         ]
         typer.echo(json.dumps(plain, indent=2))
         return
+    if not entries:
+        typer.echo("No files were found. The trash keeps only those removed after cfs trash keep.")
+        return
     table = Table(header_style="bold", box=SIMPLE_HEAD, pad_edge=False)
     for column in ("removed", "size", "path"):
         table.add_column(column, no_wrap=column != "path")

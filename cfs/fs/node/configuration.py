@@ -12,6 +12,7 @@ import dataclasses
 import difflib
 import json
 import math
+import os
 import re
 import tomllib
 import types
@@ -166,8 +167,11 @@ def load(path: Path) -> Configuration:
     try:
         data = path.read_bytes()
     except FileNotFoundError:
-        message = f"{path} does not exist; run 'cfs cluster init' or 'cfs node join' first"
-        raise ConfigurationError(message) from None
+        advice = "run 'cfs cluster init' or 'cfs node join' first"
+        homes = [path.parent / role for role in Role]
+        if members := [str(home) for home in homes if os.path.lexists(home / path.name)]:
+            advice = f"name the directory of one member: {', '.join(members)}"
+        raise ConfigurationError(f"{path} does not exist; {advice}") from None
     source = _Source(path, _decoded(path, data))
     sections = {f.name: f for f in dataclasses.fields(Configuration)}
     values: dict[str, Any] = {}

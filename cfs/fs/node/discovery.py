@@ -88,7 +88,7 @@ def find(roles: tuple[str, ...], given: tuple[Path, ...] = ()) -> tuple[Path, st
             break
     kind = "administrator" if roles[0] == Role.ADMIN else "client"
     hint = "" if os.geteuid() == 0 else " that you may read (sudo?)"
-    advice = "create a cluster with 'cfs up'"
+    advice = "create a cluster with 'cfs up' (a trial) or 'cfs setup' (an installation)"
     if member:
         advice = (
             f"join as one: 'cfs node token --role {roles[0]}' on an administrator's machine, "

@@ -89,3 +89,12 @@ def test_numbers_may_be_strings_with_units(tmp_path):
 def test_special_characters_round_trip(tmp_path):
     original = Configuration(node=NodeSection(name='a\\"b\n\t\x7f[ü]'))
     assert load(written(tmp_path, dump(original))) == original
+
+
+def test_the_directory_of_a_machine_leads_to_those_of_its_members(tmp_path):
+    with pytest.raises(ConfigurationError, match="cfs cluster init"):
+        load(tmp_path / "cfs.toml")
+    (tmp_path / "storage").mkdir()
+    written(tmp_path / "storage", "")
+    with pytest.raises(ConfigurationError, match=f"one member: {tmp_path}/storage$"):
+        load(tmp_path / "cfs.toml")

@@ -158,7 +158,7 @@ def test_a_new_cluster_is_found(identities, resolve, tmp_path):
 def test_a_member_without_admin_rights_is_advised_to_join_as_an_administrator(
     identities, resolve, tmp_path
 ):
-    with pytest.raises(ConfigurationError, match="create a cluster with 'cfs up'"):
+    with pytest.raises(ConfigurationError, match=r"create a cluster with 'cfs up'.*'cfs setup'"):
         resolve()
     identities.make(tmp_path / "lib/client", "client")
     with pytest.raises(ConfigurationError, match=r"cfs node token --role admin.*recover-admin"):

@@ -201,3 +201,13 @@ def test_commands_on_a_node_run_as_its_owner(node, private):
         with pytest.raises(PermissionError):
             command(directory)
         assert (os.geteuid(), os.getegid(), os.getgroups()) == identity
+
+
+def test_a_bare_mount_point_is_not_taken_for_an_added_disk(node, capsys):
+    directory, disk = node
+    own.own(directory, "nobody")
+    disk.rename(disk.with_name("unmounted"))
+    disk.mkdir()
+    own.own(directory, "nobody")
+    assert "has failed or is not mounted" in capsys.readouterr().err
+    assert disk.stat().st_uid == 0
