@@ -1,4 +1,7 @@
-"""Follows docs/one-machine.md under real systemd: install, lose the system disk, and grow."""
+"""Follows docs/one-machine.md under real systemd: install, lose the system disk, and grow.
+
+A second cluster, from the Debian package, goes on through the pages that a new user needs next.
+"""
 
 import json
 import re
@@ -8,7 +11,7 @@ import pytest
 
 from tests.chaos.wires import sh
 from tests.guests.guest import guests
-from tests.guests.software import build_wheel, install
+from tests.guests.software import build_package, build_wheel, install
 from tests.guests.test_machines import wait_for_health
 from tests.system.cluster import until
 from tests.system.runbook import DOCS, compare, examples_in
@@ -18,6 +21,16 @@ pytestmark = pytest.mark.acceptance
 
 PAGE = DOCS / "one-machine.md"
 UNITS = "cfs-meta cfs-storage cfs-mount cfs-gateway cfs-console"
+PACKAGES = (
+    "acl",
+    "libnfs-utils",
+    "libnss-wrapper",
+    "rclone",
+    "samba",
+    "samba-vfs-modules",
+    "smbclient",
+)
+PASSWORD = "secret"
 CLIENT = """
 import boto3, ssl, sys, urllib.request
 s3 = boto3.client("s3", endpoint_url=sys.argv[1], aws_access_key_id=sys.argv[2],
@@ -55,6 +68,18 @@ def survives(guest):
     return json.loads(guest.run("cfs status --json", check=False).stdout or "{}").get("survives")
 
 
+def grow(first, others, package):
+    token, join = re.findall(r"^    (cfs node (?:token|join) .*)$", PAGE.read_text(), re.MULTILINE)
+    for guest in others:
+        add_disks(guest, "srv/a", "srv/b")
+        install(guest, package)
+        named = join.replace("b --host b", f"{guest.name} --host {guest.name}")
+        guest.run(named, stdin=first.output(token))
+    one_of_each = {"storage_nodes": 1, "metadata_nodes": 1}
+    until(lambda: survives(first) == one_of_each, seconds=900, what=lambda: survives(first))
+    wait_for_health(first)
+
+
 def test_one_machine_is_installed_loses_its_system_disk_and_grows(tmp_path):
     wheel = build_wheel(tmp_path)
     _, (_, setup), (_, save_key) = lines_of(PAGE)
@@ -85,16 +110,99 @@ def test_one_machine_is_installed_loses_its_system_disk_and_grows(tmp_path):
         a.run(f"/opt/cfs/bin/python - {s3} get", stdin=CLIENT)
         assert len(list(a.root.glob("srv/*/metadata-mirror/*"))) == 2
 
-        token, join = re.findall(r"^    (cfs node (?:token|join) .*)$", text, re.MULTILINE)
-        for guest in (b, c):
-            add_disks(guest, "srv/a", "srv/b")
-            install(guest, wheel)
-            named = join.replace("b --host b", f"{guest.name} --host {guest.name}")
-            guest.run(named, stdin=a.output(token))
-        one_of_each = {"storage_nodes": 1, "metadata_nodes": 1}
-        until(lambda: survives(a) == one_of_each, seconds=900, what=lambda: survives(a))
-        wait_for_health(a)
+        grow(a, (b, c), wheel)
         assert list(a.root.glob("srv/*/metadata-mirror/*")) == []
         digest = a.output("sha256sum /cfs/data")
         a.cut_power()
         assert c.output("sha256sum /cfs/data") == digest
+
+
+def test_a_new_user_stores_grows_shares_replaces_a_disk_and_restores(tmp_path):
+    package = build_package(tmp_path / "package")
+    setup = lines_of(PAGE)[1][1].replace("a.example", "nas.example")  # not the host name
+    with guests(tmp_path / "guests", "a", "b", "c", packages=PACKAGES) as (a, b, c):
+        for guest in (a, b, c):
+            guest.run(f"echo {a.address} nas.example >>/etc/hosts")
+            guest.run("systemctl disable --now smbd nmbd")  # the image has Samba already
+        add_disks(a, "srv/a", "srv/b", "srv/c")
+        install(a, package)
+        a.run(setup)
+        open_console(a, "https://nas.example:7480/")
+        upload_photos(a, b)
+        grow(a, (b, c), package)
+        share_folder(a, b)
+        a.run(setup)  # must leave the SMB unit running
+        replace_disk(a, c)
+        restore_files(a, b)
+        b.run("rclone check --download /photos cfs:photos")
+        a.cut_power()
+        b.run("rclone check --download --s3-endpoint http://c.example:9000 /photos cfs:photos")
+
+
+def type_example(guest, example, shown="", actual=""):
+    """Run an example of the manual with one word replaced, and compare its output."""
+    _, command, documented = (text.replace(shown, actual) for text in example)
+    done = guest.run(command)
+    compare(command, documented, done.stdout)
+    return done
+
+
+def smb(client, user, commands):
+    return client.output(f"smbclient -U {user}%{PASSWORD} //nas.example/projects -c '{commands}'")
+
+
+def open_console(admin, url):
+    assert f"{url}#token=" in admin.output("cfs console")
+    fetch = f"import urllib.request; urllib.request.urlopen({url!r})"
+    admin.run("SSL_CERT_FILE=/var/lib/cfs/admin/identity/ca.pem python3", stdin=fetch)
+
+
+def upload_photos(admin, client):
+    key, bucket = examples_in("s3.md", "Give a user a key and a bucket")
+    access, secret = re.findall(r"key +(\S+)", type_example(admin, key).stdout)
+    type_example(admin, bucket)
+    client.run("mkdir /photos; for n in $(seq 12); do head -c 1M /dev/urandom >/photos/$n; done")
+    for line in re.findall(r"^    (rclone .*)$", (DOCS / "s3.md").read_text(), re.MULTILINE):
+        typed = line.replace("gateway", "nas.example").replace("ACCESS", access)
+        client.run(f"cd /; {typed.replace('SECRET', secret)}")
+
+
+def share_folder(gateway, client):
+    """Follow smb.md and nfs.md. Two users then change each other's files."""
+    text = (DOCS / "smb.md").read_text().partition("## Accept Time Machine")[0]
+    edit = re.search(r"\[Service\]\n.*\n", text)[0]
+    gateway.run("mkdir /etc/systemd/system/cfs-smb-gateway.service.d")
+    gateway.run("cat >/etc/systemd/system/cfs-smb-gateway.service.d/override.conf", stdin=edit)
+    for line in re.findall(r"^ {4,}# (?!apt-get)(.*)$", text, re.MULTILINE):
+        done = gateway.run(line.replace("user add", "user add --password-stdin"), stdin=PASSWORD)
+        assert "!" not in done.stderr
+    type_example(gateway, examples_in("nfs.md")[0], "192.0.2.0/24", f"{client.address}/32")
+    smb(client, "ann", "put /photos/1 own; put /photos/1 team/plan")
+    smb(client, "bob", "put /photos/2 team/plan")
+    as_bob = "'nfs://nas.example/projects/team/notes?uid=4002&gid=5000'"
+    client.run(f"nfs-cp /photos/3 {as_bob}")
+    smb(client, "ann", "put /photos/4 team/notes")
+    client.run(f"nfs-cat {as_bob} | cmp /photos/4; cmp /photos/2 /cfs/projects/team/plan")
+
+
+def replace_disk(admin, guest):
+    replace, _, scrub = examples_in("replace-disk.md", "Replace a failed disk")
+    guest.run("systemctl stop cfs-storage; umount /srv/a; systemctl start cfs-storage")
+    advice = replace[1].replace("/srv/cfs", "/srv/a")
+    until(lambda: advice in admin.run("cfs status", check=False).stdout, seconds=120, what=advice)
+    guest.run("systemctl stop cfs-storage; mount -t tmpfs -o size=1g,mode=755 new /srv/a")
+    type_example(guest, replace, "/srv/cfs", "/srv/a")
+    guest.run("systemctl start cfs-storage")
+    wait_for_health(admin)
+    type_example(admin, scrub)
+
+
+def restore_files(admin, client):
+    for example in examples_in("restore-files.md", "Prepare"):
+        type_example(admin, example, "/cfs/home", "/cfs/projects")
+    smb(client, "bob", "del team/plan; put /photos/5 team/notes")
+    client.run("rclone delete cfs:photos/1")
+    admin.run("cfs undelete /cfs/projects/team/plan; cfs undelete /cfs/photos/1")
+    admin.run("cfs snapshot restore monday /cfs/projects/team/notes")
+    smb(client, "ann", "get team/plan /tmp/plan; get team/notes /tmp/notes")
+    client.run("cmp /photos/2 /tmp/plan; cmp /photos/4 /tmp/notes")
