@@ -4,6 +4,7 @@ states            drives the inodes' lease state machines; the lock ordering
 replies           keeps replies that raced with a lease loss out of the cache
 drops             gives up READ leases and pins with the renewals
 recall            handles lease recalls from a shard leader
+reader_flushes    commits a delegated directory's operations for a reader, and keeps the delegation
 idle_leases       releases finished files before other clients have to recall them
 idle_writes       suspends or downgrades the WRITE leases that are no longer used
 turns             puts off a recall while a shared inode is in use

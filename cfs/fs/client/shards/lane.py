@@ -281,6 +281,11 @@ class Lane:
         for waiting in chain(self._in_flight, self._queue):
             waiting.unleased = True
 
+    @property
+    def newest(self) -> PendingOp | None:
+        """The last of the pending operations."""
+        return next(reversed(self._queue or self._in_flight), None)
+
     def maybe_applied(self, applied_seq: int) -> list[Any]:
         """Return the operations in flight if the shard, having reached a number, may have them."""
         sent = any(0 < first <= applied_seq for first in self._sent_at)
