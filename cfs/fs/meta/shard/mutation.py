@@ -235,8 +235,8 @@ class Mutations:
         ops: Sequence[Any],
     ) -> tuple[int, list[OpResult]]:
         state, planned_at = leader.group.state, leader.group.applied
-        inos = _touched(state, ops)
         own = session.session
+        inos = _touched(state, _unanswered(state, own, first_seq, ops) if request.chained else ops)
         acquired = {i for op in ops if isinstance(op, meta.Acquire) for i in (op.ino, *op.more)}
         await leader.recalls.settled(own, acquired)
         await leader.locks.expire_dead_holders(own, ops)
@@ -462,6 +462,18 @@ def _read_for_checks(leader: ShardLeader, ops: Sequence[Any]) -> None:
         if 0 < ino < visibility.INO_END:
             read.inode(state, ino)
             read.write_lease(state, ino)
+
+
+def _unanswered(state: Reader, session: int, first_seq: int, ops: Sequence[Any]) -> Sequence[Any]:
+    """Return the operations from the first one that has no stored reply.
+
+    A repeated request may have released a file already. It must not wait for the file's next
+    writer, whose recall waits for the reply.
+    """
+    done = 0
+    while done < len(ops) and read.answer(state, session, first_seq + done) is not None:
+        done += 1
+    return ops[done:]
 
 
 def _touched(state: Reader, ops: Sequence[Any]) -> tuple[int, ...]:
