@@ -10,7 +10,8 @@ only after their client has stopped trusting them.
 
 In every state, each trusted lease must be on record and cover nothing stale, and some step must be
 possible while a request is unanswered. No WRITE lease may be revoked without a rival, and none may
-be on record as suspended while its client may make changes.
+be on record as suspended while its client may make changes. A `stat`, which is a read that may
+flush the writer instead of recalling it, must see every operation that was queued before it.
 """
 
 from __future__ import annotations
@@ -54,7 +55,9 @@ class Message(Value):
     token: int = 0
     modes: int = 0
     number: int = 0
-    """The number of a grant, or a generation."""
+    """The number of a grant, a generation, or the requests left after a `queue` or `stat`."""
+    holder: int = -1
+    """The session that is to flush for a `stat`, or has done so."""
     revocations: int = 0
     downgrades: bool = False
     renews: bool = False
@@ -118,6 +121,10 @@ class World(Value, cache_hash=True):
 
     def propose(self, entry: Message) -> World:
         return replace(self, log=(*self.log, entry))
+
+    def queued(self, session: int) -> bool:
+        """Return whether a client has operations that are not committed."""
+        return any((m.kind, m.session) == ("queued", session) for m in self.network)
 
     def revoked(self) -> World:
         return replace(self, holder=None, is_suspended=False)
@@ -198,6 +205,8 @@ def _check(world: World, *, is_stuck: bool) -> str:
         is_loss = entry.kind == "revoke" and entry.modes & WRITE and entry.session == world.writer
         if is_loss and not _has_rival(world, entry.session):
             return f"client {entry.session} loses its WRITE lease without a rival"
+    if any(message.kind == "stale stat" for message in world.network):
+        return "a reader trusts a state that lacks a completed operation"
     if is_stuck and (world.network or world.changes or theirs.changing or theirs.recalled):
         return "a request is never answered"
     return ""
@@ -205,7 +214,8 @@ def _check(world: World, *, is_stuck: bool) -> str:
 
 def _has_rival(world: World, session: int) -> bool:
     requests = (*world.network, *(change.request for change in world.changes))
-    return any(m.session != session and m.kind in {"read", "change", "acquire"} for m in requests)
+    kinds = {"read", "flushed", "change", "acquire"}
+    return any(m.session != session and m.kind in kinds for m in requests)
 
 
 def _path(parents: dict[World, World | None], world: World, allowed: frozenset[str]) -> list[str]:
@@ -274,6 +284,20 @@ def _requests(world: World, session: int) -> Steps:
         yield ("acquire", session), asked.client(session, mine).send(request)
 
     mine = ClientLease(*client.lease)
+    yield ("stat", session), asked.send(Message("stat", session, token, number=world.requests_left))
+    if mine.is_writable:
+        yield ("queue", session), world.send(Message("queued", session, number=world.requests_left))
+    if world.is_numbered and mine.give_up(client.newest) is Action.SEND:
+        request = Message("give up", session, number=token)
+        yield ("give_up", session), world.client(session, mine).send(request)
+    if not world.queued(session):
+        yield from _releases(world, session)
+
+
+def _releases(world: World, session: int) -> Steps:
+    client = world.clients[session]
+    token, mine = client.newest + 1, ClientLease(*client.lease)
+    asked = world.client(session, newest=token)
     if mine.modes:
         (mine.release if mine.modes & WRITE else mine.lose)(client.newest)
         yield ("evict", session), world.client(session, mine)
@@ -317,10 +341,10 @@ def _client_continues(world: World, session: int) -> Steps:
         yield ("release by", session), world.client(session, mine).send(release)
 
     mine, recall = ClientLease(*client.lease), client.recall
-    if recall is not None and not client.has_surrendered:
+    if recall is not None and not (client.has_surrendered or world.queued(session)):
         mine.surrender(client.newest, client.floor, downgrades=recall.downgrades)
         yield ("surrender by", session), world.client(session, mine, has_surrendered=True)
-    elif recall is not None:
+    elif recall is not None and client.has_surrendered:
         mine.answer(client.newest)
         after = world.client(session, mine, recall=None, has_surrendered=False)
         answer = replace(recall, kind="answer")
@@ -391,6 +415,19 @@ def _on_handed_back(world: World, reply: Message) -> Iterator[World]:
     yield world.client(reply.session, recall=Message("recall", reply.session, is_awaited=False))
 
 
+def _on_given_up(world: World, reply: Message) -> Iterator[World]:
+    client = world.clients[reply.session]
+    mine = ClientLease(*client.lease)
+    mine.answer(client.newest)
+    yield world.client(reply.session, mine)
+
+
+def _on_flush(world: World, flush: Message) -> Iterator[World]:
+    yield world.send(replace(flush, kind="flushed", holder=-1))  # refused, or timed out
+    if not world.queued(flush.holder):
+        yield world.send(replace(flush, kind="flushed"))
+
+
 def _on_dropped(world: World, reply: Message) -> Iterator[World]:
     client = world.clients[reply.session]
     mine = ClientLease(*client.lease)
@@ -428,6 +465,38 @@ def _on_read(world: World, request: Message) -> Iterator[World]:
     if _is_served(world, request) and not theirs.conflicts(session, world.writer, changes=False):
         modes = theirs.grant(session, world.writer, READ) & READ
         yield world.leader(theirs).send(Message("read reply", session, request.token, modes))
+
+
+def _on_stat(world: World, request: Message) -> Iterator[World]:
+    writer = world.writer
+    if writer is not None and LeaderLease(*world.lease).may_flush(request.session, writer):
+        yield world.send(replace(request, kind="flush", holder=writer))
+    else:
+        yield world.send(replace(request, kind="flushed"))
+
+
+def _on_flushed(world: World, request: Message) -> Iterator[World]:
+    if _is_served(world, request) and not _must_recall(world, request):
+        others = (m for m in world.network if m.kind == "queued" and m.session != request.session)
+        kind = "stale stat" if any(m.number > request.number for m in others) else "read reply"
+        yield world.send(Message(kind, request.session, request.token))
+
+
+def _must_recall(world: World, stat: Message) -> bool:
+    if world.writer is None or world.writer == stat.session:
+        return False
+    flushed = None if stat.holder < 0 else stat.holder
+    return not LeaderLease(*world.lease).is_flushed(world.writer, flushed)
+
+
+def _on_queued(world: World, operation: Message) -> Iterator[World]:
+    if _is_served(world, operation):
+        yield _apply_change(world, operation)
+
+
+def _on_give_up(world: World, request: Message) -> Iterator[World]:
+    if _is_served(world, request) and not world.queued(request.session):
+        yield world.propose(request)
 
 
 def _on_change(world: World, request: Message) -> Iterator[World]:
@@ -477,7 +546,7 @@ def _recalls_begin(world: World) -> Steps:
     theirs, writer = LeaderLease(*world.lease), world.writer
     wanted: set[tuple[int, bool]] = set()
     for request in world.network:
-        if request.kind == "read":
+        if request.kind == "read" or (request.kind == "flushed" and _must_recall(world, request)):
             holders = theirs.conflicts(request.session, writer, changes=False)
             wanted.update((s, downgrades) for s in holders for downgrades in (False, True))
     for change in world.changes:
@@ -571,9 +640,11 @@ def _apply(world: World, entry: Message) -> World:
         theirs.end_change(session)
         world = replace(world, changes=_without(world.changes, change)).leader(theirs)
         return _apply_change(world, entry)
-    if entry.kind in {"release", "hand back"}:
+    if entry.kind in {"release", "hand back", "give up"}:
         if rules.is_released(world.holder, session, entry.number):
             world = world.revoked()
+        if entry.kind == "give up":
+            return world.send(Message("given up", session))
         if entry.kind == "hand back":
             return world.send(Message("handed back", session))
         return world if entry.number else world.send(Message("released", session))
@@ -599,6 +670,8 @@ def _apply_revocation(world: World, entry: Message) -> World:
         return world.session(session, status=PARKED, revocations=count, generation=0).leader(theirs)
     if world.writer == session and (entry.kind == "return" or entry.modes & WRITE):
         world = world.revoked()
+        if entry.kind == "revoke":  # the client loses its queue
+            world = replace(world, network=tuple(m for m in world.network if m.kind != "queued"))
     if entry.kind == "revoke":
         known = world.sessions[session]
         status = ABSENT if known.status == UNASSERTED else known.status
@@ -692,7 +765,10 @@ def _revoke(world: World, session: int) -> World:
 def _election(world: World) -> World:
     """Elect a leader that lacks the entries not yet applied; clients repeat their requests."""
     repeated = [change.request for change in world.changes]
-    repeated += [e for e in world.log if e.kind in {"release", "hand back", "suspend", "resume"}]
+    kinds = {"release", "hand back", "give up", "suspend", "resume"}
+    repeated += [entry for entry in world.log if entry.kind in kinds]
+    for stat in [m for m in world.network if m.kind in {"flush", "flushed"}]:
+        world = world.take(stat).send(replace(stat, kind="stat", holder=-1))
     for session in range(len(world.clients)):
         status = PARKED if world.sessions[session].status == PARKED else UNASSERTED
         world = _disown_recall(world, session).session(session, status=status, generation=0)
@@ -733,6 +809,13 @@ def _with(values: tuple[Any, ...], at: int, fields: dict[str, Any]) -> tuple[Any
 _RECEIVERS = {
     "read": _on_read,
     "read reply": _on_read_reply,
+    "stat": _on_stat,
+    "flush": _on_flush,
+    "flushed": _on_flushed,
+    "stale stat": _on_read_reply,
+    "queued": _on_queued,
+    "give up": _on_give_up,
+    "given up": _on_given_up,
     "change": _on_change,
     "acquire": _on_change,
     "grant": _on_grant,

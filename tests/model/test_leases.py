@@ -52,7 +52,13 @@ FORGOTTEN = Bounds((0, 0), 2, 0, "read acquire forget")
 SILENCES = Bounds((BOTH, 0), 1, 1, "read acquire silence")
 SUSPENSIONS = Bounds((WRITE,), 4, 0, "suspend resume acquire")
 SUSPENDED_RIVALS = Bounds((WRITE, 0), 3, 0, "suspend resume idle read")
+FLUSHES = Bounds((WRITE, 0), 3, 0, "queue stat")
+FLUSH_FAULTS = Bounds((WRITE, 0), 2, 1, "queue stat stall")
+GIVING_UP = Bounds((WRITE, 0), 3, 0, "queue give_up acquire")
 SMALL = (
+    FLUSHES,
+    FLUSH_FAULTS,
+    GIVING_UP,
     SUSPENSIONS,
     SUSPENDED_RIVALS,
     SILENCES,
@@ -70,6 +76,9 @@ SMALL = (
     ELECTIONS,
 )
 LARGE = (
+    Bounds((WRITE, 0, 0), 3, 0, "queue stat give_up idle"),
+    Bounds((WRITE, 0), 3, 0, "queue stat give_up read acquire"),
+    Bounds((WRITE, 0), 2, 1, "queue stat give_up acquire timeout stall election"),
     Bounds((WRITE,), 5, 1, "suspend resume acquire idle evict forget timeout"),
     Bounds((WRITE, 0), 4, 0, "suspend resume acquire"),
     Bounds((WRITE, 0), 3, 1, "suspend resume change election stall silence"),
@@ -140,7 +149,16 @@ def _takes_any_reply(self: ClientLease, _request: int) -> None:
     self.is_suspended = False
 
 
+def _keeps_read(self: ClientLease, newest: int, give_up: Any = ClientLease.give_up) -> Action:
+    action = give_up(self, newest)
+    if action is Action.SEND:
+        self.modes = READ
+    return action
+
+
 MISTAKES = {
+    "a refused flush counts": (FLUSHES, LeaderLease, "is_flushed", lambda *_: True),
+    "a lease that is given up leaves READ": (GIVING_UP, ClientLease, "give_up", _keeps_read),
     "a resumption overtakes its suspension": (
         SUSPENSIONS,
         ClientLease,

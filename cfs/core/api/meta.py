@@ -482,6 +482,10 @@ class GetAttr(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     snapshot: int = 0
     on_behalf: int = 0
     committed: bool = False
+    flushes: bool = False
+    """Without `lease`: a delegation may be flushed instead of recalled (level 11)."""
+    layout: int = 0
+    """As in `Lookup`, for the file that such a flush brings."""
 
 
 class GetAttrReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -492,6 +496,8 @@ class GetAttrReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     lease: int
     assigned: bool | None = None
     """Whether the storage class is the directory's own. Only `committed` and snapshot reads say."""
+    newest: LookupReply | None = None
+    """After the flush of a delegation, the directory's newest file."""
 
 
 class ReadDir(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

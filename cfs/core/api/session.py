@@ -169,15 +169,19 @@ class Recall(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Instead of `leases`, a file whose completed closes must have released their locks."""
     written: tuple[tuple[int, int, bytes], ...] = ()
     """Instead of `leases`, files that the client may still write, as (inode, directory, name)."""
+    flush: int = 0
+    """Instead of `leases`, a delegated directory whose queued operations a reader waits for."""
 
 
 class RecallReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True, omit_defaults=True):
-    """The answer to a recall, which is empty unless that has `written` (level 10)."""
+    """The answer to a recall, which is empty without `written` (level 10) or `flush` (11)."""
 
     writing: tuple[int, ...] = ()
     """Those of the files that are open for writing, or have dirty data."""
     sees_closes: bool = True
     """False for a gateway whose protocol does not say when a writer has finished."""
+    newest: bytes = b""
+    """The name of the flushed directory's newest file; empty if the flush is refused."""
 
 
 class SilentSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -9,7 +9,8 @@
                                            `resumed`               `downgrade`, `suspend`
     SUSPENDED  serve from its cache        `suspend`               `resumed`, `granted`, and all
                                                                    that end WRITE
-    RECALLED   finish work in progress     `recall`, `hand_back`   `answer`
+    RECALLED   finish work in progress     `recall`, `hand_back`,  `answer`
+                                           `give_up`
     RELEASING  only call the shard         `release`, `send_drop`  `released`, `dropped`
 
 The invariant is that the shard has on record every lease in `modes`, for as long as the session is
@@ -213,6 +214,17 @@ class ClientLease(msgspec.Struct, gc=False):
             return Action.IGNORE
         self.modes |= _READ  # a new leader must learn of it
         self.recall(newest, writes=True)
+        return Action.SEND
+
+    def give_up(self, newest: int) -> Action:
+        """Begin a recall of the client's own, in which a release leaves nothing: SEND or IGNORE.
+
+        The release must be numbered and follow the queued changes. `answer` follows its reply.
+        """
+        if not self.is_writable:
+            return Action.IGNORE
+        self.recall(newest, writes=True)
+        self.lose(newest)
         return Action.SEND
 
     def surrender(self, newest: int, floor: int, *, downgrades: bool) -> Action:

@@ -55,6 +55,17 @@ class LeaderLease(msgspec.Struct, gc=False):
             self._add_reader(session)
         return _READ if session in self.readers else 0
 
+    def may_flush(self, session: int, writer: int) -> bool:
+        """Return whether a read without a lease may ask the writer to flush and keep its lease."""
+        return writer != session and writer not in self.recalled
+
+    def is_flushed(self, writer: int, flushed: int | None) -> bool:
+        """Return whether such a read may be served.
+
+        `flushed` is the session that has answered a flush which was sent after the read arrived.
+        """
+        return writer == flushed
+
     def hand_back(self, session: int, writer: int | None) -> bool:
         """Return whether a release that leaves READ may be proposed without waiting."""
         if writer != session or session in self.recalled or self._is_changed_by_another(session):

@@ -28,6 +28,7 @@ from cfs.fs.client.host_locks import HostLocks
 from cfs.fs.client.inodes.name import CachedEntry
 from cfs.fs.client.intake import Intakes
 from cfs.fs.client.labeling import Label
+from cfs.fs.client.leases import reader_flushes
 from cfs.fs.client.leases.recall import Recalls
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.listing import Listed
@@ -186,6 +187,8 @@ class Files:
         if request.written:
             return notifying.still_written(client, self._handles, request.written)
         client.recalls_received += 1
+        if request.flush:
+            return meta.RecallReply(newest=await reader_flushes.flush(client, request))
         is_single = len(request.leases) == 1 and client.has_compounds
         if is_single and client.nursery and client.idle_leases.recalled(request.leases[0].ino):
             client.leases.send(client.nursery)

@@ -139,7 +139,10 @@ class Names:
         cached = cache.lookup(parent, name)
         if cached is not None and not cached.ino:
             raise FsError(errno.ENOENT)
-        attr = cache.named_file(parent, name) if cached is None else cache.attr(cached.ino)
+        if cached is not None:
+            attr = cache.attr(cached.ino)
+        elif (attr := cache.named_file(parent, name)) is not None:
+            self.client.busy_directories.found(parent, attr.ino)
         return None if attr is None else self.view(attr)
 
     def is_absent(self, parent: int, name: bytes) -> bool:
@@ -277,19 +280,37 @@ class Names:
             await client.ownership.revalidate(file, client.deadline())
         attr = client.cache.attr(ino)
         while attr is None:
-            shard = shard_of(Ino(ino))
-            declines = client.inodes.recalled(ino) or client.busy_directories.declines(ino)
-            lease = 0 if declines else int(Lease.READ)
-            with client.replies.request() as token:
-                request = meta.GetAttr(shard=shard, session=client.session.id, ino=ino, lease=lease)
-                reply: meta.GetAttrReply = await client.session.read(
-                    shard, META_GETATTR, request, deadline=client.deadline()
-                )
-                self.store_attr(reply.attr, reply.lease, token)
-            self._fetched(reply.attr)
+            fetched = await self._fetch_attr(ino)
             # If the reply raced with a local change, use the cache or fetch again.
-            attr = client.cache.attr(ino) if self.outdated(reply.attr) else reply.attr
+            attr = client.cache.attr(ino) if self.outdated(fetched) else fetched
         return self.view(attr)
+
+    async def _fetch_attr(self, ino: int) -> Attr:
+        client, busy, shard = self.client, self.client.busy_directories, shard_of(Ino(ino))
+        declines = client.inodes.recalled(ino) or busy.declines(ino)
+        flushes = busy.wants_flush(ino) and client.router.level() >= levels.READER_FLUSHES
+        changes = client.cache.file_names.changes
+        with client.replies.request() as token:
+            request = meta.GetAttr(
+                shard=shard,
+                session=client.session.id,
+                ino=ino,
+                lease=0 if declines else int(Lease.READ),
+                flushes=flushes,
+                layout=client.intents.layout_bytes() if flushes else 0,
+            )
+            reply: meta.GetAttrReply = await client.session.read(
+                shard, META_GETATTR, request, deadline=client.deadline()
+            )
+            self.store_attr(reply.attr, reply.lease, token)
+            self._fetched(reply.attr)
+            if (newest := reply.newest) is not None and newest.entry is not None:
+                self.store_file(ino, newest.entry, newest.lease, token, changes)
+                if newest.layout is not None:
+                    client.layouts.store(newest.layout, ino, token)
+                client.intents.found_file(newest.entry.ino)
+                busy.offered(ino, newest.entry.ino)
+        return reply.attr
 
     def _fetched(self, attr: Attr | None) -> None:
         if (

@@ -115,6 +115,7 @@ from cfs.fs.meta.shard.announcer import Announcer
 from cfs.fs.meta.shard.full_disk import check_replication
 from cfs.fs.meta.shard.leader import Belongs, ShardLeader, not_leader
 from cfs.fs.meta.shard.mutation import Mutations
+from cfs.fs.meta.shard.reader_flushes import FlushingRead
 from cfs.fs.meta.shard.readers import check_reader, check_secondary
 from cfs.fs.meta.shard.reaper import reap
 from cfs.fs.meta.shard.sorted_names import NameIndexes
@@ -356,6 +357,10 @@ class MetaService:
             lease = leader.grant(session, request.ino, request.lease)
             return meta.GetAttrReply(at=leader.group.applied, attr=attr, lease=lease)
 
+        if request.flushes and session is not None and not (request.lease or request.committed):
+            volume = confinement.visible_volume(leader, context.peer)
+            flushing = FlushingRead(leader, session, request, volume)
+            return leader.serve_read(lambda: flushing.now() or now())
         return leader.serve_read(now)
 
     def _readdir(self, context: Context, request: meta.ReadDir, _payload: Any) -> Any:

@@ -2,7 +2,11 @@
 
 Such a lease serves no request, and its recall delays every change by a round trip. A path walk
 fetches the directory's attributes and looks one name up. Any further use shows that a lease would
-have paid, and the client asks for it again. Coherence does not depend on any of this.
+have paid, and the client asks for it again.
+
+Without a lease, a delegation can be flushed instead of recalled. That makes each fetch wait for a
+commit, so it pays only while the walks lead to the file that comes with the flush. Coherence does
+not depend on any of this.
 """
 
 from __future__ import annotations
@@ -15,18 +19,22 @@ from cfs.core.api.meta import Attr
 CHANGES_MIN = 4
 """The fetches in a row that must find a directory changed."""
 PENALTY = 32
-"""How many more are needed after declining has cost a request."""
+"""How many more are needed after declining has cost a request, or a flush was in vain."""
 DIRECTORIES_MAX = 64
 
 
 class _Watched:
-    __slots__ = ("changes", "lookups", "version")
+    __slots__ = ("changes", "flushes_in", "lookups", "offered", "version")
 
     def __init__(self) -> None:
         self.version = -1
         self.changes = 0
         self.lookups = 0
         """The lookups since the last fetch."""
+        self.offered = 0
+        """The file that came with the last fetch, until it is looked up."""
+        self.flushes_in = 0
+        """The fetches that remain until one asks for a flush again."""
 
     def reused(self) -> None:
         """Note a use that a lease would have served."""
@@ -44,6 +52,23 @@ class BusyDirectories:
         watched = self._watched.get(ino)
         return watched is not None and watched.changes > CHANGES_MIN
 
+    def wants_flush(self, ino: int) -> bool:
+        """Return whether to have a directory's delegation flushed instead of recalled."""
+        if not self.declines(ino):
+            return False
+        watched = self._watched[ino]
+        return not (watched.offered or watched.flushes_in)
+
+    def offered(self, parent: int, ino: int) -> None:
+        """Note the file that has come with a flush."""
+        if (watched := self._watched.get(parent)) is not None:
+            watched.offered = ino
+
+    def found(self, parent: int, ino: int) -> None:
+        """Note a lookup that a file's own lease has served."""
+        if (watched := self._watched.get(parent)) is not None and watched.offered == ino:
+            watched.offered = 0
+
     def fetched(self, attr: Attr) -> None:
         """Note the attributes of a directory that the shard has sent."""
         watched = self._watched[attr.ino] = self._watched.pop(attr.ino, _Watched())
@@ -51,7 +76,8 @@ class BusyDirectories:
             watched.reused()
         else:
             watched.changes += 1
-        watched.version, watched.lookups = attr.version, 0
+        watched.flushes_in = PENALTY if watched.offered else max(0, watched.flushes_in - 1)
+        watched.version, watched.lookups, watched.offered = attr.version, 0, 0
         if len(self._watched) > DIRECTORIES_MAX:
             self._watched.popitem(last=False)
 

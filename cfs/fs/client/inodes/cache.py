@@ -310,12 +310,15 @@ class Cache:
     def held(self, shard: int) -> list[Held]:
         """Return the READ and WRITE leases that this client holds in a metadata shard.
 
-        Inodes that are not yet created there are omitted.
+        Inodes that are not yet created there are omitted. A lease that was given up counts until it
+        is released, because the operations queued under it must learn of its loss.
         """
+        given_up = self._leases.given_up
         return [
-            Held(n.ino, int(n.modes))
+            Held(n.ino, int(n.modes | Lease.WRITE if n.ino in given_up else n.modes))
             for n in self._inodes.values()
-            if n.shard == shard and n.modes and not n.local_only  # granted at creation
+            if n.shard == shard and (n.modes or n.ino in given_up)
+            if not n.local_only  # granted at creation
         ]
 
     def _clear(self, inode: Inode) -> None:

@@ -68,6 +68,8 @@ class Leases:
         self._releases: dict[int, None] = {}
         """The inodes for which a release of WRITE was scheduled."""
         self._released = trio.Event()
+        self.given_up: set[int] = set()
+        """The inodes whose WRITE leases only the operations in a data lane still rely on."""
 
     # --- acquiring
 
@@ -155,6 +157,21 @@ class Leases:
         self._session.drops.cancel(inode.ino, Lease.READ)
         recall.enter_context(self._answering(inode))
         return meta.Release(inos=(inode.ino,), before=self.next_number(inode.shard))
+
+    def give_up(self, inode: Inode, recall: contextlib.ExitStack) -> bool:
+        """Stop using WRITE ahead of its queued release, if possible; `recall` ends its recall."""
+        if inode.lease.give_up(self._replies.newest) is not Action.SEND:
+            return False
+        inode.refs += 1
+        self.given_up.add(inode.ino)
+        recall.enter_context(self._answering(inode))
+
+        @recall.callback
+        def ended() -> None:
+            inode.refs -= 1
+            self.given_up.remove(inode.ino)
+
+        return True
 
     @contextlib.contextmanager
     def _answering(self, inode: Inode) -> Iterator[None]:

@@ -103,6 +103,11 @@ class Turns:
             if wants_turn:
                 writer.passed_s = 0.0
 
+    def is_only_writer(self, session: int, ino: int) -> bool:
+        """Return whether no other session is known to have changed an inode recently."""
+        shared = self._get(ino)
+        return shared is None or shared.recent_writers().keys() <= {session}
+
     def waits_for_turns(self, session: int, ino: int) -> bool:
         """Return whether a session's request lets the holders of an inode finish their turns."""
         if (shared := self._get(ino)) is None:

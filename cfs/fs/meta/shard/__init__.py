@@ -7,6 +7,7 @@ confinement    confines requests to the caller's volume
 confined_operations  does the same for mutations
 tentative      withdraws the optional operations of a request that would have to wait
 lookups        looks up and lists directory entries
+reader_flushes  has a delegation flushed for a reader, instead of recalled
 layouts        reads file extents
 xattrs         reads extended attributes
 snapshot_view  reads from snapshots

@@ -103,7 +103,7 @@ Belongs = Callable[[int, Peer], bool]
 class MustWaitError(Exception):
     """Signals that a metadata read must first wait for a lease recall, transaction or event.
 
-    The leases to recall are WRITE leases.
+    The leases to recall are WRITE leases. `task` is any other work that the read needs first.
     """
 
     def __init__(
@@ -112,12 +112,14 @@ class MustWaitError(Exception):
         lock: tuple[bytes, int] | None = None,
         event: trio.Event | None = None,
         reader: int = 0,
+        task: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         super().__init__()
         self.reader = reader
         self.inos = inos
         self.lock = lock
         self.event = event
+        self.task = task
 
 
 class ShardLeader:
@@ -406,14 +408,7 @@ class ShardLeader:
                 if isinstance(wait, NotCached):
                     await wait.wait()
                 elif wait is not None:
-                    if wait.lock:
-                        await self.wait_unlocked(*wait.lock)
-                    if wait.event is not None:
-                        await wait.event.wait()
-                    if wait.inos:
-                        places.enter_context(self.turns.reading(wait.inos))
-                        with self.contention.waiting(wait.reader, inos=wait.inos):
-                            await self.recalls.recall(wait.inos, but=wait.reader, keep=Lease.READ)
+                    await self._wait(wait, places)
                 await self.group.read_barrier()
                 if self.barrier.closed:
                     await self.barrier.wait(self)
@@ -423,6 +418,18 @@ class ShardLeader:
                     wait = again
                 except Corrupt as error:
                     return await self._diagnose(error)  # type: ignore[no-any-return]
+
+    async def _wait(self, wait: MustWaitError, places: ExitStack) -> None:
+        if wait.task is not None:
+            await wait.task()
+        if wait.lock:
+            await self.wait_unlocked(*wait.lock)
+        if wait.event is not None:
+            await wait.event.wait()
+        if wait.inos:
+            places.enter_context(self.turns.reading(wait.inos))
+            with self.contention.waiting(wait.reader, inos=wait.inos):
+                await self.recalls.recall(wait.inos, but=wait.reader, keep=Lease.READ)
 
     def check_readable(self, session: int, inos: Iterable[int], *, in_doubt: bool = True) -> None:
         """Make a read of inodes wait for another client's write lease or a transaction's lock.

@@ -25,11 +25,16 @@ from cfs.fs.meta.shard.leader import MustWaitError, ShardLeader
 
 
 def lookup(
-    leader: ShardLeader, session: Session | None, request: meta.Lookup, volume: int | None
+    leader: ShardLeader,
+    session: Session | None,
+    request: meta.Lookup,
+    volume: int | None,
+    *,
+    is_flushed: bool = False,
 ) -> meta.LookupReply:
     """Look up one entry for a caller that is confined to `volume`, if any.
 
-    Raises MustWaitError, and as `read.lookup`.
+    With `is_flushed`, the directory may stay delegated. Raises MustWaitError, and as `read.lookup`.
     """
     if request.committed:
         entry = _lookup(leader, request, volume)
@@ -37,7 +42,8 @@ def lookup(
     if lock := leader.locked((request.parent, request.name)):
         raise MustWaitError(lock=lock)
     reader = request.on_behalf or request.session
-    leader.check_readable(reader, (request.parent,), in_doubt=False)
+    if not is_flushed:
+        leader.check_readable(reader, (request.parent,), in_doubt=False)
     entry = _lookup(leader, request, volume)
     modes = Lease.READ if request.lease else Lease.NONE
     lease, layout = 0, None
