@@ -208,6 +208,8 @@ class Tree:
             raise Refused(path)
         return (self.find(path),)
 
+    _observe = _fsyncdir  # another client sees only durable changes
+
     def _sync(self, _number: int) -> tuple[int, ...]:
         return ()
 
@@ -237,7 +239,7 @@ class Tree:
             kind, inodes = self.kinds[number], self.touched[number]
             if kind == "sync":
                 low = number
-            elif kind in ("fsync", "fdatasync", "fsyncdir"):
+            elif kind in ("fsync", "fdatasync", "fsyncdir", "observe"):
                 related = [
                     n
                     for n in range(number)
