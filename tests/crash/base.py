@@ -19,6 +19,7 @@ import trio
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.files import Files
 from tests.crash import points
+from tests.crash.observer import Observer
 from tests.crash.table import BAR, FOO, Op, data_of
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.trace import Trace
@@ -50,6 +51,7 @@ class BaseCluster:
         self.begun = 0
         self.acked = 0
         self.files: Files
+        self.observer = Observer()
         self.sent: Counter[str] = Counter()
         """Bytes sent over the simulated network, by machine name."""
         network = self.cluster.network
@@ -129,6 +131,8 @@ class BaseCluster:
 
     async def _work(self, files: Files) -> None:
         await self.given.wait()
+        if any(op.kind == "observe" for op in self.ops):
+            await self.observer.start(self.cluster, ROOT)
         for number, op in enumerate(self.before):
             await self.operate(files, number, op)
         await files.sync()
@@ -179,6 +183,8 @@ class BaseCluster:
                 await files.setattr(attr.ino, size=args[1])
             case "sync":
                 await files.sync()
+            case "observe":
+                await self.observer.observe((await files.walk(self.path(args[0]))).ino)
             case "fsyncdir":
                 handle = await files.opendir((await files.walk(self.path(args[0]))).ino)
                 await files.fsyncdir(handle)

@@ -50,6 +50,8 @@ everyday      a fault-free run that detects buffers in reference cycles
 command       the command line and its process pool
 kept          minimised regression seeds
 stage         clients and stopping points for scripts
+handoffs      files that one client publishes and the others read at once
+handoff_bugs  seeded bugs in the flushes for those readers
 directed      scripts for the orders of events that expose deliberate bugs
 scripted      a run of one script
 bugs          seeded bugs that the simulator must detect

@@ -31,6 +31,7 @@ from tests.sim.faults import (
     draw_stalls,
 )
 from tests.sim.guards import KINDS, Updater
+from tests.sim.handoffs import Handoffs
 from tests.sim.history import History
 from tests.sim.leases import LeaseWatch
 from tests.sim.machine import DISK_FAULT_EXITS, Machine
@@ -224,6 +225,7 @@ class Run:
         idling = random.Random(f"{seed}/idle")
         if not (options.plan or options.focus):
             self.plan.idle_s = idling.choice((0.0, 0.0, 0.0, 0.0, 0.005, 0.03))
+            self.plan.handoffs = random.Random(f"{seed}/handoffs").random() < 0.4
         for name, value in options.plan.items():
             setattr(self.plan, name, value)
         if self.plan.idle_s:
@@ -259,6 +261,7 @@ class Run:
         self.cluster.drift = more.choice((0.0, DRIFT_MAX / 20, DRIFT_MAX))
         self.history = History(clock, trace)
         self.world = World(self.history, self.plan, self.shape.shards)
+        self.handoffs = Handoffs(self.world.explanations, trace, seed)
         self.nemesis = Nemesis(self.cluster, self.history, self.world)
         self.seed = seed
 
@@ -363,6 +366,13 @@ class Run:
                 async with trio.open_nursery() as nursery:
                     for racer in racers:
                         nursery.start_soon(racer.run, lambda: self.clock.now < self.world.stop_at)
+                    if self.plan.handoffs:
+                        nursery.start_soon(
+                            self.handoffs.run,
+                            files,
+                            number,
+                            lambda: self.clock.now < self.world.stop_at,
+                        )
                     for kind in self.plan.guards:
                         updater = Updater(self.world.guards, files, key, kind, self.seed)
                         nursery.start_soon(updater.run, lambda: self.clock.now < self.world.stop_at)
@@ -435,6 +445,7 @@ class Run:
             for snapshot in self.history.snapshots:
                 await read_snapshot(worker, *snapshot)
             self.report.violations += await self.world.races.missing(files)
+            self.report.violations += await self.handoffs.violations(files)
             self.trace.counts["bystanders read"] = len(self.world.races.bystanders)
             self.trace.line("everything is read")
             await files.close()

@@ -128,6 +128,8 @@ class Plan:
         """The kinds of lock under which every client updates a counter; see `guards`."""
         self.lock_grace_s: float | None = None
         """The cluster setting, in runs with guards. A short one makes stalls cost locks."""
+        self.handoffs = False
+        """Whether the first client also publishes files for the others; see `handoffs`."""
         self.racers = 0
         """Number of processes per simulated client that use files while others unlink them.
 
