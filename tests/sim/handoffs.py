@@ -28,8 +28,8 @@ PATIENCE_S = 0.5
 class Spool:
     """The directory of one publishing process."""
 
-    def __init__(self, ino: int) -> None:
-        self.ino = ino
+    def __init__(self, name: bytes, ino: int) -> None:
+        self.name, self.ino = name, ino
         self.contents: list[bytes] = []
         self.published = self.seen = 0
         self.modes: dict[int, int] = {}
@@ -58,7 +58,8 @@ class Handoffs:
 
     async def _publish(self, files: Any, goes_on: Callable[[], bool]) -> None:
         rng = self._rng
-        spool = Spool((await files.mkdir(ROOT_INO, b"spool%d" % rng.getrandbits(32), 0o755)).ino)
+        name = b"spool%d" % rng.getrandbits(32)
+        spool = Spool(name, (await files.mkdir(ROOT_INO, name, 0o755)).ino)
         await files.sync()
         self._spools.append(spool)
         while goes_on() and spool.published < FILES_MAX and not self._explanations.has_expired():
@@ -89,7 +90,9 @@ class Handoffs:
 
     async def _take(self, files: Any, spool: Spool) -> None:
         count = spool.published
-        if (size := (await files.getattr(spool.ino)).size) < count:
+        by_name = self._rng.random() < 0.3
+        attr = await (files.lookup(ROOT_INO, spool.name) if by_name else files.getattr(spool.ino))
+        if (size := attr.size) < count:
             spool.missed.append(f"a reader saw {size} of {count} published entries")
         offered = files.client.cache.named_file(spool.ino, b"%d" % (count - 1))
         self._counts["files that came with a flush"] += offered is not None

@@ -161,6 +161,11 @@ class Names:
         return None if cached is None else cached.ino
 
     async def _lookup_uncached(self, parent: int, name: bytes) -> Attr:
+        if (known := self.said(parent, name)) and self._wants_flush(known):
+            with contextlib.suppress(FsError):  # the lookup reports it
+                directory = await self.getattr(known)  # a lookup would recall its delegation
+                if self.said(parent, name) == known:
+                    return directory
         for retries in reversed(range(LOOKUP_ATTEMPTS_MAX)):
             ino, attr = await self._lookup(parent, name)
             cached = self.client.cache.lookup(parent, name)
@@ -288,7 +293,7 @@ class Names:
     async def _fetch_attr(self, ino: int) -> Attr:
         client, busy, shard = self.client, self.client.busy_directories, shard_of(Ino(ino))
         declines = client.inodes.recalled(ino) or busy.declines(ino)
-        flushes = busy.wants_flush(ino) and client.router.level() >= levels.READER_FLUSHES
+        flushes = self._wants_flush(ino)
         changes = client.cache.file_names.changes
         with client.replies.request() as token:
             request = meta.GetAttr(
@@ -312,13 +317,17 @@ class Names:
                 busy.offered(ino, newest.entry.ino)
         return reply.attr
 
+    def _wants_flush(self, ino: int) -> bool:
+        is_wanted = self.client.busy_directories.wants_flush(ino)
+        return is_wanted and self.client.router.level() >= levels.READER_FLUSHES
+
     def _fetched(self, attr: Attr | None) -> None:
         if (
             attr
             and stat.S_ISDIR(attr.mode)
-            and self.client.router.level() >= levels.DECLINED_LEASES
+            and (level := self.client.router.level()) >= levels.DECLINED_LEASES
         ):
-            self.client.busy_directories.fetched(attr)
+            self.client.busy_directories.fetched(attr, has_flushes=level >= levels.READER_FLUSHES)
 
     def outdated(self, attr: Attr) -> bool:
         """Return whether attributes predate a completed or queued change by this client."""

@@ -20,17 +20,21 @@ CHANGES_MIN = 4
 """The fetches in a row that must find a directory changed."""
 PENALTY = 32
 """How many more are needed after declining has cost a request, or a flush was in vain."""
+REPEATS = 2
+"""The further fetches of one path walk: it may also look the directory up, and read its ACL."""
 DIRECTORIES_MAX = 64
 
 
 class _Watched:
-    __slots__ = ("changes", "flushes_in", "lookups", "offered", "version")
+    __slots__ = ("changes", "flushes_in", "lookups", "offered", "repeats", "version")
 
     def __init__(self) -> None:
         self.version = -1
         self.changes = 0
         self.lookups = 0
         """The lookups since the last fetch."""
+        self.repeats = 0
+        """How many more fetches may belong to the same walk, which a lookup ends."""
         self.offered = 0
         """The file that came with the last fetch, until it is looked up."""
         self.flushes_in = 0
@@ -54,10 +58,7 @@ class BusyDirectories:
 
     def wants_flush(self, ino: int) -> bool:
         """Return whether to have a directory's delegation flushed instead of recalled."""
-        if not self.declines(ino):
-            return False
-        watched = self._watched[ino]
-        return not (watched.offered or watched.flushes_in)
+        return self.declines(ino) and not self._watched[ino].flushes_in
 
     def offered(self, parent: int, ino: int) -> None:
         """Note the file that has come with a flush."""
@@ -66,16 +67,22 @@ class BusyDirectories:
 
     def found(self, parent: int, ino: int) -> None:
         """Note a lookup that a file's own lease has served."""
-        if (watched := self._watched.get(parent)) is not None and watched.offered == ino:
-            watched.offered = 0
+        if (watched := self._watched.get(parent)) is not None:
+            watched.repeats = 0
+            if watched.offered == ino:
+                watched.offered = 0
 
-    def fetched(self, attr: Attr) -> None:
+    def fetched(self, attr: Attr, *, has_flushes: bool) -> None:
         """Note the attributes of a directory that the shard has sent."""
         watched = self._watched[attr.ino] = self._watched.pop(attr.ino, _Watched())
-        if attr.version == watched.version:
-            watched.reused()
-        else:
+        if attr.version != watched.version:
             watched.changes += 1
+            watched.repeats = REPEATS if has_flushes else 0
+        elif watched.repeats:
+            watched.repeats -= 1
+            return
+        else:
+            watched.reused()
         watched.flushes_in = PENALTY if watched.offered else max(0, watched.flushes_in - 1)
         watched.version, watched.lookups, watched.offered = attr.version, 0, 0
         if len(self._watched) > DIRECTORIES_MAX:
@@ -85,6 +92,7 @@ class BusyDirectories:
         """Note a lookup that goes to the shard; return whether it declines the directory."""
         if (watched := self._watched.get(parent)) is not None:
             watched.lookups += 1
+            watched.repeats = 0
             if watched.lookups > 1:
                 watched.reused()
         return self.declines(parent)

@@ -17,6 +17,7 @@ from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.files import Files
+from cfs.fs.client.inodes.busy_directories import REPEATS
 from cfs.fs.meta.shard.reader_flushes import FLUSH_S
 from tests.unit.fs.client.test_compounds import DATA, costs, get, hand_off, is_absent, publish, put
 from tests.unit.fs.client.test_stalls import no_journals  # noqa: F401 - a fixture
@@ -77,6 +78,24 @@ def test_the_messages_keep_their_golden_bytes() -> None:
     assert [msgspec.msgpack.encode(m).hex() for m in messages.values()] == list(messages)
 
 
+@pytest.mark.parametrize("repeats", [REPEATS, REPEATS + 2])
+def test_only_one_walk_may_repeat_a_flush(repeats: int) -> None:
+    async def scenario(world: World) -> None:
+        a, b, top = await flushing(world)
+        await b.list_directory("/")
+        for number in range(20, 32):
+            await trio.sleep(0.3)
+            await hand_off(a, b, top, range(number, number + 1))
+        await publish(a, top, b"new")
+        assert (await b.lookup(ROOT_INO, b"top")).size == WARM + 13
+        for _ in range(repeats):
+            await b.getattr(top)
+        assert await get(b, top, b"new") == DATA
+        assert a.client.delegations.is_delegated(top) == (repeats == REPEATS)
+
+    run(scenario, seeds=1)
+
+
 def test_a_quiet_directory_is_leased_again() -> None:
     async def scenario(world: World) -> None:
         _, b, top = await flushing(world)
@@ -96,7 +115,7 @@ def test_a_reader_of_other_files_stops_asking_for_flushes() -> None:
             await b.getattr(top)
             assert await get(b, top, b"11") == DATA
             await trio.sleep(0.1)
-        assert flushes(world) == 1
+        assert flushes(world) == 2, "the second shows that the first file was not used"
 
     run(scenario, seeds=1)
 
