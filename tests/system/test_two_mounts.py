@@ -38,6 +38,30 @@ def test_changes_on_one_mount_are_immediately_visible_on_the_other(pair):
         _round(one / where, other / where, f"f{number}", content)
 
 
+def test_the_kernel_keeps_nothing_of_a_directory_that_is_read_without_a_lease(pair):
+    one, other = (mount / "handoffs" for mount in pair)
+    one.mkdir()
+    os.chown(one, 4001, 4001)  # the kernel reads the ACL for all but the owner
+    name = "system.posix_acl_access"
+    directory = os.open(other, os.O_PATH)
+    try:
+        for number in range(40):
+            (one / "part").write_text(f"{number}")
+            (one / "part").rename(one / f"{number}")
+            assert (other / f"{number}").read_text() == f"{number}"
+        acl = bytes.fromhex(
+            "02000000 01000700ffffffff 0200050007000000 04000500ffffffff"
+            "10000500ffffffff 20000500ffffffff"
+        )
+        os.setxattr(one, name, acl)
+        assert os.getxattr(f"/proc/self/fd/{directory}", name) == acl
+    finally:
+        os.close(directory)
+    (one / "39").rename(one / "38")
+    assert (other / "38").read_text() == "39"
+    assert not (other / "39").exists()
+
+
 def _round(one, other, name, content):
     assert not (other / name).exists()
     (one / name).write_bytes(content)

@@ -20,7 +20,7 @@ from typing import TypedDict
 from cfs.core.api.meta import Attr, Caller
 from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
-from cfs.core.meta import access
+from cfs.core.meta import access, acl
 from cfs.fs.gateway.fuse import loss_queries
 from cfs.fs.gateway.fuse.control_requests import ATTRIBUTE, HANDLE_ATTRIBUTE
 from cfs.fs.gateway.fuse.kernel import message
@@ -254,8 +254,16 @@ class Attributes(Handlers):
         caller = self.caller(request)
         value = self.files.try_getxattr(ino, name, caller=caller)
         if value is None:
-            return _sized_later(self.files.getxattr(ino, name, caller=caller), size)
+            return _sized_later(self._getxattr(ino, name, caller), size)
         return _sized(value, size)
+
+    async def _getxattr(self, ino: int, name: bytes, caller: Caller | None) -> bytes:
+        try:
+            return await self.files.getxattr(ino, name, caller=caller)
+        finally:
+            # The kernel keeps an ACL, or its absence, unless an invalidation overtakes the reply.
+            if name in acl.NAMES and not self.files.trust_left_s(ino):
+                await self.invalidator.drop_attributes((ino,))
 
     def listxattr(self, request: Request) -> HandlerResult:
         """Handle the FUSE LISTXATTR request."""
