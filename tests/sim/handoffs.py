@@ -21,7 +21,7 @@ from cfs.core.ids import ROOT_INO
 from tests.sim.explanations import Explanations
 
 FILES_MAX = 48
-PATIENCE_S = 0.5
+TIMEOUT_S = 0.5
 """How long the publisher and the readers wait for each other."""
 
 
@@ -71,7 +71,7 @@ class Handoffs:
             if rng.random() < 0.15:  # while the flush gives the file's lease up
                 await trio.sleep(0.005 * rng.random())
                 await files.setattr(ino, mtime_ns=1)
-            with trio.move_on_after(PATIENCE_S):
+            with trio.move_on_after(TIMEOUT_S):
                 await self._read.wait()
             if (mode := spool.modes.get(ino)) and (await files.getattr(ino)).mode != mode:
                 self._violations.append(f"the publisher has stale attributes of inode {ino}")
@@ -81,7 +81,7 @@ class Handoffs:
 
     async def _follow(self, files: Any, goes_on: Callable[[], bool]) -> None:
         while goes_on():
-            with trio.move_on_after(PATIENCE_S) as scope:
+            with trio.move_on_after(TIMEOUT_S) as scope:
                 await self._published.wait()
             if not scope.cancelled_caught and self._spools[-1].published:
                 read = self._read
