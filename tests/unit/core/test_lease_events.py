@@ -302,3 +302,20 @@ def test_a_machine_is_needed_while_its_suspension_may_take_effect():
     assert not lease.is_obsolete(6)
     lease.suspended()
     assert lease.is_obsolete(6)
+
+
+def test_a_lease_is_given_up_once_and_stays_recalled_until_its_release():
+    lease = ClientLease()
+    lease.created()
+    assert lease.give_up(1) is Action.SEND
+    assert (lease.state, lease.modes) == (State.RECALLED, 0)
+    assert lease.give_up(1) is Action.IGNORE
+
+
+def test_only_another_sessions_lease_is_flushed_and_not_during_its_recall():
+    lease = LeaderLease()
+    assert lease.may_flush(OWN, OTHER)
+    assert not lease.may_flush(OWN, OWN)
+    assert [lease.is_flushed(OTHER, by) for by in (OTHER, OWN, None)] == [True, False, False]
+    lease.begin_recall(OTHER)
+    assert not lease.may_flush(OWN, OTHER)
