@@ -53,6 +53,7 @@ pages              extent pages and their reverse references
 extents            operations on extent lists
 leases             WRITE leases
 journal            validation and replay of fsync journals
+queue_journal      the same for the journals of delegated directories
 packing            moves inline chunks into segments
 live               finds the referenced chunks of segments
 referenced         lists the referenced segments as bitmaps

@@ -15,6 +15,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     ParkSession        Done            record a long silence, so that no leader waits for a session
     ResumeSession      Done            record that the session's client is back
     Replay             Done            apply a client's journalled writes to their file
+    ReplayQueue        QueueReplayed   apply a client's journalled changes of directories
     Refuse             Refused         record a refusal as an operation's reply
     Reclaim            Reclaimed       delete part of an orphan
     Pack               Packed          move inline chunks to a segment
@@ -79,7 +80,7 @@ from cfs.core.api.access_times import Accessed as Accessed
 
 # ruff: noqa: PLC0414 - these names are re-exported
 from cfs.core.api.backup import LoadRecords as LoadRecords
-from cfs.core.api.journal import JournalId
+from cfs.core.api.journal import JournalId, Operations
 from cfs.core.api.meta import Caller, Commit, OpResult
 from cfs.core.api.meta import ClientOp as ClientOp
 from cfs.core.api.store import ChunkRef
@@ -346,6 +347,15 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="re
     commits: tuple[Commit, ...]
 
 
+class ReplayQueue(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="replay_queue"):
+    """Apply the operations of a queue journal that have no reply yet; see `queue_journal`."""
+
+    LEVEL: ClassVar[int] = levels.DIRECTORY_JOURNALS
+
+    journal: JournalId
+    operations: Operations
+
+
 class Refuse(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="refuse"):
     """Store the error reply of a client operation that was refused before Raft replication.
 
@@ -533,6 +543,7 @@ Command: TypeAlias = (
     | ParkSession
     | ResumeSession
     | Replay
+    | ReplayQueue
     | Refuse
     | Reclaim
     | Pack

@@ -55,6 +55,14 @@ class Emptied(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="e
     inos: tuple[int, ...]
 
 
+class QueueReplayed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="replayed"):
+    """The inodes that have lost their last name in the replay of a queue journal."""
+
+    orphans: tuple[int, ...]
+    is_blocked: bool
+    """Whether an operation has met a transaction's lock, so that the replay must be repeated."""
+
+
 class Packed(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="packed"):
     """The number of inline chunks that still existed and have been moved into a data segment."""
 
@@ -188,6 +196,7 @@ Result: TypeAlias = (
     | Reencrypted
     | BatchResult
     | Emptied
+    | QueueReplayed
     | Condemned
     | CondemnedCount
     | Gone

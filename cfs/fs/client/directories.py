@@ -27,6 +27,7 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Directory, Handles
 from cfs.fs.client.inodes.directory_prefetch import DirectoryPrefetcher
 from cfs.fs.client.inodes.name import CachedEntry
+from cfs.fs.client.leases.queue_journal import QueueJournal
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import SNAPSHOT_BIT, identity
@@ -50,6 +51,7 @@ class Directories:
         self._directories = handles.directories
         self._snapshots = snapshots
         self._prefetcher = DirectoryPrefetcher(client)
+        self._journal = QueueJournal(client)
 
     async def opendir(self, ino: int, *, caller: Caller | None = None) -> int:
         """Open a directory and return a handle. Raises ENOTDIR, EACCES."""
@@ -85,7 +87,7 @@ class Directories:
         Raises EIO after lost changes, once for each handle.
         """
         client, directory = self.client, self._directories[handle]
-        await client.queue.wait_for_inode(directory.ino, client.deadline())
+        await self._journal.sync(directory.ino, client.deadline())
         client.ledger.unblock(directory.ino)
         client.ledger.check_fsync(handle, directory.ino)
 

@@ -3,6 +3,7 @@
 The new process keeps the session, and so the locks and unlinked open files. Unlike after a
 handover, the old process may have left work behind, which is settled before any other operation:
 
+* The shard replays its queue journal, whose operations must be stored whatever happens next.
 * Its queued operations are sent again (`queue_log`), before their leases are returned. If the shard
   refuses one, that one and the later ones are lost and their programs are fenced, as after a stall.
 * One operation in each shard acknowledges all earlier sequence numbers, so that a delayed request
@@ -189,6 +190,10 @@ async def settle(client: Client, locks: Locking) -> None:
         await client.locks.settle(ino, deadline)
         await locks.drop_orphaned(ino)
 
+    log = client.session.queue_log
+    if log.may_have_journal:
+        for shard in sorted({logged.shard for logged in log.pending.values()}):
+            await cut_off(shard)  # only replays, as the lanes acknowledge nothing yet
     await _resend(client, deadline)
     async with open_tasks() as tasks:
         for shard in client.session.numbering():

@@ -17,7 +17,14 @@ from functools import partial
 import outcome
 import trio
 
-from cfs.core.api.journal import EXTENTS_MAX, RECORDS_MAX, JournalId, JournalRecord, RecordKept
+from cfs.core.api.journal import (
+    EXTENTS_MAX,
+    RECORDS_MAX,
+    JournalId,
+    JournalRecord,
+    Operations,
+    RecordKept,
+)
 from cfs.core.api.meta import Commit
 from cfs.core.api.methods import META_JOURNAL
 from cfs.core.ids import Ino, group_of, shard_of
@@ -38,7 +45,7 @@ The commit that closes the journal carries all of it in one request.
 
 
 class Journal:
-    """The write-ahead journal that makes one file's small writes durable on fsync.
+    """The write-ahead journal that makes one file's small writes, or a queue, durable on fsync.
 
     `commit` queues the data of all its records.
     """
@@ -76,10 +83,17 @@ class Journal:
         """Append a write durably to the fsync journal, or close the journal and return False."""
         self.last, self.whole = commit, False
         self._bytes += sum(extent.length for extent in commit.extents if extent.inline)
-        fits = self._bytes <= BYTES_MAX and len(commit.extents) <= EXTENTS_MAX
+        if self._bytes <= BYTES_MAX and len(commit.extents) <= EXTENTS_MAX:
+            return await self.send(commit)
+        self.close()
+        return False
+
+    async def send(self, body: Commit | Operations) -> bool:
+        """Make the next record durable, or close the journal and return False."""
+        self.whole = False
         try:
-            if fits and self.durable_count < RECORDS_MAX:
-                await self._send(commit)
+            if self.durable_count < RECORDS_MAX:
+                await self._send(body)
         finally:
             if not self.whole:
                 self.close()
@@ -106,7 +120,7 @@ class Journal:
             self._decided.set()
         return self.closing
 
-    async def _send(self, commit: Commit) -> None:
+    async def _send(self, commit: Commit | Operations) -> None:
         record = JournalRecord(
             journal=self.name, number=self.durable_count, at=self.at, commit=commit
         )

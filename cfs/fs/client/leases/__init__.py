@@ -18,6 +18,7 @@ predictor         predicts which entries a traversal visits next
 local_changes     applies operations locally under delegations
 spread_check      selects the mkdirs that the shard leader may spread
 queue             sends locally applied operations to the shards, in order
+queue_journal     makes queued operations durable at fsync, without a commit
 in_flight         hides cached state that in-flight mutations may have changed
 lock_table        application locks, and local locking
 """

@@ -123,7 +123,7 @@ class Queue:
             async with self._line:
                 most = self._limits.queue_ops
                 while self.length and (self.length >= most or lane is not self._lane):
-                    await self._wait(self._newest, deadline)
+                    await self.wait_for(self._newest, deadline)
                 self._begin_turn(lane)
             return
         raise DeadlineExceeded("timed out waiting for earlier queued operations")
@@ -146,8 +146,17 @@ class Queue:
             inode = self._inodes[ino]
             if inode.pending is None:
                 inode.refs += 1
+            if inode.pending is None or inode.pending.is_durable:
                 self.recovery_log.queued(ino)
             inode.pending = waiting
+
+    def journaled(self, operations: Iterable[PendingOp]) -> None:
+        """Note that a journal has made queued operations durable."""
+        for waiting in operations:
+            waiting.is_durable = True
+            for ino in waiting.inos:
+                if self._pending(ino) is waiting:
+                    self.recovery_log.applied(ino)
 
     def count_commit(self, attr: Attr, behind: Iterable[PendingOp]) -> None:
         """Add a stored commit to a file's version in the cache and in the operations behind it.
@@ -220,7 +229,7 @@ class Queue:
 
     async def wait_for_inode(self, ino: int, deadline: float = math.inf) -> None:
         """Wait for the inode's currently queued metadata operations. Raises DeadlineExceeded."""
-        await self._wait(self._pending(ino), deadline)
+        await self.wait_for(self._pending(ino), deadline)
 
     async def settled(self, ino: int, deadline: float = math.inf) -> None:
         """Wait until an inode has no queued metadata operations. Raises DeadlineExceeded.
@@ -229,15 +238,15 @@ class Queue:
         `wait_for_inode`.
         """
         while (waiting := self._pending(ino)) is not None:
-            await self._wait(waiting, deadline)
+            await self.wait_for(waiting, deadline)
 
     async def drained(self, deadline: float = math.inf) -> None:
         """Wait until all metadata operations queued before the call have completed."""
-        await self._wait(self._newest, deadline)
+        await self.wait_for(self._newest, deadline)
 
     async def wait_for_program(self, program: Program, deadline: float) -> None:
         """Wait for the operations that a program has queued so far. Raises DeadlineExceeded."""
-        await self._wait(self.newest_of.get(program), deadline)
+        await self.wait_for(self.newest_of.get(program), deadline)
 
     def concerns(self, ino: int) -> bool:
         """Return whether an inode has queued metadata operations."""
@@ -247,7 +256,8 @@ class Queue:
         inode = self._inodes.get(ino)
         return None if inode is None else inode.pending
 
-    async def _wait(self, waiting: PendingOp | None, deadline: float) -> None:
+    async def wait_for(self, waiting: PendingOp | None, deadline: float) -> None:
+        """Send a queued operation now, and wait for its reply. Raises DeadlineExceeded."""
         if waiting is not None and not waiting.done.is_set():
             assert self._lane is not None
             self._lane.hurry()

@@ -24,6 +24,9 @@ itself, so it is sent again behind an `Acquire` that carries the file's version 
 
 When a whole request is refused, its operations are retried one at a time with the same sequence
 numbers, so the error reaches only the operation that caused it.
+
+For a journal (`queue_journal`), the next batch is numbered while it still grows (`EarlyBatch`).
+An operation that a journal has made durable is never cancelled, and is retried until its reply.
 """
 
 from __future__ import annotations
@@ -31,8 +34,8 @@ from __future__ import annotations
 import errno
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from itertools import chain
-from typing import Any, NamedTuple
+from itertools import chain, islice
+from typing import Any, NamedTuple, Protocol
 
 import trio
 
@@ -100,6 +103,31 @@ class SequenceNumbers:
         del self._open[first]
 
 
+class OnSent(Protocol):
+    """Is called when an early batch leaves the queue."""
+
+    def __call__(self, *, is_awaited: bool) -> None:
+        """`is_awaited` says that a caller needs the batch, and that nothing else has joined it."""
+
+
+class EarlyBatch:
+    """The sequence numbers `[first, stop)` of the operations at the head of a lane's queue."""
+
+    __slots__ = ("first", "held_until", "on_sent", "size", "stop")
+
+    def __init__(self, first: int, on_sent: OnSent) -> None:
+        self.first = self.stop = first
+        self.on_sent = on_sent
+        self.size = 0
+        self.held_until = 0.0
+        """The time before which the batch is sent only if it is full, or a caller waits for it."""
+
+    @property
+    def count(self) -> int:
+        """The number of operations."""
+        return self.stop - self.first
+
+
 class Reclaim(NamedTuple):
     """The conditions under which a chained commit may take back a WRITE lease that was revoked."""
 
@@ -119,6 +147,7 @@ class PendingOp:
         "done",
         "error",
         "inos",
+        "is_durable",
         "log_key",
         "on_reply",
         "op",
@@ -161,6 +190,8 @@ class PendingOp:
         """Whether the metadata operation was removed from the send queue before it was sent."""
         self.unleased = False
         """Whether the client lost WRITE leases in the shard while the operation was pending."""
+        self.is_durable = False
+        """Whether the shard's replicas have the operation in a journal."""
         self.at = 0
         self.result: meta.OpResult | None = None
         self.error: CfsError | None = None
@@ -230,6 +261,7 @@ class Lane:
         self._in_flight: dict[PendingOp, None] = {}
         """Operations that have been sent and await a reply, in order."""
         self._sending: dict[trio.CancelScope, list[PendingOp]] = {}
+        self.early: EarlyBatch | None = None
         self._watching = False
         self._urgent = False
         self._ready = trio.Event()
@@ -276,6 +308,37 @@ class Lane:
         """
         return not any(w.chained or w.abandoned for w in chain(self._in_flight, self._queue))
 
+    def next_reply(self) -> trio.Event | None:
+        """Return an event that is set when the batch in flight is answered, if there is one."""
+        last = next(reversed(self._in_flight), None)
+        return None if last is None or last.over or self._urgent else last.done
+
+    def number_early(
+        self, accepts: Callable[[PendingOp], bool], count_max: int, on_sent: OnSent
+    ) -> list[PendingOp]:
+        """Add all further queued operations to the `early` batch and return them, or add none.
+
+        The batch begins and grows only while the session has no other request in the shard.
+        """
+        numbers, limits = self._numbers, self._limits
+        early = self.early or EarlyBatch(numbers.next, on_sent)
+        is_alone = numbers.next == early.stop and not (numbers.open and self.early is None)
+        is_due = self._urgent or len(self._queue) >= min(count_max, limits.batch_ops)
+        if is_due or numbers.held or not is_alone:
+            return []
+        new = list(islice(self._queue, early.count, None))
+        size = early.size + sum(waiting.size for waiting in new)
+        if not new or size > limits.batch_bytes or not all(map(accepts, new)):
+            return []
+        if self.early is None:
+            self.early = early
+            numbers.take(0)
+        for waiting in new:
+            numbers.next += 1
+            self._log.numbered(waiting.log_key, numbers.next - 1)
+        early.stop, early.size = numbers.next, size
+        return new
+
     def leases_lost(self) -> None:
         """Mark all pending metadata operations as having been queued before a loss of leases."""
         for waiting in chain(self._in_flight, self._queue):
@@ -288,6 +351,8 @@ class Lane:
 
     def maybe_applied(self, applied_seq: int) -> list[Any]:
         """Return the operations in flight if the shard, having reached a number, may have them."""
+        if self.early is not None and self.early.first <= applied_seq:
+            return [waiting.op for waiting in islice(self._queue, self.early.count)]
         sent = any(0 < first <= applied_seq for first in self._sent_at)
         return [waiting.op for waiting in self._in_flight] if sent else []
 
@@ -312,6 +377,8 @@ class Lane:
     def _mark_failed(self, refusal: Callable[[PendingOp], CfsError | None]) -> None:
         pending = [w for w in chain(self._in_flight, self._queue) if not w.done.is_set()]
         for index, waiting in enumerate(pending):
+            if waiting.is_durable:
+                continue
             if waiting.error is None and (error := refusal(waiting)) is not None:
                 waiting.error = error
                 self._fail_dependents(waiting, pending[index + 1 :])
@@ -374,9 +441,18 @@ class Lane:
         self._watching = False
         self._pump()
 
-    def _take(self) -> list[PendingOp]:
-        batch: list[PendingOp] = []
-        size = 0
+    def _take_early(self, early: EarlyBatch) -> list[PendingOp]:
+        """Take the early batch, with the operations behind it if their numbers can follow on."""
+        self.early, is_urgent = None, self._urgent
+        batch = [self._queue.popleft() for _ in range(early.count)]
+        if self._numbers.next == early.stop:
+            self._take(batch, early.size)
+            self._numbers.next = early.first + len(batch)
+        self._urgent = is_urgent and bool(self._queue)
+        early.on_sent(is_awaited=is_urgent and len(batch) == early.count)
+        return batch
+
+    def _take(self, batch: list[PendingOp], size: int) -> list[PendingOp]:
         while self._queue and len(batch) < self._limits.batch_ops:
             if self._queue[0].error is not None:
                 if batch:
@@ -400,22 +476,29 @@ class Lane:
         self._ready = trio.Event()
         with trio.move_on_after(self._limits.linger_s):
             await self._ready.wait()
+        while self.early is not None and not self._ready.is_set():
+            if (left_s := self.early.held_until - trio.current_time()) <= 0:
+                break
+            with trio.move_on_after(min(left_s, self._limits.linger_s)):
+                await self._ready.wait()
 
     async def _run(self) -> None:
         if not self._overtake:
             await self._linger()
         self._sent_at.pop(0, None)
         while self._queue and not self._numbers.held:
-            batch = self._take()
-            if not batch:
+            if (early := self.early) is not None:
+                batch, first, acked = self._take_early(early), early.first, early.first
+            elif batch := self._take([], 0):
+                first, acked = self._numbers.take(len(batch))
+            else:
                 break
-            first, acked = self._numbers.take(len(batch))
             for seq, waiting in enumerate(batch, first):
                 self._log.numbered(waiting.log_key, seq)
             self._sent_at[first] = trio.current_time()
             self._in_flight.update(dict.fromkeys(batch))
             try:
-                await self._send_batch(batch, first, acked)
+                await self._send_batch(batch, first, acked, is_early=early is not None)
             finally:
                 for waiting in batch:
                     del self._in_flight[waiting]
@@ -429,7 +512,9 @@ class Lane:
                 self._sent_at.pop(0, None)
         self._pump()
 
-    async def _send_batch(self, batch: list[PendingOp], first: int, acked: int) -> None:
+    async def _send_batch(
+        self, batch: list[PendingOp], first: int, acked: int, *, is_early: bool
+    ) -> None:
         """Send a batch until every operation has a result; retries keep their sequence numbers."""
         pause_s = PAUSE_MIN_S
         done, step = 0, len(batch)
@@ -440,7 +525,7 @@ class Lane:
             try:
                 reply = await self._send_part(part, first + done, acked)
             except CfsError as error:
-                if len(part) == 1:
+                if len(part) == 1 and await _gives_up(part[0], error):
                     self._fail(part[0], error, batch[done + 1 :])
                     done += 1
                 step = 1
@@ -452,8 +537,11 @@ class Lane:
                     break
                 done += 1
                 is_last_part = before + len(part) == len(batch)  # so the rest is skipped
-                if result.error == SKIPPED or (is_last_part and _may_reclaim(waiting, result)):
-                    stale = stale if result.error == SKIPPED else waiting
+                reclaims = is_last_part and _may_reclaim(waiting, result)
+                # The replay of the operations ahead of this one outdates the request's versions.
+                follows_replay = is_early and is_last_part and waiting is not part[0]
+                if result.error == SKIPPED or reclaims or (follows_replay and _is_stale(result)):
+                    stale = waiting if reclaims else stale
                     skipped.append(waiting)
                     continue
                 waiting.at, waiting.result, waiting.error = reply.at, result, None
@@ -492,7 +580,7 @@ class Lane:
             shard=self._shard,
             session=self._session,
             first_seq=first,
-            acked=acked,
+            acked=0 if self._log.may_have_journal else acked,
             ops=tuple(w.op for w in part),
             chained=part[0].chained,
             tentative=tuple(index for index, w in enumerate(part) if w.tentative),
@@ -538,9 +626,24 @@ class Lane:
 
 def _may_reclaim(waiting: PendingOp, result: meta.OpResult) -> bool:
     """Return whether a commit was refused for lack of its lease, for the first time."""
-    if waiting.reclaim is None or result.error is None or waiting.error is not None:
-        return False
-    return from_wire(result.error).errno == errno.ESTALE
+    return waiting.reclaim is not None and waiting.error is None and _is_stale(result)
+
+
+def _is_stale(result: meta.OpResult) -> bool:
+    return result.error is not None and from_wire(result.error).errno == errno.ESTALE
+
+
+async def _gives_up(waiting: PendingOp, error: CfsError) -> bool:
+    """Return whether an operation fails with its refused request, or else pause for a retry.
+
+    The next request would acknowledge it, and so end its journal. A durable operation therefore
+    fails only if the shard serves no further request, or has replayed it to become a secondary's.
+    """
+    is_evicted = error.is_foreign_session or error.detail.get("reason") == "revoked"
+    if not waiting.is_durable or is_evicted or error.errno == errno.EROFS:
+        return True
+    await trio.sleep(PAUSE_MAX_S)
+    return False
 
 
 async def _reclaiming(commit: PendingOp) -> list[PendingOp]:

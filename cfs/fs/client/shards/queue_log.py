@@ -86,6 +86,11 @@ class QueueLog:
         self._last_key = max(self.pending, default=0)
         self._inherited = {ino for logged in self.pending.values() for ino in logged.inos}
 
+    @property
+    def may_have_journal(self) -> bool:
+        """Whether inherited operations may be in a journal, which an acknowledgement would end."""
+        return bool(self._inherited) and self._level() >= levels.DIRECTORY_JOURNALS
+
     def resent(self) -> None:
         """Note that every inherited operation has ended."""
         self._inherited.clear()

@@ -18,4 +18,7 @@ them later. The argument that nothing is lost does not depend on clocks:
    leader has replayed everything since the loss.
 5. A record applies only to the file version that it builds on (`cfs.core.meta.journal`), and its
    quota was charged when it was written, so a replay is never refused and never stale.
+
+Points 1 to 4 also hold for *queue journals*, which carry the operations of delegated directories
+(`cfs.core.meta.queue_journal`). `docs/design/journals.md` has their fifth point.
 """

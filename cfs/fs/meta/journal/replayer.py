@@ -22,7 +22,7 @@ from cfs.core.api.journal import Collect, Collected, JournalId, JournalRecord
 from cfs.core.api.meta import Release
 from cfs.core.errors import CfsError, Retryable, Unavailable, from_wire
 from cfs.core.meta import commands, journal
-from cfs.core.meta.results import Failed
+from cfs.core.meta.results import Failed, QueueReplayed
 from cfs.core.raft.membership import voters_of
 from cfs.core.raft.quorum import Outcome, joint_vote, unanimous
 from cfs.fs.meta.replicas.group import Group
@@ -55,9 +55,12 @@ class Selection(NamedTuple):
 
     session: int | None = None
     inos: frozenset[int] | None = None
+    only_queues: bool = False
 
     def covers(self, name: JournalId) -> bool:
         """Return whether a journal is in this set."""
+        if self.only_queues and not name.is_queue:
+            return False
         return self.session in (None, name.session) and (self.inos is None or name.ino in self.inos)
 
 
@@ -80,6 +83,8 @@ def ended_by(batch: Sequence[commands.Command]) -> Selection | None:
                 ended.append(Selection(command.session))
             case commands.RevokeLocks() | commands.ParkSession():
                 ended.append(Selection(command.session))
+            case commands.SetCaps():
+                ended.append(Selection(only_queues=True))
             case commands.RetireKeys() | commands.Follow():
                 return EVERY_JOURNAL
     if len(ended) <= 1:
@@ -91,7 +96,13 @@ def ended_by(batch: Sequence[commands.Command]) -> Selection | None:
 class Replayer:
     """Replays a metadata shard's fsync journals into its Raft log during one leader's term."""
 
-    def __init__(self, group: Group, propose: Callable[..., Awaitable[Any]]) -> None:
+    def __init__(
+        self,
+        group: Group,
+        propose: Callable[..., Awaitable[Any]],
+        on_orphan: Callable[[int], None] = lambda _ino: None,
+    ) -> None:
+        self._on_orphan = on_orphan
         self._group = group
         self._term = group.term
         self._propose = propose
@@ -181,7 +192,18 @@ class Replayer:
             _, (result,) = await self._propose(command)
             if isinstance(result, Failed):  # the journal stays open, and so does its lease
                 raise Unavailable(f"inode {command.journal.ino}: {from_wire(result.error)}")
-            LOG.info("journal_replayed", ino=command.journal.ino, records=len(command.commits))
+            if isinstance(command, commands.Replay):
+                LOG.info("journal_replayed", ino=command.journal.ino, records=len(command.commits))
+            else:
+                self._queue_replayed(command, result)
+
+    def _queue_replayed(self, command: commands.ReplayQueue, result: QueueReplayed) -> None:
+        session = command.journal.session
+        for ino in result.orphans:
+            self._on_orphan(ino)
+        if result.is_blocked:
+            raise Unavailable(f"the journal of session {session} waits for a transaction")
+        LOG.info("queue_replayed", session=session, operations=len(command.operations.ops))
 
     async def _unblock_abandoned(self) -> None:
         if abandoned := self._abandoned.copy():

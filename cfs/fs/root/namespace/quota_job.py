@@ -58,6 +58,7 @@ class QuotaJob:
         domain = Domain(job.spec["kind"], job.spec["id"])
         record = quotas.require(self._replica.state, domain)
         if record.phase == QuotaPhase.MARKING:
+            await self._worker.prepare(domain)
             await self._walk(context, domain.id, project=domain.id, was=0)
             record = await self._worker.put(record, phase=QuotaPhase.LIMITING)
         if record.phase == QuotaPhase.LIMITING:

@@ -100,6 +100,13 @@ class Quotas:
 
     # --- enforcement
 
+    async def prepare(self, domain: Domain) -> None:
+        """End the queue journals of all shards, before marks can make them refuse a queued link."""
+        try:
+            await self._set(domain, [Cap(domain=domain)] * self._count)
+        except Refused as error:
+            raise Unavailable(str(error)) from error
+
     async def enforce(self, record: QuotaRecord, *, is_unused: bool = False) -> QuotaRecord:
         """Start enforcing a quota's limits in all metadata shards.
 
