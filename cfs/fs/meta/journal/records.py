@@ -17,7 +17,7 @@ import msgspec
 
 from cfs.core.api.journal import RECORDS_MAX, JournalId, JournalRecord, RecordKept
 from cfs.core.errors import Unavailable
-from cfs.core.meta.journal import REPLAY_BYTES_MAX, is_open
+from cfs.core.meta.journal import REPLAY_BYTES_MAX, is_open, is_spent
 from cfs.fs.meta.log import granted
 from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.fs.meta.log.tail import Grant
@@ -122,7 +122,7 @@ class Records:
                 continue
             if record.journal not in still_open:
                 still_open[record.journal] = is_open(state, record.journal)
-            if not still_open[record.journal]:
+            if not still_open[record.journal] or is_spent(state, record):
                 ended.append(serial)
         if ended:
             for serial in ended:

@@ -20,7 +20,7 @@ from cfs.core.api.meta import Empty, ExtentKind
 from cfs.core.api.methods import META_COLLECT, META_JOURNAL, META_REPLAY
 from cfs.core.errors import Unavailable
 from cfs.core.ids import GroupId, Ino, group_of, shard_of, shard_of_group
-from cfs.core.meta import read
+from cfs.core.meta import journal, read
 from cfs.fs.meta.leases.leases import not_owned
 from cfs.fs.meta.log import granted
 from cfs.fs.meta.log.lone_writer import WAIT_S
@@ -93,6 +93,7 @@ class JournalService:
         at_max = group.last_index + (0 if group.is_leader else self._host.settings.spare_entries)
         if group.level < levels.JOURNALS or group.doubtful or record.at > at_max:
             raise Unavailable(f"this replica of shard {shard} is behind: commit")
+        journal.check_sender(record, peer.scope, group.level)
         session = record.journal.session
         if not self._belongs(session, peer):
             raise not_owned(session, peer)

@@ -149,7 +149,7 @@ class ShardLeader:
         self._assemble_leases(expiry_clock, lock_grace_s, silent_session_s)
         buffered = BufferedChanges(group, self.table, self.recalls)
         self.freezer = Freezer(group, buffered, self.propose)
-        self.replayer = Replayer(group, self._propose)
+        self.replayer = Replayer(group, self._propose, lambda ino: self.orphaned(ino, lingers=True))
         self.spreader = Spreader(group, clock)
         self.quota_shares = QuotaShares(shard=shard, group=group)
         self.barrier = ReadBarrier(closed=mirror.showing(group.state))
