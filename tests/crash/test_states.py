@@ -66,6 +66,16 @@ def test_changes_under_a_resumed_lease():
     print(crash("--case", case, "--one-kind", "--newest-level"))
 
 
+@pytest.mark.acceptance
+def test_synced_changes_in_a_queue_journal():
+    case = "near: mkdir A/d; create A/d/x; fsyncdir A/d; rename A/d/x A/d/y; fsyncdir A/d"
+    arguments = ("--case", case, "--newest-level")
+    print(crash(*arguments))
+    assert "lacks" in crash(
+        *arguments, "--bug", "queue_not_replayed", "--kind", "client", finds=True
+    )
+
+
 def test_unlinking_one_hard_link_is_ordered_after_the_files_data():
     crash("--case", "near: append A/foo 200; unlink A/foo", "--kind", "all")
 

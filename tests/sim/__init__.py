@@ -41,6 +41,7 @@ lan           counts the round trips of a client's operations
 wan           counts the round trips between two distant sites
 pairs         runs that combine features, and scenarios for everything that deletes data
 journals      scripted scenarios for fsync journals
+queue_journals  the same for the journals of directories; `queue_journal_bugs` has their bugs
 copies        scripted scenarios of reverted, copied and removed machines
 slow_disks    scripted scenarios of slow and hung disks
 journal_store the twin of the engine on metadata nodes; see `journal_grants` and `grant_bugs`

@@ -22,6 +22,7 @@ from typing import Any
 from tests.sim import grant_bugs as _registers_grant_bugs  # noqa: F401
 from tests.sim import handoff_bugs as _registers_handoff_bugs  # noqa: F401
 from tests.sim import kept
+from tests.sim import queue_journal_bugs as _registers_more_bugs  # noqa: F401
 from tests.sim.bugs import BUGS, Bug
 from tests.sim.cluster import Shape
 from tests.sim.kept import minimise

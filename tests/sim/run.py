@@ -442,6 +442,7 @@ class Run:
                 await worker.perform("tree", "list", (base,), lambda b=base: worker._listed(b))
                 for name in (b"a", b"b", b"c", b"d"):
                     await worker._lookup(base, name)
+                await worker.read_spools(base)
             for snapshot in self.history.snapshots:
                 await read_snapshot(worker, *snapshot)
             self.report.violations += await self.world.races.missing(files)

@@ -15,6 +15,7 @@ import random
 import stat
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import trio
@@ -67,6 +68,8 @@ TREE_OPS = {
     "syncdir": 1,
 }
 ON_PRESENT = frozenset({"unlink", "rename", "rmdir", "lookup"})
+SPOOL, SPOOL_STEPS = b"spool", 6
+SPOOL_OPS = {"create": 6, "mkdir": 2, "unlink": 2, "rmdir": 1, "rename": 4, "link": 1}
 FILE_OPS = {"write": 5, "append": 2, "truncate": 1, "read": 6, "sync": 2}
 BUSY_BYTES = 200_000
 BURST_TICK_S, BURST_PAUSE_S = 0.25, 0.01
@@ -265,6 +268,7 @@ class Worker:
         """Inodes of the directories that this simulated process created or looked up."""
         self.file_inos: list[int] = []
         """Inodes of the files that this simulated process created or looked up."""
+        self._spool = 0
         self.count = number << 32
         self.number = number
         files.client.on_expired.append(lambda _shard: self.history.lost(self.name))
@@ -286,8 +290,8 @@ class Worker:
     async def run(self) -> None:
         """Run random file system operations until the simulated workload ends."""
         world, plan = self.world, self.world.plan
-        kinds = ["tree", "file", "swap", "lock", "burst"]
-        weights = [plan.tree, plan.file, plan.swap, plan.lock, plan.turns]
+        kinds = ["tree", "file", "swap", "lock", "burst", "spool"]
+        weights = [plan.tree, plan.file, plan.swap, plan.lock, plan.turns, plan.logs / 10]
         while world.should_continue(self.client):
             if world.stays and world.left[self.client] <= world.kept:
                 await trio.sleep(0.1)
@@ -448,12 +452,16 @@ class Worker:
     def _name(self) -> bytes:
         return NAMES[self.rng.randrange(self.world.plan.names)]
 
-    async def tree(self, only: int = 0) -> None:
-        kind = self.rng.choices(list(TREE_OPS), list(TREE_OPS.values()))[0]
+    async def tree(self, only: int = 0, weights: dict[str, int] = TREE_OPS) -> None:
+        kind = self.rng.choices(list(weights), list(weights.values()))[0]
         parent, name, files = only or self._parent(), self._name(), self.files
         # The model may not know other inodes yet.
         visited = {only} if only else {*self.world.bases, *self.directories}
-        present = [entry for entry in list(self.world.present)[-8:] if entry[0] in visited]
+        present = [
+            entry
+            for entry in list(self.world.present)[-8:]
+            if entry[0] in visited and entry[1] != SPOOL
+        ]
         if kind in ON_PRESENT and present and self.rng.random() < 0.6:
             parent, name = self.rng.choice(present)
         match kind:
@@ -489,6 +497,36 @@ class Worker:
                 await self.perform("tree", "list", (parent,), lambda: self._listed(parent))
             case "syncdir":
                 await self._sync_directory(parent)
+
+    async def spool(self) -> None:
+        """Sync a directory after each of several changes.
+
+        A new directory is delegated at once. Spools nest, so that each listing stays short.
+        """
+        parent = self._spool or self.rng.choice(self.world.bases)
+        for _ in range(SPOOL_STEPS):
+            mkdir = partial(self.files.mkdir, parent, SPOOL, 0o755)
+            op = await self._create("mkdir", parent, SPOOL, mkdir)
+            parent = self._spool = await self._next_spool(parent)
+            if not parent:
+                return
+            if op.result is not None and op.result[0] == "ok":
+                break
+        for _ in range(self.rng.randrange(3, 10)):
+            await self.tree(parent, SPOOL_OPS)
+            await self._sync_directory(parent)
+            self.world.left[self.client] -= 1
+
+    async def read_spools(self, parent: int) -> None:
+        """Look up every name in the spools below a directory."""
+        while parent := await self._next_spool(parent):
+            for name in NAMES[: self.world.plan.names]:
+                await self._lookup(parent, name)
+
+    async def _next_spool(self, parent: int) -> int:
+        count = len(self.directories)
+        await self._lookup(parent, SPOOL)
+        return self.directories[-1] if len(self.directories) > count else 0
 
     async def _create(self, kind: str, parent: int, name: bytes, call: Any) -> Op:
         async def create() -> int:
@@ -560,6 +598,10 @@ class Worker:
         else:
             if covered:
                 self.history.synced(self.name, covered)
+            inode = self.files.client.inodes.get(parent)
+            if inode is not None and getattr(inode.pending, "is_durable", False):
+                self.history.trace.counts["fsync by a queue journal"] += 1
+                self.world.journaled = self.client, inode.shard
         finally:
             await self.files.releasedir(handle)
 

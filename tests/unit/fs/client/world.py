@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
+import outcome
 import trio
 import trio.testing
 
@@ -160,6 +161,9 @@ class Pool:
     def __init__(self, world: World, peer: Peer) -> None:
         self.world = world
         self.peer = peer
+
+    def start_call(self, _node: int, _method: str, _record: Any, on_reply: Any, **_: Any) -> None:
+        on_reply(outcome.Error(Unavailable("these replicas keep no journals: commit")))
 
     async def call(
         self, node: int, method: str, request: Any, payload: Any = b"", *, timeout_s: float
