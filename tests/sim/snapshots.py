@@ -21,7 +21,7 @@ async def read_snapshot(worker: Worker, snapshot: str, began: float, ended: floa
         return ino
 
     for name, base in zip(world.base_names, world.bases, strict=True):
-        listed = await worker._listed(await path(name))
+        listed = await worker._listed(await path(name), is_fixed=True)
         worker.history.saw("tree", "list", (base,), listed, began, ended)
     for n in range(world.plan.files):
         data = await worker._read(await path(b"files", b"f%d" % n))

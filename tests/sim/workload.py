@@ -558,11 +558,11 @@ class Worker:
 
         await self.perform("tree", "lookup", (parent, name), lookup)
 
-    async def _listed(self, ino: int) -> tuple[tuple[bytes, str], ...]:
+    async def _listed(self, ino: int, *, is_fixed: bool = False) -> tuple[tuple[bytes, str], ...]:
         """List a directory atomically. Raises Unobserved if it always takes several requests."""
         for _ in range(5):
             entries, pieces = await self._pages(ino)
-            if pieces <= 1:
+            if pieces <= 1 or is_fixed:
                 break
         else:
             raise Unobserved("listed in pieces")
