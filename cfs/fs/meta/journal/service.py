@@ -124,6 +124,8 @@ class JournalService:
         """
         if group.level < levels.NATIVE_JOURNALS or peer.scope.tenant:
             return False
+        if record.journal.is_queue:  # it has no data, and is admitted only without quotas
+            return True
         return not group.is_leader or (
             not read.totals(group.state).limits
             and any(extent.kind is ExtentKind.INLINE for extent in record.commit.extents)
