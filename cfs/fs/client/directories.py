@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 import stat
+from bisect import bisect_right
 from collections.abc import AsyncGenerator, Mapping
 from typing import TypeVar
 
@@ -26,7 +27,7 @@ from cfs.core.meta import access
 from cfs.fs.client.client import Client
 from cfs.fs.client.handles import Directory, Handles
 from cfs.fs.client.inodes.directory_prefetch import DirectoryPrefetcher
-from cfs.fs.client.inodes.name import CachedEntry
+from cfs.fs.client.inodes.name import COOKIE, CachedEntry
 from cfs.fs.client.leases.queue_journal import QueueJournal
 from cfs.fs.client.listing import Listed
 from cfs.fs.client.names import Names
@@ -196,16 +197,7 @@ class Directories:
         names = cache.listing(ino)
         if names is None:
             return None
-        first = 0
-        if cookie:
-            low, high = 0, len(names)
-            while low < high:
-                middle = (low + high) // 2
-                if names[middle].cookie <= cookie:
-                    low = middle + 1
-                else:
-                    high = middle
-            first = low
+        first = bisect_right(names, cookie, key=COOKIE) if cookie else 0
         page: list[Listed] = []
         for name in names[first : first + limit]:
             attr = cache.attr(name.ino)

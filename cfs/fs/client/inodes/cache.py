@@ -91,7 +91,8 @@ class Cache:
     def lookup(self, parent: int, name: bytes) -> CachedEntry | None:
         """Return a valid cached directory entry, possibly negative; None on a cache miss."""
         inode = self._inodes.get(parent)
-        if inode is None or not self.leased(inode) or (parent, name) in self._in_flight.names:
+        changing = self._in_flight.names
+        if inode is None or not self.leased(inode) or (changing and (parent, name) in changing):
             return None
         if self._session.turns.listings:
             self._session.turns.looked_up(parent)

@@ -3,8 +3,8 @@
 Requests are read without blocking. Headers go into one buffer and the rest into a `ReceiveBuffer`,
 where it can stay, so the data of a large WRITE is never copied. A reply that a handler returns
 directly is written at once; a coroutine becomes a task. When no request is readable or blocked, the
-loop polls a few times before it sleeps in epoll, because a busy caller's next request arrives
-sooner than a sleep would end. The loop yields to other tasks after each burst of requests.
+loop polls a few times and waits briefly before it sleeps in epoll, because a busy caller's next
+request arrives sooner than a sleep would end. It yields to other tasks after each burst.
 
 Any signal to the caller (INTERRUPT) ends a lock wait with EINTR. Other requests continue, as on a
 local file system, unless the caller is being killed (`signals`): then they are cancelled after a
@@ -44,6 +44,10 @@ POLLS = 20
 
 Polling cuts the CPU time of a stat from 27 to 23 µs, and of a 4 KiB write from 25 to 12 µs.
 """
+WAIT_S = 0.0002
+"""How long the loop then blocks on /dev/fuse alone, so that a caller on the same core can run."""
+WAIT_REQUESTS = 4
+"""Such a wait counts as this many requests of a burst."""
 BURST = 48
 """Number of FUSE requests served before yielding to other tasks.
 
@@ -93,6 +97,7 @@ IDMAP = Init.ALLOW_IDMAP | Init.SETXATTR_EXT
 Either one prevents older releases from taking the mount over.
 """
 
+_FD_SETSIZE = 1024
 _INIT_OUT = Struct("=IIIIHHIIHHIIH22x")
 _DISCONNECTED = frozenset({errno.ENODEV, errno.ECONNABORTED, errno.EBADF})
 _READ_AGAIN = frozenset({errno.ENOENT, errno.EINTR})
@@ -225,8 +230,7 @@ class Session:
                 polls += 1
                 if polls < POLLS and not self._waiting:
                     continue
-                polls = served = 0
-                await trio.lowlevel.wait_readable(device)
+                polls, served = 0, await self._wait_for_request(served)
                 continue
             except OSError as error:
                 if error.errno in _DISCONNECTED:
@@ -244,6 +248,14 @@ class Session:
             if served >= BURST:
                 served = 0
                 await self._end_burst()
+
+    async def _wait_for_request(self, served: int) -> int:
+        """Wait until the device is readable; return the length of the burst, or 0 for a new one."""
+        may_block = 1 < served < BURST and not self._waiting and self._device < _FD_SETSIZE
+        if may_block and select.select((self._device,), (), (), WAIT_S)[0]:
+            return served + WAIT_REQUESTS
+        await trio.lowlevel.wait_readable(self._device)
+        return 0
 
     async def _end_burst(self) -> None:
         """Yield to other tasks, and wait while too many requests are blocked."""
