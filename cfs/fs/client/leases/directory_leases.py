@@ -32,7 +32,7 @@ from cfs.net.log import LOG
 
 BATCH_MAX = 1024
 """Maximum leases that one request acquires, which is as many as a tenant may ask for."""
-ACQUIRED_PER_MISS, RESUMED_PER_MISS, SCANNED_PER_MISS = 32, 512, 32_768
+ACQUIRED_PER_MISS, RESUMED_PER_MISS, SCANNED_PER_MISS = 32, 1024, 32_768
 """How many leases or directory entries cost about as much as one request."""
 MISSES_MIN = 4
 """The misses before the client takes leases that other clients' reads might have to wait for."""
