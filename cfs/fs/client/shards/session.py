@@ -99,8 +99,7 @@ class Session:
         pacer: Pacer,
     ) -> None:
         self._pacer = pacer
-        self._now = trio.lowlevel.current_clock().current_time
-        """`trio.current_time` without its two calls. Every cached answer reads the clock."""
+        self._now = trio.current_time
         self.id = 0
         self.predecessor = 0
         """See `meta.Renew`."""
@@ -122,6 +121,8 @@ class Session:
     async def start(self, nursery: trio.Nursery, session: int) -> None:
         """Start renewing the session; `session` is an unshared id from `root.session`."""
         self.id = session
+        # Every cached answer reads the clock, and this saves two calls.
+        self._now = trio.lowlevel.current_clock().current_time
         self._nursery = nursery
         nursery.start_soon(self._renew_forever)
 
