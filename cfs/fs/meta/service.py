@@ -93,7 +93,7 @@ from cfs.core.meta import (
     results,
 )
 from cfs.core.meta.trash import is_enabled
-from cfs.fs.kv.prefetch import rehearse
+from cfs.fs.kv.prefetch import is_cold, rehearse
 from cfs.fs.meta.leases import lock_graph
 from cfs.fs.meta.leases.client_losses import ClientLosses
 from cfs.fs.meta.leases.holders import contended, holders
@@ -113,7 +113,7 @@ from cfs.fs.meta.shard import (
 )
 from cfs.fs.meta.shard.announcer import Announcer
 from cfs.fs.meta.shard.full_disk import check_replication
-from cfs.fs.meta.shard.leader import Belongs, ShardLeader, not_leader
+from cfs.fs.meta.shard.leader import Belongs, ShardLeader, not_leader, read_for_term
 from cfs.fs.meta.shard.mutation import Mutations
 from cfs.fs.meta.shard.reader_flushes import FlushingRead
 from cfs.fs.meta.shard.readers import check_reader, check_secondary
@@ -191,6 +191,8 @@ class MetaService:
         self._shard_leaders: dict[int, tuple[ShardLeader, trio.CancelScope]] = {}
         self._losses = ClientLosses()
         self._wake = trio.Event()
+        self._is_loaded: dict[tuple[int, int], bool] = {}
+        """By group and term, whether threads have loaded the pages that a new leader reads."""
         self.handlers = confinement.confine(self._handlers(), self.shard_leader, belongs)
 
     def _handlers(self) -> Mapping[str, Handler]:
@@ -276,7 +278,7 @@ class MetaService:
             current[1].cancel()
             LOG.info("shard_left", shard=shard, leader=group.leader)
             current = None
-        if leads and current is None:
+        if leads and current is None and self._has_pages(nursery, group):
             scope = trio.CancelScope()
             leader = ShardLeader(
                 shard=shard,
@@ -292,6 +294,22 @@ class MetaService:
             self._shard_leaders[shard] = (leader, scope)
             nursery.start_soon(self._serve_term, leader, scope)
             LOG.info("shard_led", shard=shard, term=group.term)
+
+    def _has_pages(self, nursery: trio.Nursery, group: Group) -> bool:
+        """Return whether a term can begin without waiting for the disk, or else load its pages."""
+        key = group.group, group.term
+
+        async def load() -> None:
+            await rehearse(read_for_term, group.state)
+            self._is_loaded[key] = True
+            self._wake.set()
+
+        for old in [k for k in self._is_loaded if k[0] == group.group and k != key]:
+            del self._is_loaded[old]
+        if key not in self._is_loaded and is_cold():
+            self._is_loaded[key] = False
+            nursery.start_soon(load)
+        return self._is_loaded.get(key, True)
 
     async def _serve_term(self, leader: ShardLeader, scope: trio.CancelScope) -> None:
         with scope:

@@ -11,7 +11,7 @@ it, or when its process is known to be gone. So does one that has no changes to 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 import trio
 
@@ -19,6 +19,7 @@ from cfs.core import levels
 from cfs.core.api.session import SilentSession, SilentSessions
 from cfs.core.errors import NotFound, Refused, Retryable
 from cfs.core.ids import ROOT_INO
+from cfs.core.kv import Reader
 from cfs.core.meta import file_locks, keys, read, records
 from cfs.fs.meta.leases.leases import FORGET_S, LeaseTable, Parked
 from cfs.fs.meta.leases.recalls import AWAKE_S, Recalls
@@ -33,6 +34,11 @@ PINS_MAX = 32_768
 LISTED_S = 5.0
 """The silence from which a session is listed and can be ended; its leases have run out by then."""
 LISTED_MAX = 1024
+
+
+def inherited_orphans(state: Reader) -> Sequence[int]:
+    """Return the unlinked inodes that a new leader loads. The reaper finds the others."""
+    return read.orphans(state, 0, PINS_MAX)
 
 
 class Silences:
@@ -65,7 +71,7 @@ class Silences:
 
     def adopt(self) -> None:
         """Load the open sessions, and as many unlinked inodes as a parked session can pin."""
-        orphans = read.orphans(self._group.state, 0, PINS_MAX)  # the reaper finds the others
+        orphans = inherited_orphans(self._group.state)
         self._orphans.update(orphans)
         if len(orphans) == PINS_MAX:
             self._read_to = orphans[-1]

@@ -45,6 +45,7 @@ from cfs.core.errors import (
     Unavailable,
 )
 from cfs.core.ids import Ino, ShardId, serial_start, shard_of
+from cfs.core.kv import Reader
 from cfs.core.leases.leader import is_fresh
 from cfs.core.meta import commands, keys, mirror, quota, read, reservations, visibility
 from cfs.core.meta.intents import Phase
@@ -60,7 +61,7 @@ from cfs.fs.meta.leases.lock_graph import DeadlockDetector
 from cfs.fs.meta.leases.lock_queue import LockQueue
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.leases.revocations import Revocations
-from cfs.fs.meta.leases.silent_sessions import Silences
+from cfs.fs.meta.leases.silent_sessions import Silences, inherited_orphans
 from cfs.fs.meta.leases.turns import Turns
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.buffered import BufferedChanges
@@ -759,6 +760,15 @@ class ShardLeader:
             worker=Worker("sessions", subject=f"shard {self.shard}"),
             failure_event="session_sweep_failed",
         )
+
+
+def read_for_term(state: Reader) -> None:
+    """Read the records from which a `ShardLeader` is constructed."""
+    read.totals(state)
+    mirror.showing(state)
+    read.sessions(state)
+    list(read.open_transactions(state))
+    inherited_orphans(state)
 
 
 def not_leader(shard: int, group: Group | None) -> NotLeader:

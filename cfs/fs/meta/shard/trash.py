@@ -25,6 +25,7 @@ from cfs.core.ids import ALL_VOLUMES
 from cfs.core.kv import Reader
 from cfs.core.meta import commands, keys, mirror, read, results, trash_index, visibility
 from cfs.core.meta.trash import EMPTIED_MAX, TrashRow, entry_of, is_due, is_enabled, listing, size
+from cfs.fs.kv.prefetch import rehearse
 from cfs.fs.meta.leases.leases import MARGIN_MS, TERM_MS
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.periodic import run_periodically
@@ -140,6 +141,7 @@ async def maintain(
     """Expire and index the trash for as long as this node leads the metadata shard."""
 
     async def step() -> None:
+        await rehearse(is_due, leader.group.state, clock.time_ns())
         while not is_held() and (before_ns := is_due(leader.group.state, clock.time_ns())):
             await _empty(leader, commands.EmptyTrash(before_ns=before_ns))
             await _wait_for_reaper(leader, EMPTIED_MAX)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 import trio
 from msgspec.structs import replace
@@ -9,6 +11,7 @@ from msgspec.structs import replace
 from cfs.core.api.meta import Release
 from cfs.core.errors import Unavailable
 from cfs.core.meta import commands, read
+from cfs.fs.kv import prefetch
 from cfs.fs.meta.leases.leases import FORGET_S
 from cfs.fs.meta.shard import session_sweep
 from tests.unit.fs.client.test_closing import write
@@ -45,6 +48,34 @@ def test_a_late_request_does_not_reopen_an_ended_session() -> None:
                 0, Release(inos=(2,)), deadline=files.client.deadline()
             )
         assert not any(record.open for record in read.sessions(world.shared.state).values())
+
+    run(scenario, seeds=1)
+
+
+def test_a_new_leader_on_a_cold_disk_loads_its_sessions_off_the_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sessions, reads = read.sessions, []
+
+    async def seek() -> None:
+        await trio.sleep(2.5)  # longer than the service's poll
+        reads.append("thread")
+
+    def on_slow_disk(state):
+        if prefetch.first_time("sessions"):
+            raise prefetch.NotCached(seek)
+        reads.append("loop")
+        return sessions(state)
+
+    async def scenario(world: World) -> None:
+        files = await world.client("writer")
+        await write(files, b"f", b"x")
+        await files.sync()
+        monkeypatch.setattr(prefetch, "_cold_until", math.inf)
+        monkeypatch.setattr(read, "sessions", on_slow_disk)
+        world.lead(2)
+        assert await (await world.client("reader")).read_file("/f") == b"x"
+        assert reads == ["thread", "loop", "loop"]
 
     run(scenario, seeds=1)
 
