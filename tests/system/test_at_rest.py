@@ -5,7 +5,8 @@ import threading
 
 import pytest
 
-from tests.system.cluster import LENIENT, LIGHT, Cluster, full, until
+from tests.system.cluster import FEW_GROUPS, LENIENT, LIGHT, full, run, until
+from tests.system.conftest import running
 from tests.system.nodes import (
     allocated,
     assert_same,
@@ -22,17 +23,26 @@ from tests.system.nodes import (
     write_tree,
 )
 
-OPTIONS = LIGHT
 MARK = b"a passage that no other test will ever write: wexlibrund"
 NAME = "unmistakable-quendelforst"
 VICTIM = "storage1"
 
 
 @pytest.fixture(scope="module")
-def cluster(cluster: Cluster):
-    """The test module's cluster, with small files moved to storage nodes after a second."""
-    pack_soon(cluster)
-    return cluster
+def cluster(tmp_path_factory):
+    """The test module's cluster, with small files moved to storage nodes after a second.
+
+    It is in memory. Deduplication gives up on a disk that stalls for a second, as the one that
+    all tests share may do.
+    """
+    base = tmp_path_factory.mktemp("cluster")
+    run("mount", "-t", "tmpfs", "-o", "size=8g,mode=755", "tmpfs", base)
+    try:
+        with running(base, "--groups", FEW_GROUPS, *LIGHT) as instance:
+            pack_soon(instance)
+            yield instance
+    finally:
+        run("umount", "--lazy", base)
 
 
 @pytest.fixture(scope="module")
