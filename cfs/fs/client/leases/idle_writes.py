@@ -132,6 +132,8 @@ def _is_busy(inode: Inode) -> bool:
         return True
     if inode.taking is not None and inode.taking.taken:  # listing a large directory takes seconds
         return True
+    if inode.locks and any(record.reported != record.ranges for record in inode.locks.values()):
+        return True  # a local lock from before level 6 has no blanket lock, but only this lease
     file = inode.file
     return file is not None and (file.unclean or file.flush_lock.taken)
 
