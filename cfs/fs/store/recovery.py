@@ -7,7 +7,8 @@ Three guarantees, and why they hold:
   is synced before the next begins. So after a crash every acknowledged record is intact, and
   anything after the active volume's last intact record was never synced. Only that is truncated. (A
   read error in the active volume is raised and never causes truncation.) On a disk that has kept
-  running every byte was synced, so nothing is truncated, however it reads.
+  running every byte was synced, so nothing is truncated, however it reads. If an interrupted append
+  does not explain the tail, the disk may have corrupted an acknowledged record: that is a loss.
 * *A deleted fragment does not come back.* Its tombstone was durable before the index dropped it and
   before its blocks were punched. The tombstone's volume is removed only after every dead record's
   blocks are durably free and the index is durable past it. A replay that meets the record meets the
@@ -34,7 +35,7 @@ from cfs.core.errors import Corrupt, NoSpace
 from cfs.core.segment.record import ALIGNMENT, RecordKind, aligned, decode_tombstones
 from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.index import PENDING_MAX, FragmentIndex
-from cfs.fs.store.scan import Gap, ScannedRecord, scan_volume
+from cfs.fs.store.scan import Gap, ScannedRecord, is_unfinished, scan_volume
 from cfs.fs.store.volume import VolumeLog
 
 _WINDOW_BYTES = 1 << 20
@@ -54,7 +55,6 @@ def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool =
     """
     volume, offset = _start(log, index)
     rebuild = index.position is None
-    torn = False
     damage: dict[tuple[int, int], int] = {}
     if rebuild:
         # An unsynced hole hides a dead record, so nothing would record that its blocks are not
@@ -73,9 +73,9 @@ def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool =
             verify=not rebuild or (number == log.active and not synced),
         )
         if number == log.active and not synced:
-            torn = _end_active(log, index, last, damage)
+            _end_active(log, index, last, damage, now_ms=now_ms, rebuild=rebuild)
     index.count_lost(len(damage))
-    if damage or (rebuild and torn):  # without the old index, a torn tail may have been synced
+    if damage:
         index.note_loss(now_ms)
     log.sync()  # replay may have indexed records that are only in the page cache
     for number in [n for n in index.volumes if n not in log]:
@@ -168,16 +168,30 @@ def _end_active(
     index: FragmentIndex,
     end: int,
     damage: dict[tuple[int, int], int],
-) -> bool:
-    """Truncate the active fragment log file at `end`; return whether the tail held damage."""
+    *,
+    now_ms: int,
+    rebuild: bool,
+) -> None:
+    """Truncate the active fragment log file at `end`, and record a possible loss before that."""
     volume = log.active
     torn = [p for p in damage if p[0] == volume and p[1] >= end]
     for location in torn:
         del damage[location]
     # These offsets will be used again.
     index.drop_dead([p for p in index.dead if p[0] == volume and p[1] >= end])
+    # Without the old index, any tail may have been synced.
+    if torn and (rebuild or not _is_unfinished(log, min(torn)[1])):
+        index.note_loss(now_ms)
+        log.sync()
+        _commit(index, volume, end)  # the truncation removes the evidence
     log.repair_end(end)
-    return bool(torn)
+
+
+def _is_unfinished(log: VolumeLog, offset: int) -> bool:
+    volume = log.active
+    read = _Reader(log, volume, tolerant=False, stored=True)
+    size = log.size(volume)
+    return is_unfinished(read, disk_id=log.disk_id, volume=volume, offset=offset, size=size)
 
 
 class _Reader:

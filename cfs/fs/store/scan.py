@@ -15,6 +15,7 @@ import msgspec
 
 from cfs.core.segment.record import (
     ALIGNMENT,
+    BLOCK_BYTES,
     HEADER_BYTES_MAX,
     RECORD_MAGIC,
     Record,
@@ -27,6 +28,7 @@ from cfs.core.segment.record import (
 
 _CHUNK_BYTES = 1 << 20
 _ZEROES = bytes(_CHUNK_BYTES)
+_SECTOR = 512
 
 Read = Callable[[int, int], bytes]
 """A function that reads `(offset, length)` from a disk's append-only data file.
@@ -75,6 +77,27 @@ def scan_volume(
             continue
         yield gap
         offset += gap.length
+
+
+def is_unfinished(read: Read, *, disk_id: bytes, volume: int, offset: int, size: int) -> bool:
+    """Return whether an interrupted append explains the invalid record at `offset`.
+
+    Such an append leaves a short file or sectors of zeroes, but no other wrong bytes.
+    """
+    header = read(offset, HEADER_BYTES_MAX)
+    record = decode_header(header, place_of(disk_id, volume, offset))
+    if record is None:
+        return len(header) < HEADER_BYTES_MAX or not any(header[:_SECTOR])
+    if offset + record.span > size:
+        return True
+    stored = read(offset, record.length)
+    for number, start in enumerate(range(record.payload_start, record.length, BLOCK_BYTES)):
+        block = stored[start : start + BLOCK_BYTES]
+        sectors = range(start - start % _SECTOR, start + len(block), _SECTOR)
+        is_written = all(any(stored[at : at + _SECTOR]) for at in sectors)
+        if is_written and not blocks_match(record.block_crcs, number, block):
+            return False
+    return True
 
 
 def _record_at(read: Read, disk_id: bytes, volume: int, offset: int, size: int) -> Record | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import random
 
@@ -188,6 +189,7 @@ def test_a_torn_tail_is_truncated_and_acknowledged_puts_stay(nth: int):
         rig.crash(seed=seed)
         disk = rig.open()
         assert read(disk, 1) == noise(1, 100_000)
+        assert not disk.counts().lost_ms
         if put.error is None:
             assert read(disk, 2) == noise(2, 100_000)
         store(disk, make_put(2, noise(2, 100_000)), make_put(3, b"z"))
@@ -280,19 +282,43 @@ def test_fragment_loss_is_recorded_durably():
 
 
 @pytest.mark.parametrize("index_lost", [False, True])
-def test_a_damaged_tail_counts_as_a_loss_only_without_the_index(*, index_lost: bool):
+@pytest.mark.parametrize("zeroed", [0, 512, 65_536, 99_840])
+def test_an_unfinished_tail_counts_as_a_loss_only_without_the_index(zeroed, index_lost):
+    rig = crashed_after_put(noise(2, 100_000))
+    start = 25 * 4096 + zeroed
+    for at, byte in enumerate(rig.directory.open("00000001.volume").pread(start, 512), start):
+        rig.directory.flip("00000001.volume", at, byte)
+    if index_lost:
+        rig.store.durable.clear()
+        rig.store.crash()
+    disk = rig.open()
+    assert [number for number, _ in listing(disk)] == [1]
+    assert bool(disk.counts().lost_ms) == index_lost
+
+
+@pytest.mark.parametrize("place", [0, 20, 66, 50_000])
+def test_a_corrupt_last_record_is_a_loss_also_if_the_start_is_interrupted(place):
+    for nth in range(1, 40):
+        rig = crashed_after_put(noise(2, 90_000) + bytes(10_000))
+        rig.directory.flip("00000001.volume", 25 * 4096 + place)
+        rig.directory.fail(nth, errno.EIO, for_ever=True)
+        with contextlib.suppress(OSError):
+            rig.open()
+        rig.crash()
+        disk = rig.open()
+        assert listing(disk) == [(1, 0)]
+        assert disk.counts().lost_ms
+
+
+def crashed_after_put(payload):
+    """Return a disk whose second record is acknowledged, but not in the stored index."""
     rig = Rig()
     disk = rig.open()
     store(disk, make_put(1, noise(1, 100_000)))
     disk.checkpoint()
-    store(disk, make_put(2, noise(2, 100_000)))
-    rig.directory.flip("00000001.volume", 25 * 4096 + 50_000)
-    if index_lost:
-        rig.store.durable.clear()
+    store(disk, make_put(2, payload))
     rig.store.crash()
-    disk = rig.open()
-    assert [number for number, _ in listing(disk)] == [1]
-    assert bool(disk.counts().lost_ms) == index_lost
+    return rig
 
 
 def test_a_record_hidden_in_a_payload_is_no_record():
