@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import functools
 import os
 import random
+import resource
 import socket
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from struct import Struct
 from typing import Any
+from unittest import mock
 
 import pytest
 import trio
@@ -126,6 +129,28 @@ def test_init() -> None:
     assert Struct("=IIII").unpack_from(old) == (7, 31, 1 << 17, Init.ASYNC_READ)
     with pytest.raises(Malformed):
         negotiate((7, 30, 0, 0), body[:0], WANTED)
+
+
+@pytest.mark.parametrize("descriptor_min", [3, 1024])
+def test_the_wait_after_a_burst_ends_and_takes_any_descriptor(descriptor_min, monkeypatch) -> None:
+    async def scenario(world: World, kernel: Kernel, operations: Any) -> None:
+        await kernel.call(Opcode.INIT, init())
+        for _ in range(3):
+            for unique in [kernel.send(Opcode.GETATTR, bytes(16)) for _ in range(3)]:
+                assert (await kernel.answer(unique))[0] == 0
+
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    _, hard = limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    with ours:
+        moved = socket.socket(fileno=fcntl.fcntl(ours, fcntl.F_DUPFD_CLOEXEC, descriptor_min))
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    pair, waits = socket.socketpair, mock.Mock(wraps=session.select)
+    monkeypatch.setattr(socket, "socketpair", lambda *kind: (moved, theirs) if kind else pair())
+    monkeypatch.setattr(session, "select", waits)
+    can_select = moved.fileno() < 1024
+    run(scenario)
+    assert waits.select.called == can_select
 
 
 def test_a_file_from_create_to_forget() -> None:
