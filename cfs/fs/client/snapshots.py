@@ -129,7 +129,9 @@ class Snapshots:
         if name == b".":
             return directory
         if name == b"..":
-            return await self.names.getattr(directory.parent)
+            root = self._client.root
+            is_top = slot_of(parent) and self.snapshot_view.live_ino(parent) == root
+            return await self.names.getattr(snapshot_ino(0, root) if is_top else directory.parent)
         if slot_of(parent):
             return await self.snapshot_view.lookup(parent, name)
         if is_trash(parent):

@@ -199,6 +199,18 @@ async def snapshot(world: World, files: Files, path: str) -> int:
     return (await files.walk("/.snapshots/then" + path)).ino
 
 
+def test_the_parent_of_a_snapshots_top_is_the_directory_of_snapshots() -> None:
+    async def scenario(world: World) -> None:
+        files = await world.client("a")
+        await files.make_directories("/from")
+        ino = await snapshot(world, files, "/from")
+        for path in "/.snapshots/then", "/.snapshots", "/":
+            ino = (await files.lookup(ino, b"..")).ino
+            assert ino == (await files.walk(path)).ino
+
+    run(scenario)
+
+
 def restorer(files: Files, caller: Caller | None = None) -> TreeCopy:
     mark = b"1-%d" % files.client.session.id
     return TreeCopy(files, restore=True, remove=True, caller=caller, mark=mark, pace=no_pace)
