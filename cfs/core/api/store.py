@@ -82,7 +82,10 @@ class GetFragment(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     offset: int = 0
     length: int = 0
     background: bool = False
-    """Whether no user waits for the data, so that the read does not make it hot."""
+    """Whether no user waits for the data, so that the read does not make it hot.
+
+    Such reads from other nodes are served in disk order.
+    """
 
 
 class FragmentInfo(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -26,6 +26,7 @@
     opener     opens the node's disks and refuses wrong or missing ones
     ledger     the persistent list of the node's disks
     committer  group commit: concurrent changes to a disk share one sync
+    elevator   orders the reads of repairs and moves by their position on a disk
     engine     one disk: puts, gets, deletes, checkpoints, faults and space
     jobs       put and delete requests to a disk
     reclaim    frees the space of deleted fragments

@@ -21,6 +21,7 @@ import trio
 
 from cfs.core.errors import Unavailable
 from cfs.fs.disk.latency import Latency
+from cfs.fs.store.elevator import Elevator
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.jobs import Delete, Put
 from cfs.net.histogram import Histogram
@@ -59,6 +60,7 @@ class Committer:
         self._client_peak = 0
         self.threads = threads
         """The threads for all blocking calls on this disk."""
+        self.elevator = Elevator()
         self.latency = Latency()
         self.is_hung = False
         self._synced_at = 0.0

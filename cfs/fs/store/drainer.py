@@ -30,7 +30,7 @@ from cfs.fs.store.peers import Peers
 from cfs.fs.store.repairer import good_bytes
 from cfs.fs.store.service import StorageService
 from cfs.net.handlers import Context, Handler, handles
-from cfs.net.tasks import run_all
+from cfs.net.tasks import run_until_error
 
 STEP_BYTES_MAX = 32 << 20
 STEP_FRAGMENTS_MAX = 256
@@ -116,7 +116,7 @@ class Drainer:
                 copied.append(row)
 
         try:
-            await run_all(copy, rows, at_once=COPIES_AT_ONCE)
+            await run_until_error(copy, rows, at_once=COPIES_AT_ONCE)
         except NoSpace as error:
             raise NoSpace(f"the other disks have no room for the data of {disk.name}") from error
         await source.submit(Delete(segments=(), moved=tuple(copied)))
@@ -128,9 +128,10 @@ class Drainer:
         """Make sure that another disk has a verified copy of a fragment. Raises CfsError."""
         if await self._has_copy(source, segment, index, entry):
             return
-        payload = entry.stub or await good_bytes(
-            source.disk, segment, index, entry, peers=self._peers, threads=source.threads
-        )
+        async with source.elevator.turn(entry):
+            payload = entry.stub or await good_bytes(
+                source.disk, segment, index, entry, peers=self._peers, threads=source.threads
+            )
         put = Put(
             segment=SegmentId(segment),
             index=index,

@@ -423,7 +423,15 @@ class StorageService:
             data = committer.disk.read_now(entry, offset, length)
             if data is not None:
                 return self._info(request.segment, index, entry), data
+        if request.background and not is_client(context):
+            return self._read_in_turn(located, request.segment, offset, length)
         return self._read(committer, request.segment, index, offset, length)
+
+    async def _read_in_turn(
+        self, located: Located, segment: bytes, offset: int, length: int
+    ) -> tuple[FragmentInfo, Buffer]:
+        async with located.committer.elevator.turn(located.entry):
+            return await self._read(located.committer, segment, located.number, offset, length)
 
     async def _read(
         self, at: Committer, segment: bytes, index: int, offset: int, length: int

@@ -66,7 +66,7 @@ They share one interpreter, which needs about a second for these.
 """
 FETCHES_MAX = 256
 FETCHES_AT_ONCE = 4
-FETCHES_PER_DISK = 2
+FETCHES_PER_DISK = 4
 FETCHING_BYTES_MAX = 32 << 20
 """A node fetches a few fragments at once, or more to keep all disks busy, up to this size.
 
@@ -196,7 +196,7 @@ class Transfers:
             except CfsError as error:
                 done[name] = Fetched(error=str(error))
 
-        # In the order of the request: ids rise as a client writes, and so do positions on disk.
+        # In the order of the request, which is close to that of the sources' logs.
         await run_until_error(fetch, missing, at_once=max(FETCHES_AT_ONCE, lanes))
         stored = await self._read_back(copied)  # at the end, so that the heads move back only once
         for name, size in copied.items():
@@ -294,7 +294,7 @@ class Transfers:
             if node == self._node_id:
                 payload = await self._read_local(wanted.segment, index)
             else:
-                request = GetFragment(segment=wanted.segment, index=index)
+                request = GetFragment(segment=wanted.segment, index=index, background=True)
                 _, payload = await self._calls.call(node, STORE_GET, request, timeout_s=GET_S)
         except CfsError as error:
             failed.append(error)
@@ -308,7 +308,8 @@ class Transfers:
         if (located := await locate(self._committers, segment, index)) is None:
             raise NotFound(f"fragment {segment.hex()}.{index} is not here")
         committer, length = located.committer, located.entry.payload_length
-        return (await committer.read(committer.disk.read, segment, index, 0, length))[1]
+        async with committer.elevator.turn(located.entry):
+            return (await committer.read(committer.disk.read, segment, index, 0, length))[1]
 
     # --- fencing and dropping
 

@@ -9,9 +9,10 @@ from unittest import mock
 
 import pytest
 
-from cfs.core.api.moving import Fetch, ListHeld
+from cfs.core.api.moving import Held, ListHeld
 from cfs.core.api.store import ListFragments
 from cfs.core.errors import Corrupt
+from cfs.core.place.repair import Copies, fetch_of
 from cfs.core.segment.record import BLOCK_BYTES, checksum_blocks, payload_matches
 from cfs.fs.disk import real
 from cfs.fs.kv import sqlite_store
@@ -122,12 +123,18 @@ def test_the_disks_share_the_entries_that_a_repair_scans_for_one_page(monkeypatc
     assert transfer.page_of(disk, request, 100, 20) == ([], (segment_of(3), 0))
 
 
-def test_a_repair_reads_each_source_in_write_order_across_groups():
-    form = {"index": 0, "data": 1, "parity": 1, "segment_length": 1, "raw_bytes": 1}
-    rows = [
-        (group, Fetch(segment=segment_of(n), holders=((source, 1),), sealed_bytes=1, **form))
-        for group, source in enumerate((9, 5, 9, 5))
-        for n in range(group, 12, 4)
-    ]
-    expected = map(segment_of, (*range(0, 12, 2), *range(1, 12, 2)))
-    assert [fetch.segment for _, fetch in in_write_order(rows)] == list(expected)
+@pytest.mark.parametrize(
+    ("index", "expected"),
+    [(0, range(11, -1, -1)), (1, (*range(10, -1, -2), *range(11, 0, -2)))],
+    ids=["rebuilt", "copied"],
+)
+def test_a_repair_reads_each_source_in_write_order_across_groups(index, expected):
+    sizes = ("data", "parity", "segment_length", "length", "raw_bytes", "sealed_bytes")
+    form, rows, window = dict.fromkeys(sizes, 1), [], {}
+    for group, source in enumerate((9, 5, 9, 5)):
+        for n in range(group, 12, 4):
+            row = Held(segment=segment_of(n), index=1, digest=b"", written_ms=99 - n, **form)
+            copies = window.setdefault(group, {})[row.segment] = Copies(held=[(source, row)])
+            rows.append((group, fetch_of(copies, index)))
+    ordered = [fetch.segment for _, fetch in in_write_order(rows, window)]
+    assert ordered == list(map(segment_of, expected))

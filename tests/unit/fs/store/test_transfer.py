@@ -311,7 +311,7 @@ def test_a_listing_can_be_limited_to_a_few_segments_that_need_reencoding(
     play(story)
 
 
-@pytest.mark.parametrize(("disks", "bytes_max", "lanes"), [(1, 1e9, 4), (6, 1e9, 12), (6, 5000, 5)])
+@pytest.mark.parametrize(("disks", "bytes_max", "lanes"), [(1, 1e9, 4), (3, 1e9, 12), (6, 5000, 5)])
 def test_a_rebuild_reads_from_all_sources_at_once_and_more_with_more_disks(
     monkeypatch: pytest.MonkeyPatch, disks: int, bytes_max: int, lanes: int
 ) -> None:

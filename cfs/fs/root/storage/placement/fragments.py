@@ -135,7 +135,7 @@ class Fragments:
     async def fetch(
         self, context: JobContext, wanted: Mapping[int, Sequence[Wanted]]
     ) -> tuple[dict[int, str], dict[int, list[bytes]]]:
-        """Make storage nodes fetch missing fragments.
+        """Make storage nodes fetch missing fragments, in the given order.
 
         Returns, by placement group, the errors and the segments with too few intact fragments.
         """
@@ -147,7 +147,7 @@ class Fragments:
         call_bytes = max(CALL_BYTES, per_second)
 
         async def serve(node: int, rows: Sequence[Wanted]) -> None:
-            for page in pages(in_write_order(rows), call_bytes):
+            for page in pages(rows, call_bytes):
                 left = [row for row in page if row[0] not in failed]
                 answers = await self._fetch_page(context, node, left)
                 for (group, fetch), done in zip(left, answers, strict=True):
@@ -172,7 +172,7 @@ class Fragments:
         await self.throttle.receive(node, size)
         await context.pace_node(node, size)
         await context.pace(size)
-        source, _index = request.fragments[0].holders[0]  # a page rarely has another
+        source, _index = request.fragments[0].holders[0]  # a page of copies rarely has another
         try:
             async with self.throttle.readers(source):
                 reply, _ = await self._calls.call(node, STORE_FETCH, request, timeout_s=FETCH_S)
@@ -284,7 +284,8 @@ class Fragments:
         kept: list[int] = []
 
         async def verify(owner: int) -> None:
-            owed[owner].sort(key=lambda pair: pair[1].segment)  # as the owner has stored them
+            # As the owner has stored them.
+            owed[owner].sort(key=lambda pair: (pair[1].written_ms, pair[1].segment))
             for start in range(0, len(owed[owner]), CALL_FRAGMENTS):
                 rows = owed[owner][start : start + CALL_FRAGMENTS]
                 kept.append(await self._verify_and_drop(context, node, owner, rows))
@@ -326,16 +327,24 @@ def bytes_of(fetch: Fetch) -> int:
     return fragment_length(fetch.segment_length, Profile(fetch.data, fetch.parity))
 
 
-def in_write_order(rows: Iterable[Wanted]) -> list[Wanted]:
-    """Order the fragments from each source by segment id, across placement groups.
+def in_write_order(rows: Iterable[Wanted], listing: Listing) -> list[Wanted]:
+    """Order fragments by the time at which their first holder appended them to its log.
 
-    Ids rise as a client writes, so the source's disks pass over that client's data once, and not
-    once for each group. The sources keep their order, which differs between the receiving nodes.
+    The sources' disks then pass over a window once, and not once for each group or client. Copies
+    go source by source, in an order that differs between the receiving nodes. Rebuilds read from
+    several nodes, and so form one sequence. A wrong clock only costs seeks.
     """
-    by_source: dict[int, list[Wanted]] = {}
+
+    def written(row: Wanted) -> tuple[int, bytes]:
+        group, fetch = row
+        held, first = listing[group][fetch.segment].held, fetch.holders[0]
+        return next(h.written_ms for node, h in held if (node, h.index) == first), fetch.segment
+
+    by_source: dict[int | None, list[Wanted]] = {}
     for row in rows:
-        by_source.setdefault(row[1].holders[0][0], []).append(row)
-    return [row for own in by_source.values() for row in sorted(own, key=lambda r: r[1].segment)]
+        source, index = row[1].holders[0]
+        by_source.setdefault(source if index == row[1].index else None, []).append(row)
+    return [row for own in by_source.values() for row in sorted(own, key=written)]
 
 
 def pages(rows: Sequence[Wanted], call_bytes: int) -> list[list[Wanted]]:

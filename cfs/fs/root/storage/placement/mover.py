@@ -41,7 +41,7 @@ from cfs.core.root.commands import Replacement
 from cfs.core.root.records import MoveRecord, PlacementRecord
 from cfs.fs.root.runtime.jobs.jobs import JobContext
 from cfs.fs.root.runtime.replica import RootReplica
-from cfs.fs.root.storage.placement.fragments import Fragments, Wanted
+from cfs.fs.root.storage.placement.fragments import Fragments, Wanted, in_write_order
 from cfs.net.log import LOG
 from cfs.net.tasks import run_all
 
@@ -391,6 +391,7 @@ class Mover:
                 wanted.setdefault(target, []).extend((group, fetch) for fetch in fetches)
                 if lost:
                     unrecoverable[group] = lost
+            wanted = {node: in_write_order(rows, listing) for node, rows in wanted.items()}
             del listing  # the next window would double the memory
             if unrecoverable:
                 failed |= await self._judge.judge(context, unrecoverable, answering)
