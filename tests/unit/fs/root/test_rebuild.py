@@ -27,7 +27,7 @@ from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.storage.checks.inventory import Inventory
 from cfs.fs.root.storage.node_commands import NodeCommands
 from cfs.fs.root.storage.placement import listing
-from cfs.fs.root.storage.placement.batches import next_batch, targets_for
+from cfs.fs.root.storage.placement.batches import BATCH_GROUPS, next_batch, targets_for
 from cfs.fs.root.storage.placement.fragments import Fragments
 from cfs.fs.root.storage.placement.mover import Mover
 from cfs.fs.root.storage.placement.plans import Plans
@@ -306,8 +306,30 @@ def test_a_node_that_died_under_load_does_not_slow_its_own_repair(tmp_path):
 )
 def test_a_batch_has_the_most_urgent_large_groups_that_can_move_at_once(rate, lost, width):
     moves = [(group, 1, 2 + group % 50) for group in range(120)]
-    batch, rest = next_batch(moves, {1: 40 << 30}, lost, targets_for(rate, 0))
+    batch, rest = next_batch(moves, {1: 40 << 30}, lost, targets_for(rate, 0), lambda *_: 1)
     assert (batch, rest) == (moves[:width], moves[width:])
+
+
+@pytest.mark.parametrize(
+    ("lost", "room", "width"), [({1}, None, BATCH_GROUPS), ({1}, 10, 4 * 5), (set(), None, 1)]
+)
+def test_only_a_lost_node_fills_a_batch_and_only_half_of_the_room(lost, room, width):
+    moves = [(group, 1, 2 + group % 4) for group in range(500)]
+    assert next_batch(moves, {1: 40 << 30}, lost, 1, lambda *_: room)[0] == moves[:width]
+
+
+@pytest.mark.parametrize("stored", [1 << 20, 400 << 40])
+def test_a_large_node_is_rebuilt_with_as_few_index_scans_as_a_small_one(tmp_path, stored):
+    async def scenario(cluster):
+        rig = await Rig(cluster).fill(4, 200)
+        rig.jobs._plans.bytes_per_group = lambda nodes: dict.fromkeys(nodes, stored // 96)
+        window = rig.fragments.window = AsyncMock(wraps=rig.fragments.window)
+        await rig.lose(FIRST)
+        await rig.run("repair", 100 * MIB)
+        scans = [call for call in window.call_args_list if not call.args[1]]
+        assert len(scans) == 2, "one before the switch, and one after it"
+
+    run(tmp_path, scenario, groups=128)
 
 
 def test_by_default_twelve_nodes_rebuild_twice_as_fast_as_six(tmp_path):

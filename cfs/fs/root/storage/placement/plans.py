@@ -6,7 +6,7 @@ the `Balancer`, which starts a rebalance when the cluster is uneven.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -123,6 +123,11 @@ class Plans:
             for supply in self.supplies()
             for target in supply.targets()
         )
+
+    def rooms(self) -> Callable[[int, int], int | None]:
+        """Return a function that gives a node's `Supply.room` in the class of a placement group."""
+        each = self.supplies()
+        return lambda group, node: each[group // len(each[0].lists)].room(node)
 
     def supplies(self, changed: Node | None = None) -> list[Supply]:
         """Return what the nodes can take of each class, optionally with a change to one node."""

@@ -353,7 +353,7 @@ class Redundancy:
             risk, urgent, later = (
                 most_endangered(moves, self._mover.risks()) if by_risk else (0, moves, [])
             )
-            batch, moves = next_batch(urgent, weights, lost, targets)
+            batch, moves = next_batch(urgent, weights, lost, targets, self._plans.rooms())
             moves += later
             wanted = [Replacement(*move) for move in batch]
             if not await self._mover.move(context, wanted, planned, risk):
