@@ -132,6 +132,28 @@ async def only_disk_hangs(scene: Scene) -> None:
     assert scene.counts()[0] == 3 * len(scene.files)
 
 
+async def a_target_restarts_during_a_rebuild(scene: Scene) -> None:
+    await begin(scene, 40)
+    await scene.cluster.operate(commands.Set(name="repair_rate", value=50_000))
+    await scene.cluster.admit("storage", "storage4", LARGE)
+    async with stopped(scene.cluster, scene.cluster.machines["storage1"]):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("cfs.fs.root.storage.placement.fragments.CALL_FRAGMENTS", 1)
+            await status_with(scene, lambda status: fragments_on(status, "storage4") > 3)
+        await scene.cluster.operate(commands.Set(name="grace_s", value=3600))
+        await scene.cluster.admit("storage", "storage5", LARGE)
+        async with stopped(scene.cluster, scene.cluster.machines["storage4"]):
+            await status_with(scene, lambda _status: groups_on(scene, "storage5") == 8, 400)
+        await status_with(scene, lambda status: not fragments_on(status, "storage4"), 50)
+        await scene.verify()
+
+
+def fragments_on(status: Any, name: str) -> int:
+    """Return the fragments that a node last reported, or -1."""
+    (beat,) = (node.heartbeat for node in status.nodes if node.name == name)
+    return beat.store.fragments if beat and beat.store else -1
+
+
 async def no_machine_is_spare(scene: Scene) -> None:
     await begin(scene, 4)
     kill_disk(scene, "storage3")
@@ -415,6 +437,7 @@ SHAPES = {
     a_stack_is_tiered_and_classed: shape(LARGE * 4),
     only_disk_dies: shape(*[LARGE] * 4),
     only_disk_hangs: shape(*[LARGE] * 4),
+    a_target_restarts_during_a_rebuild: shape(*[LARGE] * 3),
     no_machine_is_spare: shape(*[LARGE] * 3),
     a_drain_avoids_a_dead_disk: shape(*[LARGE] * 6),
     the_other_disk_is_too_small: shape((48 * MIB, 16 * MIB), *[LARGE] * 3, groups=32),

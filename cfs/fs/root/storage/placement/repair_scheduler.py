@@ -81,6 +81,8 @@ class RepairScheduler:
         """For each repair job that skipped groups, the placement and the disks at its end."""
         self._disks: dict[int, tuple[bytes, ...]] = {}
         """The working disks that each storage node has last reported."""
+        self._targets: set[tuple[int, int]] = set()
+        """The group and the target of each move that this leader saw start, but not switch."""
         self._was_impaired = False
         self._stable_since = 0.0
         self._summary = _Summary()
@@ -116,6 +118,19 @@ class RepairScheduler:
             if record.stray and self._can_tidy(record):
                 await self.start("tidy", {"node": record.node.name})
             await self._check_disks(record)
+        placement = self._placement()
+        if self._targets and not (placement.has_moves or out & placement.members or self.moving()):
+            await self._tidy_targets(nodes)
+
+    async def _tidy_targets(self, nodes: list[NodeRecord]) -> None:
+        """Free what abandoned moves have copied, once the groups' members can verify it."""
+        if any(record.node.state == NodeState.DOWN for record in nodes):
+            return
+        abandoned = {target for _, target in self._targets}
+        for record in nodes:
+            if record.node.node_id in abandoned and self._can_tidy(record):
+                await self.start("tidy", {"node": record.node.name})
+                self._targets = {pair for pair in self._targets if pair[1] != record.node.node_id}
 
     def _can_tidy(self, record: NodeRecord) -> bool:
         """Return whether a node runs, and none of its disks is expected back."""
@@ -153,11 +168,14 @@ class RepairScheduler:
             members = frozenset(node for nodes in lists for node in nodes)
             widths = zip(lists, self._mover.widths(), strict=True)
             surpluses = frozenset(len(nodes) - width for nodes, width in widths)
+            moves = self._mover.open_moves()
+            seen = self._targets | {(g, move.target) for g, move in moves.items() if move.target}
+            self._targets = {(g, n) for g, n in seen if g < len(lists) and n not in lists[g]}
             self._summary = _Summary(
                 epoch,
                 members,
                 surpluses,
-                bool(self._mover.open_moves()),
+                bool(moves),
                 stacking.is_stacked(lists),
             )
         return self._summary
