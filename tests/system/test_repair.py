@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.system.cluster import FEW_GROUPS, Cluster, cfs_json, full, run, until
+from tests.system.cluster import FEW_GROUPS, Cluster, cfs, cfs_json, full, run, until
 from tests.system.nodes import assert_same, configure, runs, stop, storage_status, write_tree
 from tests.system.redundancy import Load, admin, jobs, nodes, remount, start, state_of
 
@@ -113,6 +113,9 @@ def test_a_lost_disk_is_rebuilt(cluster):
         seconds=240,
         what=lambda: jobs(cluster),
     )
+    disks = ("node", "disks", "--dir", cluster.state / "admin")
+    assert f"storage2: disk {second}" in cfs(*disks).stderr
+    assert f"storage2: disk {second}" in cfs_json(*disks).stdout
     cluster.kill("storage3")
     remount(cluster)
     assert_same(tree, cluster.mount)

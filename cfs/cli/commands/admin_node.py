@@ -292,12 +292,21 @@ def list_nodes(
 
 def disks(*, directory: Directory = ADMIN, as_json: Json = False) -> None:
     """List the disks of all storage nodes with their classes."""
-    rows = disk_rows(fetch(directory))
+    status = fetch(directory)
+    rows = disk_rows(status)
+    warnings = [  # a node reports a disk that it cannot open only here
+        f"{node.name}: {text}"
+        for node in status.nodes
+        if node.heartbeat is not None and node.heartbeat.store is not None
+        for text in node.heartbeat.store.warnings
+    ]
     if as_json:
-        typer.echo(json.dumps({"disks": msgspec.to_builtins(rows)}, indent=2))
+        typer.echo(json.dumps({"disks": msgspec.to_builtins(rows), "warnings": warnings}, indent=2))
         return
     cells = [(r.node, r.disk_class, r.detected, size(r.stored), size(r.free), r.disk) for r in rows]
     print_table(("node", "class", "detected", "stored", "free", "disk"), [cells], right=(3, 4))
+    for warning in warnings:
+        typer.echo(one_line(warning), err=True)
 
 
 def node_rows(status: Status) -> list[dict[str, Any]]:
