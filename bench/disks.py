@@ -1,10 +1,11 @@
 """Measures a storage node on large hard disks, and prints Markdown tables. It needs root.
 
-    python -m bench.disks DIRECTORY [size] [stream] [start] [--gib 32] [--disks 20]
+    python -m bench.disks DIRECTORY [size] [stream] [start] [repair] [--gib 32] [--disks 20]
 
     size    builds the real index of `--gib` of data, for several profiles
     stream  writes to a disk with such an index, whose dedupe table is cached, uncached or on an SSD
     start   opens disks with the log files and the filter of 20 TB, after a stop and after a crash
+    repair  rebuilds a lost node from two others, and counts the work of their disks
 
 The disks are real ext4 file systems on modelled devices (`bench.hard_disk`). The node's code runs
 in this process, without a network. *Disk time* is that of the model: a busy machine cannot stretch
@@ -23,6 +24,7 @@ from pathlib import Path
 
 import trio
 
+from bench.disk_repair import measure_repair
 from bench.hard_disk import HardDisks, mounted, new_image, run
 from cfs.core.api.cluster import ClusterMap, Profile
 from cfs.core.api.store import ChunkRef, FindChunks, PublishChunks, PutFragment
@@ -46,7 +48,7 @@ SETTLING_S = 4
 """A stream is measured after this time, in which it spends the seeks that an idle disk saves up."""
 FULL_FILES = 20 * 10**12 // GIB
 CLUSTER = bytes(16)
-PARTS = ("size", "stream", "start")
+PARTS = ("size", "stream", "start", "repair")
 
 
 def open_disk(path):
@@ -332,7 +334,12 @@ def main():
     for part in options.parts or PARTS:
         (top := options.directory.absolute() / part).mkdir(parents=True)
         try:
-            measures = {"size": measure_size, "stream": measure_stream, "start": measure_start}
+            measures = {
+                "size": measure_size,
+                "stream": measure_stream,
+                "start": measure_start,
+                "repair": measure_repair,
+            }
             measures[part](top, options)
         finally:
             shutil.rmtree(top)
