@@ -5,6 +5,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.contract import offers
+from tests.receiver import receiving
 from tests.system.cluster import cfs
 
 SETUP = """
@@ -97,6 +98,9 @@ backup create BESIDE/files
 nfs export add MOUNT/tree --to 192.0.2.0/24
 smb share add answers MOUNT/tree
 gateway address add 192.0.2.10
+s3 bucket create empty --user 65534
+s3 target add answers RECEIVER
+oidc provider set answers --issuer RECEIVER --client-id cfs
 
 admin token list
 backup list BESIDE/files
@@ -118,18 +122,32 @@ gateway address list
 gateway list
 gateway domains s3.example.com
 s3 defaults
+s3 origins https://app.example.com
+s3 bucket show empty
+s3 target test answers
+s3 target list
+s3 key revoke-temporary
+oidc provider list
+oidc rule add answers --provider answers --claim groups=staff --role viewer
+node disks
 
 backup prune BESIDE/files --keep daily=7
 nfs export remove MOUNT/tree
 smb share remove answers
 gateway address remove 192.0.2.10
+s3 bucket delete empty
+s3 target set answers --url RECEIVER
+oidc rule list
 
 backup restore BESIDE/files --path /tree/large --to /large
 volume create answers
+s3 target remove answers
+oidc rule remove answers
 
 backup release BESIDE/files --backup 1
 volume set answers --operations 100
 volume list
+oidc provider remove answers
 
 backup forget BESIDE/files
 volume remove answers --yes
@@ -158,6 +176,7 @@ ELSEWHERE = {
     "cfs node readmit",
     "cfs node replace-disk",
     "cfs remount",
+    "cfs s3 import",
     "cfs site conflicts",
     "cfs site forget",
     "cfs site invite",
@@ -226,21 +245,13 @@ UNRECORDED = {
     "cfs gateway forget",
     "cfs key replace-master",
     "cfs node add-disk",
-    "cfs node disks",
     "cfs node maintenance",
     "cfs node out",
     "cfs node readdress",
     "cfs node rediscover",
     "cfs node restore-meta",
     "cfs oidc check",
-    "cfs oidc provider list",
-    "cfs oidc provider remove",
-    "cfs oidc provider set",
-    "cfs oidc rule add",
-    "cfs oidc rule list",
-    "cfs oidc rule remove",
     "cfs s3 key import",
-    "cfs s3 key revoke-temporary",
     "cfs setup",
     "cfs site pause",
     "cfs site resume",
@@ -293,7 +304,8 @@ def test_json_output_keeps_all_published_fields(cluster, tmp_path):
     runner.run_all(SETUP)
     for name in ("one", "two", "three"):
         (tree / name).unlink()
-    runner.run_all(SCRIPT)
+    with receiving() as receiver:
+        runner.run_all(SCRIPT.replace("RECEIVER", receiver.url))
     for name, output in runner.outputs.items():
         if output:
             offers.check_answers(name, *output)

@@ -29,6 +29,7 @@ from botocore.exceptions import ClientError
 from cfs.fs.gateway.s3.minio import source
 from tests.buckets.independent import MINIO, minio
 from tests.buckets.service import Service
+from tests.contract import offers
 from tests.system.cluster import until
 from tests.system.runbook import DOCS, compare
 from tests.unit.fs.gateway.s3.served import http_request
@@ -307,8 +308,9 @@ def test_the_page_leads_to_an_equal_copy(move):
         step()
     asks = {"Origin": "https://app.example.com", "Access-Control-Request-Method": "PUT"}
     assert http_request(f"{move.urls[1]}/photos/new", "OPTIONS", None, asks)[0] == 200
-    again = move.shell("cfs s3 import http://minio:9000 --root-user admin --delete <password.txt")
-    assert "0 copied (0 B), 0 updated, 0 deleted" in again
+    again = "cfs s3 import http://minio:9000 --root-user admin --delete <password.txt"
+    assert "0 copied (0 B), 0 updated, 0 deleted" in move.shell(again)
+    offers.check_answers("cfs s3 import", move.shell(f"{again} --json 2>/dev/null"))
     assert "cat.jpg" in move.shell("mc find new/photos --versions --tags kind=cat")
     assert "admin API is not implemented" in move.shell("mc admin user list new", exit_code=1)
 
