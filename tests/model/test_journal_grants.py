@@ -88,7 +88,7 @@ class Replica:
 
     def renew(self):
         try:
-            self.writer.renew_now([])
+            self.writer._renew(self.writer._filling.records, [])
         except wal.LogFailed:
             self.has_stopped = True
 

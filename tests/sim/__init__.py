@@ -10,6 +10,7 @@ homes         in-memory node directories
 machine       one machine: its ports and its process restarts
 cluster       creates and supervises a cluster
 clients       slow kernels and tiny limits for the clients
+loop_waits    finds where a metadata node's event loop waits for its disk
 storage_limits  tiny limits for the storage nodes
 workload      the clients' operations
 guards        counters that clients update under lock files and locks

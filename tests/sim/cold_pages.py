@@ -18,9 +18,9 @@ SEEK_S = 0.01
 _misses: list[tuple[random.Random, float]] = []
 
 
-def perhaps_begin(rng: random.Random) -> None:
+def perhaps_begin(rng: random.Random, *, surely: bool) -> None:
     """Choose the share of the reads that miss the page cache, for the rest of the process."""
-    if share := rng.choice((0, 0.02, 0.1)):
+    if share := rng.choice((0.02, 0.1) if surely else (0, 0.02, 0.1)):
         _misses.append((rng, share))
         set_in_all_versions(MODULE, _cold_until=math.inf)
 

@@ -56,6 +56,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--keep-going", action="store_true", help="go on after a failing seed")
     parser.add_argument("--kept", action="store_true", help="run the regression seeds")
     parser.add_argument("--no-faults", action="store_true", help="inject no faults")
+    parser.add_argument("--cold", action="store_true", help="report where a loop waits for a disk")
     parser.add_argument("--tiny", action="store_true", help="draw tiny caches, pages and batches")
     parser.add_argument("--sites", action="store_true", help="simulate a primary and a secondary")
     parser.add_argument(
@@ -79,7 +80,9 @@ def main(arguments: list[str]) -> int:
         further = seed_range(args.seeds or "1..20")
         return hunt(args.bugs or list(BUGS), further, at_once=args.jobs, show=args.trace)
     if args.minimise:
-        faults = minimise(args.seed, lambda job: fails(dataclasses.replace(job, tiny=args.tiny)))
+        faults = minimise(
+            args.seed, lambda job: fails(dataclasses.replace(job, tiny=args.tiny, cold=args.cold))
+        )
         print(f"{args.seed} {faults}")
         return 0
     seeds: Iterable[int] = range(1, 1 << 62)
@@ -93,7 +96,7 @@ def main(arguments: list[str]) -> int:
     def options(seed: int) -> Options:
         if args.faults:
             return dataclasses.replace(
-                kept.with_faults(seed, args.faults), show=args.trace, tiny=args.tiny
+                kept.with_faults(seed, args.faults), show=args.trace, tiny=args.tiny, cold=args.cold
             )
         return Options(
             seed=seed,
@@ -105,6 +108,7 @@ def main(arguments: list[str]) -> int:
             pairs=args.pairs is not None,
             days=args.days,
             tiny=args.tiny,
+            cold=args.cold,
         )
 
     limit = time.monotonic() + 60 * args.minutes if args.minutes else None

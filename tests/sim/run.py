@@ -34,6 +34,7 @@ from tests.sim.guards import KINDS, Updater
 from tests.sim.handoffs import Handoffs
 from tests.sim.history import History
 from tests.sim.leases import LeaseWatch
+from tests.sim.loop_waits import LoopWaits
 from tests.sim.machine import DISK_FAULT_EXITS, Machine
 from tests.sim.operator import GRACE_S
 from tests.sim.pairs.deleters import DeleterRun
@@ -125,6 +126,8 @@ class Options:
     """Whether to run the deleter and the doubt in `focus`; see `tests.sim.pairs.deleters`."""
     tiny: bool = False
     """Whether to draw tiny limits for all roles; see `tests.tiny`."""
+    cold: bool = False
+    """Whether to miss the page cache, and report what blocks; see `tests.sim.loop_waits`."""
     days: int = 0
     """If not 0, the days that two sites live through; see `tests.sim.pairs.year`."""
     script: str = ""
@@ -141,7 +144,9 @@ def run_seed(options: Options) -> Report:
     if options.tiny:
         for module, values in tiny.draw(options.seed).items():
             replace_constants(module, values)
-        cold_pages.perhaps_begin(random.Random(f"{options.seed}/cold"))
+    if options.tiny or options.cold:
+        cold_pages.perhaps_begin(random.Random(f"{options.seed}/cold"), surely=options.cold)
+    waits = LoopWaits().found if options.cold else []
 
     async def main(clock: Any) -> None:
         run = _create(options, clock, report)
@@ -159,6 +164,7 @@ def run_seed(options: Options) -> Report:
         report.violations.append(f"the run ended: {_texts(error)}")
         if options.show:
             traceback.print_exception(error)
+    report.violations += waits
     report.cpu_s = time.process_time() - began
     return report
 

@@ -70,6 +70,26 @@ def test_a_seed_passes_and_repeats_its_trace():
     assert "2 runs" in require_success("--seed", "3", "--repeat", "2")
 
 
+@pytest.mark.parametrize(
+    "mode", [(), ("--pairs",), pytest.param(("--sites",), marks=pytest.mark.acceptance)]
+)
+def test_no_metadata_node_waits_for_its_disk_on_the_event_loop(mode):
+    assert "1 runs" in require_success("--cold", *mode, "--seed", "1")
+
+
+def test_a_wait_for_the_disk_on_the_event_loop_is_reported():
+    program = """if True:
+        from cfs.fs.meta.state import resident
+        from tests.sim import loop_waits, run
+        resident.SHARD_KINDS = b""
+        loop_waits.NOT_SERVING.remove("start_groups")
+        print(run.run_seed(run.Options(seed=5, pairs=True, cold=True)).violations)
+    """
+    output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=TIMEOUT_S)
+    assert "waits for a page at leader.py" in output
+    assert "waits for its log at wal.py" in output
+
+
 def test_two_sites():
     assert "1 runs" in require_success("--sites", "--seed", "1")
 

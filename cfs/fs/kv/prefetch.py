@@ -8,14 +8,14 @@ the loop, and starts again.
 
 The thread only loads pages: every value still comes from the reader's own read. Only code that
 runs under a `Restartable` is interrupted, and it must not have changed anything that a second run
-cannot change again. Other code waits for the disk, so it either reads little or calls `rehearse`.
+cannot change again. Other code waits for the disk, so it needs `rehearse` or resident records.
 """
 
 from __future__ import annotations
 
 import resource
 import threading
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -114,6 +114,23 @@ async def rehearse(function: Callable[[*_Args], object], *args: *_Args) -> None:
     if is_cold():
         with suppress(CfsError):  # the real reader meets it
             await restarting(function, *args)
+
+
+async def rehearse_each(function: Callable[[_T], object], items: Iterable[_T]) -> None:
+    """Rehearse a function for each of many items, so that a wait repeats only one call."""
+    if is_cold():
+        for item in items:
+            await rehearse(function, item)
+
+
+def if_cached(default: _T, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
+    """Call a function, or return `default` if it needs the disk. A thread then loads that page."""
+    if not is_cold():
+        return function(*args)
+    try:
+        return Restartable().run(function, *args)
+    except NotCached:
+        return default
 
 
 class Prefetcher:

@@ -7,7 +7,7 @@ terms, until it stops leading; what is volatile (leases, latches) lives and dies
 from __future__ import annotations
 
 import functools
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -92,8 +92,9 @@ from cfs.core.meta import (
     receipts,
     results,
 )
+from cfs.core.meta.conflict import inos_of
 from cfs.core.meta.trash import is_enabled
-from cfs.fs.kv.prefetch import is_cold, rehearse
+from cfs.fs.kv.prefetch import NotCached, Restartable, rehearse, restarting
 from cfs.fs.meta.leases import lock_graph
 from cfs.fs.meta.leases.client_losses import ClientLosses
 from cfs.fs.meta.leases.holders import contended, holders
@@ -113,7 +114,7 @@ from cfs.fs.meta.shard import (
 )
 from cfs.fs.meta.shard.announcer import Announcer
 from cfs.fs.meta.shard.full_disk import check_replication
-from cfs.fs.meta.shard.leader import Belongs, ShardLeader, not_leader, read_for_term
+from cfs.fs.meta.shard.leader import Belongs, ShardLeader, not_leader
 from cfs.fs.meta.shard.mutation import Mutations
 from cfs.fs.meta.shard.reader_flushes import FlushingRead
 from cfs.fs.meta.shard.readers import check_reader, check_secondary
@@ -191,8 +192,10 @@ class MetaService:
         self._shard_leaders: dict[int, tuple[ShardLeader, trio.CancelScope]] = {}
         self._losses = ClientLosses()
         self._wake = trio.Event()
-        self._is_loaded: dict[tuple[int, int], bool] = {}
-        """By group and term, whether threads have loaded the pages that a new leader reads."""
+        self._starts: dict[int, Restartable] = {}
+        """By shard, the construction of a leader that an uncached page has interrupted."""
+        self._loading: set[int] = set()
+        """The shards for which a thread is still loading that page."""
         self.handlers = confinement.confine(self._handlers(), self.shard_leader, belongs)
 
     def _handlers(self) -> Mapping[str, Handler]:
@@ -278,38 +281,37 @@ class MetaService:
             current[1].cancel()
             LOG.info("shard_left", shard=shard, leader=group.leader)
             current = None
-        if leads and current is None and self._has_pages(nursery, group):
+        if leads and current is None and shard not in self._loading:
+            work = self._starts.pop(shard, None) or Restartable()
+            try:
+                leader = work.run(self._new_leader, shard, group)
+            except NotCached as miss:
+                self._starts[shard] = work
+                self._loading.add(shard)
+                nursery.start_soon(self._follow_after, shard, miss)
+                return
             scope = trio.CancelScope()
-            leader = ShardLeader(
-                shard=shard,
-                group=group,
-                clock=self._clock,
-                expiry_clock=self._expiry_clock,
-                resolve=self.transactions.resolve,
-                belongs=self._belongs,
-                level=self._level,
-                lock_grace_s=self._lock_grace_s,
-                silent_session_s=self._silent_session_s,
-            )
             self._shard_leaders[shard] = (leader, scope)
             nursery.start_soon(self._serve_term, leader, scope)
             LOG.info("shard_led", shard=shard, term=group.term)
 
-    def _has_pages(self, nursery: trio.Nursery, group: Group) -> bool:
-        """Return whether a term can begin without waiting for the disk, or else load its pages."""
-        key = group.group, group.term
+    async def _follow_after(self, shard: int, miss: NotCached) -> None:
+        await miss.wait()
+        self._loading.remove(shard)
+        self._wake.set()
 
-        async def load() -> None:
-            await rehearse(read_for_term, group.state)
-            self._is_loaded[key] = True
-            self._wake.set()
-
-        for old in [k for k in self._is_loaded if k[0] == group.group and k != key]:
-            del self._is_loaded[old]
-        if key not in self._is_loaded and is_cold():
-            self._is_loaded[key] = False
-            nursery.start_soon(load)
-        return self._is_loaded.get(key, True)
+    def _new_leader(self, shard: int, group: Group) -> ShardLeader:
+        return ShardLeader(
+            shard=shard,
+            group=group,
+            clock=self._clock,
+            expiry_clock=self._expiry_clock,
+            resolve=self.transactions.resolve,
+            belongs=self._belongs,
+            level=self._level,
+            lock_grace_s=self._lock_grace_s,
+            silent_session_s=self._silent_session_s,
+        )
 
     async def _serve_term(self, leader: ShardLeader, scope: trio.CancelScope) -> None:
         with scope:
@@ -455,7 +457,7 @@ class MetaService:
 
         async def during_switch() -> meta.StatFsReply:
             await leader.group.read_barrier()
-            return now()
+            return await restarting(now)
 
         # The status takes a silent shard for one without a leader, and a secondary's switch to a
         # large recovery point lasts minutes. Each shard's totals are from the old or the new one.
@@ -517,6 +519,7 @@ class MetaService:
     async def _lockwait(
         self, context: Context, request: meta.LockWait, _payload: Any
     ) -> meta.LockWaitReply:
+        await self.shard_leader(request.shard).recalls.rehearse((request.ino,))
         leader = self.shard_leader(request.shard)
         leader.table.require_session(request.session, context.peer)
         if request.kind == meta.LockKind.WRITE and not (request.host or request.leave):
@@ -571,17 +574,17 @@ class MetaService:
     async def _holders(self, _context: Context, request: GetHolders, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
         await leader.group.read_barrier()
-        return holders(leader, request.ino)
+        return await restarting(holders, leader, request.ino)
 
     async def _contended(self, _context: Context, request: GetContended, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
         await leader.group.read_barrier()
-        return contended(leader, request.limit)
+        return await restarting(contended, leader, request.limit)
 
     async def _silent(self, _context: Context, request: GetSilentSessions, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
         await leader.group.read_barrier()
-        return leader.silences.report()
+        return await restarting(leader.silences.report)
 
     async def _end_session(self, _context: Context, request: EndSession, _payload: Any) -> Any:
         leader = self.shard_leader(request.shard)
@@ -717,10 +720,10 @@ class MetaService:
     async def _internal(self, _context: Context, request: Internal, _payload: Any) -> InternalReply:  # noqa: C901 - one case per command
         leader = self.shard_leader(shard_of_group(GroupId(request.group)))
         if request.read:
-            await rehearse(queries.answer, leader.group.state, request.command)
-            await leader.group.read_barrier()
-            return InternalReply(result=queries.answer(leader.group.state, request.command))
+            return InternalReply(result=await _answer(leader.group, request.command))
         command = commands.decode_command(request.command)
+        await leader.recalls.rehearse(_recalled_by(command))
+        leader = self.shard_leader(leader.shard)
         check_replication(leader.shard, command, full=self._is_full(leader.group))
         match command:
             case commands.TxnPrepare():
@@ -750,6 +753,32 @@ class MetaService:
                 _, (result,) = await leader.propose(command)
                 leader.wake_reaper()  # a deleted snapshot leaves records to trim
         return InternalReply(result=results.encode_result(result))
+
+
+async def _answer(group: Group, query: bytes) -> bytes:
+    """Answer another node's query, confirming the leadership again after each wait for the disk."""
+    work = Restartable()
+    while True:
+        await group.read_barrier()
+        try:
+            return work.run(queries.answer, group.state, query)
+        except NotCached as miss:
+            await miss.wait()
+
+
+def _recalled_by(command: commands.Command) -> Iterator[int]:
+    """Yield the inodes whose leases are recalled before another node's command is proposed."""
+    match command:
+        case commands.TxnPrepare() | commands.TxnDecide():
+            yield from inos_of(command.steps)
+        case commands.InheritClass():
+            yield from command.inos
+        case commands.MarkTree() | commands.AssignClass() | commands.Mend():
+            yield command.ino
+        case commands.DropEntry():
+            yield command.parent
+        case _:
+            pass
 
 
 def _while_primary(

@@ -25,6 +25,7 @@ from cfs.core.meta import commands, journal
 from cfs.core.meta.results import Failed, QueueReplayed
 from cfs.core.raft.membership import voters_of
 from cfs.core.raft.quorum import Outcome, joint_vote, unanimous
+from cfs.fs.kv.prefetch import if_cached, restarting
 from cfs.fs.meta.replicas.group import Group
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
@@ -124,8 +125,8 @@ class Replayer:
             and group.term == self._term
             and group.machine.config_settled
             and not any(blocked.covers(record.journal) for blocked in self._blocked)
-            and self._takes_records(record.journal)
-            and journal.is_replayable(group.state, record)
+            and if_cached(False, self._takes_records, record.journal)
+            and if_cached(False, journal.is_replayable, group.state, record)
         )
 
     def _takes_records(self, name: JournalId) -> bool:
@@ -188,7 +189,10 @@ class Replayer:
         return self._group.journals.by_serial().values()
 
     async def _replay(self, records: Iterable[JournalRecord]) -> None:
-        for command in journal.replays(self._group.state, records):
+        replays = await restarting(journal.replays, self._group.state, list(records))
+        if self._group.removed:  # during a wait for the disk; an emptied state has no journal open
+            raise Unavailable(f"the replica of group {self._group.group} was removed", taken=False)
+        for command in replays:
             _, (result,) = await self._propose(command)
             if isinstance(result, Failed):  # the journal stays open, and so does its lease
                 raise Unavailable(f"inode {command.journal.ino}: {from_wire(result.error)}")

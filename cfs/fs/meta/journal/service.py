@@ -21,6 +21,7 @@ from cfs.core.api.methods import META_COLLECT, META_JOURNAL, META_REPLAY
 from cfs.core.errors import Unavailable
 from cfs.core.ids import GroupId, Ino, group_of, shard_of, shard_of_group
 from cfs.core.meta import journal, read
+from cfs.fs.kv.prefetch import restarting
 from cfs.fs.meta.leases.leases import not_owned
 from cfs.fs.meta.log import granted
 from cfs.fs.meta.log.lone_writer import WAIT_S
@@ -68,10 +69,14 @@ class JournalService:
             await leaders.call(group.group, META_REPLAY, request, timeout_s=CALL_S)
             group.end_doubt()
 
+        def sweep(group: Group) -> None:
+            if not (group.paused or group.removed):  # during a wait for the disk
+                group.journals.sweep()
+
         async def step() -> None:
             groups = [g for g in self._host.groups.values() if g.has_journals and not g.paused]
             for group in groups:
-                group.journals.sweep()
+                await restarting(sweep, group)
             if caught_up := [g for g in groups if g.doubtful and not g.machine.doubtful]:
                 await run_all(finish_recovery, caught_up)
 

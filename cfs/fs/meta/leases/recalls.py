@@ -28,7 +28,8 @@ from cfs.core.api.methods import CLIENT_RECALL
 from cfs.core.api.session import SHORT_TURN_MS
 from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.core.kv import Reader
-from cfs.core.meta import commands, read
+from cfs.core.meta import commands, read, visibility
+from cfs.fs.kv.prefetch import if_cached, rehearse_each, restarting
 from cfs.fs.meta.leases.leases import LeaseTable, Session, grace_ends
 from cfs.fs.meta.leases.revocations import Revocations
 from cfs.fs.meta.leases.turns import Turns
@@ -116,6 +117,19 @@ class Recalls:
         before = self._stopped_s
         await trio.sleep(AWAKE_S)
         return self._stopped_s == before
+
+    async def rehearse(self, inos: Iterable[int]) -> None:
+        """Load the records that a recall of these inodes reads, if the process is cold.
+
+        Call it before a request's checks: `clear` and `recall` must not yield without a conflict.
+        """
+        await rehearse_each(self.read_records, inos)
+
+    def read_records(self, ino: int) -> None:
+        """Read an inode and its WRITE lease, for a rehearsal."""
+        if 0 < ino < visibility.INO_END:
+            read.inode(self._group.state, ino)
+            read.write_lease(self._group.state, ino)
 
     async def clear(self, session: int, inos: Iterable[int]) -> None:
         """Recall all other client sessions' leases on `inos`."""
@@ -258,7 +272,7 @@ class Recalls:
         try:
             if await self._recall_until_done(recall, session, inos, keep):
                 self.on_recalled(session, inos)
-            elif forfeited := self._forfeited(session, inos):
+            elif forfeited := await restarting(self._forfeited, session, inos):
                 await self._revocations.revoke(session, forfeited)
                 self.on_recalled(session, forfeited)
             else:
@@ -336,7 +350,11 @@ class Recalls:
         turns_ms = {} if is_scan else self._offer_turns(recall, session, inos, written)
         # A file that one client writes and others watch will be written again.
         is_watched = keep and not recall.grants_turn
-        downgraded = [i for i in turns_ms if is_watched and i in written and _is_file(state, i)]
+        downgraded = [
+            i
+            for i in turns_ms
+            if is_watched and i in written and if_cached(False, _is_file, state, i)
+        ]
         message = meta.Recall(
             shard=self._shard,
             session=session,

@@ -11,7 +11,7 @@ it, or when its process is known to be gone. So does one that has no changes to 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 
 import trio
 
@@ -19,8 +19,8 @@ from cfs.core import levels
 from cfs.core.api.session import SilentSession, SilentSessions
 from cfs.core.errors import NotFound, Refused, Retryable
 from cfs.core.ids import ROOT_INO
-from cfs.core.kv import Reader
 from cfs.core.meta import file_locks, keys, read, records
+from cfs.fs.kv.prefetch import is_cold, rehearse_each, restarting
 from cfs.fs.meta.leases.leases import FORGET_S, LeaseTable, Parked
 from cfs.fs.meta.leases.recalls import AWAKE_S, Recalls
 from cfs.fs.meta.leases.revocations import Revocations
@@ -34,11 +34,6 @@ PINS_MAX = 32_768
 LISTED_S = 5.0
 """The silence from which a session is listed and can be ended; its leases have run out by then."""
 LISTED_MAX = 1024
-
-
-def inherited_orphans(state: Reader) -> Sequence[int]:
-    """Return the unlinked inodes that a new leader loads. The reaper finds the others."""
-    return read.orphans(state, 0, PINS_MAX)
 
 
 class Silences:
@@ -71,7 +66,7 @@ class Silences:
 
     def adopt(self) -> None:
         """Load the open sessions, and as many unlinked inodes as a parked session can pin."""
-        orphans = inherited_orphans(self._group.state)
+        orphans = read.orphans(self._group.state, 0, PINS_MAX)  # the reaper finds the others
         self._orphans.update(orphans)
         if len(orphans) == PINS_MAX:
             self._read_to = orphans[-1]
@@ -99,6 +94,7 @@ class Silences:
         if self._recalls.term_over_at > horizon:
             return
         for session in sorted({*sessions, *self._table.sessions, *self._table.absent}):
+            await self._rehearse_parking(session, horizon)
             entry = self._table.sessions.get(session)
             if entry is not None and entry.renewed_at > horizon:
                 continue
@@ -112,6 +108,12 @@ class Silences:
                     await self._park(session, record)
             except Retryable as error:
                 LOG.info("session_expire_failed", session=session, error=str(error))
+
+    async def _rehearse_parking(self, session: int, horizon: float) -> None:
+        entry = self._table.sessions.get(session)
+        if is_cold() and entry is not None and entry.renewed_at <= horizon:
+            leased = await restarting(read.leases_of, self._group.state, session)
+            await rehearse_each(self._is_unlinked, {*leased, *entry.opened, *entry.read})
 
     def _has_ended(self, session: int, record: records.Session) -> bool:
         """Return whether a session that has been silent for a minute is not worth keeping.

@@ -1,8 +1,8 @@
 """Writes the write-ahead log: one batch syncs while the event loop fills the next.
 
 The loop fills and encodes the batch. A thread (`log_thread`) only appends and syncs, so it holds
-the GIL briefly. `write_now` blocks the loop, for rare records that must be durable before their
-caller continues.
+the GIL briefly. Rare writes that must fail on a full disk run in another thread, between two
+batches (`paused`).
 
 On a full disk a batch, and everything after it, waits for space, and `full` is set. To the replicas
 this looks like a stalled disk: they neither acknowledge anything nor lead.
@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any, Protocol
 
@@ -79,7 +79,7 @@ class LogWriter:
         self._inline = inline
         self._wal_lock = threading.Lock()
         self._thread: LogThread[LogFailed | None] | None = None
-        self._running = False
+        self._running = self._is_paused = False
         self._nursery: trio.Nursery | None = None
         self.full = ""
         """Why the write-ahead log is waiting for disk space, or "" if it is not."""
@@ -149,7 +149,7 @@ class LogWriter:
 
     def submit(self) -> None:
         """Start writing the next write-ahead log batch, unless it is empty or one is in flight."""
-        if self._in_flight or not self._filling.records or not self._running:
+        if self._in_flight or self._is_paused or not self._filling.records or not self._running:
             return
         batch, self._filling = self._filling, _Batch()
         self._in_flight = batch
@@ -201,6 +201,32 @@ class LogWriter:
         if not self._running:
             raise Unavailable("the log of this metadata node has stopped")
 
+    @asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        """Wait for the batch in flight, and start no other until the block ends.
+
+        Only one task may do so at a time. Raises LogFull if that batch is waiting for space, and
+        Unavailable if the log has stopped.
+        """
+        assert not self._is_paused
+        self._is_paused = True
+        try:
+            ended = trio.Event()
+            if self._in_flight is not None:
+                self._in_flight.waiters.append(ended)
+            while self._running and self._in_flight is not None:
+                if self.full:
+                    self._in_flight.waiters.remove(ended)
+                    raise LogFull(self.full)
+                with trio.move_on_after(_LOCK_S):
+                    await ended.wait()
+            if not self._running:
+                raise Unavailable("the log of this metadata node has stopped")
+            yield
+        finally:
+            self._is_paused = False
+            self.submit()
+
     def write_now(self, records: Sequence[Record]) -> None:
         """Write log records synchronously in the caller's thread, after the batch in flight.
 
@@ -210,23 +236,19 @@ class LogWriter:
         with self._free_log():
             self._wal.write(records)
 
-    def renew_now(self, records: Sequence[Record]) -> bool:
-        """Flush the write-ahead log, then replace its contents with the given records.
+    async def renew(self, records: Sequence[Record], threads: Threads) -> bool:
+        """While `paused`, write the waiting records, then replace the log's contents by `records`.
 
-        See `Wal.renew`.
-
-        Blocks. Raises LogFailed, LogFull.
+        Records that are added meanwhile follow in the next batch. See `Wal.renew`. Raises
+        LogFailed, LogFull.
         """
-        self._commit_inline()
-        with self._free_log():
-            waiting = self._filling.records
-            self._wal.write(waiting)
-            alone = self._wal.renew(records)
-            if waiting:  # their waiters are woken by the next batch
-                self._filling.records = [
-                    Record(Kind.MARK, r.group, r.body) for r in records if r.kind is Kind.RESET
-                ]
-            return alone
+        waiting = list(self._filling.records)
+        alone = await threads.run(self._renew, waiting, records)
+        if waiting:  # their waiters are woken by the next batch
+            self._filling.records[: len(waiting)] = [
+                Record(Kind.MARK, r.group, r.body) for r in records if r.kind is Kind.RESET
+            ]
+        return alone
 
     def stop(self) -> None:
         """Stop the thread, blocking until the batch in flight is written.
@@ -250,6 +272,11 @@ class LogWriter:
         """
         self.write_now(self._filling.records)
         self._filling = _Batch()
+
+    def _renew(self, waiting: Sequence[Record], records: Sequence[Record]) -> bool:
+        self.write_now(waiting)
+        with self._free_log():
+            return self._wal.renew(records)
 
     @contextmanager
     def _free_log(self) -> Iterator[None]:

@@ -46,7 +46,7 @@ class Examiner:
             log_damage = await host.threads.run(host.log.damage)
             if log_damage and request.repair_log:
                 await host.flush()
-                repaired = host.renew_log() and not await host.threads.run(host.log.damage)
+                repaired = await host.renew_log() and not await host.threads.run(host.log.damage)
         return DigestReply(
             digests=group.state.digests,
             applied=group.applied,

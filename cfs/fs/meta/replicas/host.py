@@ -24,8 +24,8 @@ until there is space.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import trio
@@ -38,6 +38,7 @@ from cfs.core.machine import StateMachine
 from cfs.core.raft import message as raft
 from cfs.core.raft.machine import Machine
 from cfs.core.raft.settings import RaftSettings
+from cfs.fs.kv.prefetch import restarting
 from cfs.fs.meta.log.disk_space import DiskSpace
 from cfs.fs.meta.log.log_writer import LogWriter
 from cfs.fs.meta.log.lone_writer import WAIT_S, LoneWriter
@@ -95,7 +96,7 @@ class Host:
         self.threads = threads
         self.sender = send
         self.flush_lock = trio.Lock()
-        """The lock that serialises LMDB flushes, Raft snapshot installs and replica removals."""
+        """Serialises LMDB flushes, snapshot installs, log renewals, and `add` and `remove`."""
         self.stopped = False
         self.nursery: trio.Nursery | None = None
         self.log = log
@@ -160,32 +161,45 @@ class Host:
                 raise self._failure
             if not self.disk_space.blocked:
                 with trio.CancelScope(shield=True):
-                    self.writer.write_rest()
-                    await self.flush()
+                    async with self.flush_lock:
+                        self.writer.write_rest()
+                        await self.flush_locked()
 
     def create(self, group: int, voters: tuple[int, ...]) -> Group:
-        """Durably create a Raft replica, blocking the loop for one sync.
-
-        Without voters it waits for a leader. An existing replica is returned unchanged. Raises
-        NoSpace, in which case nothing was created.
-        """
+        """Do what `add` does, but block: for a node that does not serve yet."""
         if (existing := self._groups.get(group)) is not None:
             return existing
-        config = raft.Config(voters=tuple(sorted(voters)))
-        snapshot = raft.SnapshotMeta(index=0, term=0, config=config)
-        waits = not voters
-        records = [Record(Kind.RESET, group, snapshot)]
-        if waits:
-            records.append(Record(Kind.DOUBT, group, True))
-        try:
+        snapshot, records = _first_records(group, voters)
+        with self._creating():
             self.writer.write_now(records)
+        self.state.create(group, snapshot.config)
+        return self.begin(group, Replayed(snapshot=snapshot), new=not voters)
+
+    async def add(self, group: int, voters: tuple[int, ...]) -> None:
+        """Durably create a Raft replica, unless it exists. Without voters it waits for a leader.
+
+        Raises NoSpace or Unavailable, in which case nothing was created.
+        """
+        async with self.flush_lock:
+            if group in self._groups:
+                return
+            snapshot, records = _first_records(group, voters)
+            with self._creating():
+                async with self.writer.paused():
+                    await self.threads.run(self.writer.write_now, records)
+            with trio.CancelScope(shield=True):
+                await restarting(self.state.create, group, snapshot.config)
+            self.begin(group, Replayed(snapshot=snapshot), new=not voters)
+
+    @contextmanager
+    def _creating(self) -> Iterator[None]:
+        try:
+            yield
         except LogFull as error:
             raise NoSpace(str(error)) from error
         except LogFailed as error:
             self.fail(error)
             raise
-        self.state.create(group, config)
-        return self.begin(group, Replayed(snapshot=snapshot), new=waits)
 
     async def remove(self, group: int) -> None:
         """Durably remove a Raft replica and its state."""
@@ -212,24 +226,25 @@ class Host:
         await self.threads.run(wipe, store, slot)
         self.state.reserved.discard(slot)
 
-    def renew_log(self) -> bool:
+    async def renew_log(self) -> bool:
         """Rewrite the log's live contents from memory into a new segment; remove the old ones.
 
-        Repairs a log that is damaged on disk, or frees its space. Blocks the loop. Returns False if
-        it must be retried later. Raises LogFull, LogFailed.
+        Repairs a log that is damaged on disk, or frees its space. Returns False if it must be
+        retried later. Raises LogFull, LogFailed, Unavailable.
         """
-        records: list[Record] = []
-        for number, group in self._groups.items():
-            mark = group.state.flushed
-            if group.paused or mark.index < group.machine.base.index:
-                return False
-            records.append(Record(Kind.RESET, number, mark))
-            if entries := group.machine.entries_after(mark.index):
-                records.append(Record(Kind.ENTRIES, number, entries))
-        alone = self.writer.renew_now(records)
-        for number, group in self._groups.items():  # a lower mark would claim entries that are gone
-            self._marked[number] = group.state.flushed.index
-        return alone
+        async with self.flush_lock, self.writer.paused():
+            records: list[Record] = []
+            for number, group in self._groups.items():
+                mark = group.state.flushed
+                if group.paused or mark.index < group.machine.base.index:
+                    return False
+                records.append(Record(Kind.RESET, number, mark))
+                if entries := group.machine.entries_after(mark.index):
+                    records.append(Record(Kind.ENTRIES, number, entries))
+            # From now on, a lower mark would claim entries that are gone.
+            for number, group in self._groups.items():
+                self._marked[number] = group.state.flushed.index
+            return await self.writer.renew(records, self.threads)
 
     def on_raft_messages(self, context: Any, request: RaftMessages, payload: Any) -> Empty:
         """Deliver a peer's Raft messages to their Raft groups. Raises Malformed."""
@@ -437,7 +452,7 @@ class Host:
                     if not delay.should_wait(trio.current_time(), urgent=urgent):
                         await self.flush()
                     if self.log.reserve_spent and not self.disk_space.blocked:
-                        self.renew_log()
+                        await self.renew_log()
             except Exception as error:  # noqa: BLE001 - `run` raises it
                 self.fail(error)
                 return
@@ -501,3 +516,12 @@ class Host:
         if self.nursery is not None:
             group.enqueue(raft.Tick(now_ms=self.now_ms()))
         return group
+
+
+def _first_records(group: int, voters: tuple[int, ...]) -> tuple[raft.SnapshotMeta, list[Record]]:
+    """Return the position at which a new replica's log starts, and the records that store it."""
+    snapshot = raft.SnapshotMeta(index=0, term=0, config=raft.Config(voters=tuple(sorted(voters))))
+    records = [Record(Kind.RESET, group, snapshot)]
+    if not voters:
+        records.append(Record(Kind.DOUBT, group, True))
+    return snapshot, records

@@ -18,6 +18,7 @@ import trio
 from cfs.core.api.journal import JournalRecord
 from cfs.core.errors import NotFound, Refused, Unavailable
 from cfs.core.raft.message import Config, HardState, SnapshotMeta
+from cfs.fs.kv.prefetch import restarting
 from cfs.fs.meta.log.wal import Replayed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 from cfs.fs.meta.replicas.group import Group
@@ -106,7 +107,7 @@ async def _replace(host: Host, group: Group, marker: RebuildMarker) -> None:
     host.state.reserved.add(slot)
     store = host.state.store
     await host.threads.run(lambda: store.write([(meta_key(number), None)], sync=True))
-    host.state.create(number, Config())
+    await restarting(host.state.create, number, Config())
     host.begin(number, _empty(hard, group.journals.by_serial()))
     await host.threads.run(marker.write_rebuilding, terms)
     await host.threads.run(wipe, store, slot)

@@ -22,8 +22,10 @@ import trio
 from cfs.core.api.methods import SnapshotChunk
 from cfs.core.errors import CfsError, Malformed, NoSpace, Unavailable
 from cfs.core.raft import message as raft
+from cfs.fs.kv.prefetch import rehearse
 from cfs.fs.meta.state.group_record import encode_group, meta_key
 from cfs.fs.meta.state.snapshot import Incoming, Outgoing, wipe
+from cfs.fs.meta.state.state import GroupState
 from cfs.net.tasks import try_start
 
 if TYPE_CHECKING:
@@ -89,6 +91,7 @@ class Transfers:
 
         Raises Unavailable if it does not continue a stream.
         """
+        await rehearse(self._host.state.free_slot)
         stream = self._streams.get(group.group)
         key = (chunk.term, chunk.index, chunk.sender)
         if chunk.sequence == 0:
@@ -182,6 +185,7 @@ class Transfers:
     async def _install(self, group: Group, chunk: SnapshotChunk, incoming: Incoming) -> None:
         host = self._host
         record = incoming.record()
+        await rehearse(GroupState, host.state, group.group, record)  # it reads what `replace` does
         async with host.flush_lock:
             if group.removed or chunk.term < group.term:
                 raise Unavailable(f"group {group.group}: term {chunk.term} is over")

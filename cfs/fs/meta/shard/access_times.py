@@ -8,6 +8,7 @@ from cfs.core.api.access_times import Accessed
 from cfs.core.api.meta import Empty
 from cfs.core.errors import Malformed
 from cfs.core.meta import attributes, read
+from cfs.fs.kv.prefetch import rehearse_each
 from cfs.fs.meta.shard.leader import ShardLeader
 
 TIMES_MAX = 1024
@@ -18,6 +19,7 @@ async def keep(leader: ShardLeader, request: Accessed) -> Empty:
     if len(request.times) > TIMES_MAX:
         raise Malformed(f"a request may report up to {TIMES_MAX} access times")
     state = leader.group.state
+    await rehearse_each(lambda time: read.inode(state, time[0]), request.times)
     times = tuple(
         (ino, read_ns)
         for ino, read_ns in request.times

@@ -63,7 +63,7 @@ class Announcer:
             after = 0
             while True:
                 after = await self._announce(leader, after)
-                if not announcing.unannounced(leader.group.state, 0, 1):
+                if not await restarting(announcing.unannounced, leader.group.state, 0, 1):
                     await _next_commit(leader)
                 await trio.sleep(STEP_PAUSE_S if after else POLL_S)
 
@@ -73,12 +73,12 @@ class Announcer:
 
         while True:
             pause_s = POLL_S
-            if not tree_walks.walks(leader.group.state):
+            if not await restarting(tree_walks.walks, leader.group.state):
                 await _next_commit(leader)
             elif not self._is_full(leader.group):
                 try:
                     await leader.work(commands.WalkTrees())
-                    walks = tree_walks.walks(leader.group.state)
+                    walks = await restarting(tree_walks.walks, leader.group.state)
                     waiting = [directory for directory, walk in walks.items() if walk.remote]
                     await run_all(visit, waiting, at_once=CONCURRENCY)
                     pause_s = STEP_PAUSE_S

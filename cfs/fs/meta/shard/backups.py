@@ -29,5 +29,6 @@ async def load_records(leader: ShardLeader, request: LoadRecords, *, full: bool)
         raise from_wire(result.error)
     # The root directory is loaded last, so no client can have cached any other inode.
     if any(keys.number_at(key, 1) == ROOT_INO for key, _ in request.records):
+        await leader.recalls.rehearse((ROOT_INO,))
         await leader.recalls.clear(NO_SESSION, (ROOT_INO,))
     return meta.Empty()

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from cfs.core.ids import ALL_VOLUMES
 from cfs.core.meta import read, visibility
+from cfs.fs.kv.prefetch import is_cold, restarting
 from cfs.fs.meta.leases.leases import LeaseTable
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.replicas.host import Group
@@ -39,6 +40,9 @@ class BufferedChanges:
         """Wait until each lease in a volume has been returned once; new ones may be granted."""
 
         async def flush_session(session: int) -> None:
+            if is_cold():
+                leased = await restarting(read.leases_of, self._group.state, session)
+                await self._recalls.rehearse(leased)
             by_volume: dict[int | None, list[int]] = defaultdict(list)
             for found, ino in self._leases(session, volume):
                 by_volume[found].append(ino)

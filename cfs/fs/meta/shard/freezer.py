@@ -35,6 +35,7 @@ from cfs.core.errors import CfsError, PlanAgain, Refused, Unavailable, from_wire
 from cfs.core.ids import ALL_VOLUMES
 from cfs.core.meta import commands, intents, read, results, visibility
 from cfs.core.meta.operations import OPERATIONS
+from cfs.fs.kv.prefetch import is_cold, rehearse
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.buffered import BufferedChanges
 
@@ -258,6 +259,9 @@ class Freezer:
 
     async def _emptied(self, epoch: int, volume: int, until: float) -> bool:
         """Recall a volume's WRITE leases until none is left; return False if that takes long."""
+        if is_cold():
+            await rehearse(self._buffered.any_in, volume)
+            await self._poll(epoch, 0.0)
         with trio.move_on_at(until) as waiting:
             while self._buffered.any_in(volume) is not None:
                 await self._buffered.flush(volume)

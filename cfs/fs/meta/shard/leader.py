@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 import trio
@@ -45,13 +46,12 @@ from cfs.core.errors import (
     Unavailable,
 )
 from cfs.core.ids import Ino, ShardId, serial_start, shard_of
-from cfs.core.kv import Reader
 from cfs.core.leases.leader import is_fresh
 from cfs.core.meta import commands, keys, mirror, quota, read, reservations, visibility
 from cfs.core.meta.intents import Phase
 from cfs.core.meta.records import STATE
 from cfs.core.meta.trash import is_enabled
-from cfs.fs.kv.prefetch import NotCached, Restartable, restarting
+from cfs.fs.kv.prefetch import NotCached, Restartable, rehearse_each, restarting
 from cfs.fs.meta.journal.replayer import Replayer, ended_by
 from cfs.fs.meta.leases.contention import Contention
 from cfs.fs.meta.leases.entry_history import EntryHistory
@@ -61,7 +61,7 @@ from cfs.fs.meta.leases.lock_graph import DeadlockDetector
 from cfs.fs.meta.leases.lock_queue import LockQueue
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.leases.revocations import Revocations
-from cfs.fs.meta.leases.silent_sessions import Silences, inherited_orphans
+from cfs.fs.meta.leases.silent_sessions import Silences
 from cfs.fs.meta.leases.turns import Turns
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.buffered import BufferedChanges
@@ -141,7 +141,8 @@ class ShardLeader:
     ) -> None:
         """Set up the state for leading one metadata shard during one Raft term.
 
-        `level` returns the cluster's feature level, as far as this node knows.
+        `level` returns the cluster's feature level, as far as this node knows. A read may interrupt
+        this (NotCached), so `group` is changed only after the last one.
         """
         self.shard, self.group, self.term = shard, group, group.term
         self.table, self.latches = LeaseTable(), Latches()
@@ -182,9 +183,9 @@ class ShardLeader:
         self._level, self._resolve, self._belongs = level, resolve, belongs
         self._staggered = False
         self._nursery: trio.Nursery | None = None
+        self._adopt()
         group.stopped = self.recalls.extend_deadlines
         group.replayed = self.replayer.replayed
-        self._adopt()
 
     def _assemble_leases(
         self,
@@ -572,6 +573,7 @@ class ShardLeader:
         With `volume`, it gets no lease on another volume's inode. See `meta.OpenSession`.
         Raises SessionExpired, SessionUnknown, Refused.
         """
+        await rehearse_each(partial(self._read_held, request.session, volume), request.held)
         await self.group.read_barrier()
         table, session = self.table, request.session
         self.check_owner(session, peer)
@@ -637,16 +639,24 @@ class ShardLeader:
         """Return the reasserted leases on inodes of a volume, or on reserved numbers."""
         visible: list[Held] = []
         for count, held in enumerate(request.held, 1):
-            state = self.group.state
-            found = visibility.volume_of(state, held.ino)
-            may_appear = found is None and shard_of(Ino(held.ino)) == self.shard
-            if found == volume or (
-                may_appear and reservations.covers(state, request.session, volume, held.ino)
-            ):
+            if self._is_visible(request.session, volume, held.ino):
                 visible.append(held)
             if not count % HELD_AT_ONCE:
                 await trio.lowlevel.checkpoint()
         return tuple(visible)
+
+    def _is_visible(self, session: int, volume: int, ino: int) -> bool:
+        state = self.group.state
+        found = visibility.volume_of(state, ino)
+        may_appear = found is None and shard_of(Ino(ino)) == self.shard
+        return found == volume or (may_appear and reservations.covers(state, session, volume, ino))
+
+    def _read_held(self, session: int, volume: int | None, held: Held) -> None:
+        """Read the records by which a reasserted lease is checked."""
+        if volume is not None:
+            self._is_visible(session, volume, held.ino)
+        if 0 < held.ino < visibility.INO_END:
+            read.write_lease(self.group.state, held.ino)
 
     def _register(self, peer: Any, request: meta.OpenSession, *, informed: bool) -> Session:
         """Record a session's leases; only its pins count unless it knows of all revocations."""
@@ -760,15 +770,6 @@ class ShardLeader:
             worker=Worker("sessions", subject=f"shard {self.shard}"),
             failure_event="session_sweep_failed",
         )
-
-
-def read_for_term(state: Reader) -> None:
-    """Read the records from which a `ShardLeader` is constructed."""
-    read.totals(state)
-    mirror.showing(state)
-    read.sessions(state)
-    list(read.open_transactions(state))
-    inherited_orphans(state)
 
 
 def not_leader(shard: int, group: Group | None) -> NotLeader:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import errno
 import stat
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -29,7 +30,7 @@ from cfs.core.meta import commands, mirror, read, results, visibility
 from cfs.core.meta.conflict import touched
 from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.xattrs import VALUE_BYTES_MAX
-from cfs.fs.kv.prefetch import rehearse
+from cfs.fs.kv.prefetch import rehearse_each
 from cfs.fs.meta.leases.latch import Key, ino_key, name_key
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group
@@ -69,13 +70,28 @@ class Mutations:
         sent = request.ops
         if confinement.visible_volume(leader, peer) is not None:
             request = await self._confined.admit(leader, peer.scope, request)
-        await rehearse(_read_for_checks, leader, request.ops)
+        await rehearse_each(
+            partial(self._read_for_checks, leader, session, request), range(len(request.ops))
+        )
         await leader.quota_shares.ensure(self._transactions.call, request.ops)
         if leader.freezer.epoch:
             await leader.freezer.admitted(session.session, peer.scope.volume, request)
         if mirror.is_secondary(leader.group.state):
             check_secondary(sent)
         return await self._run(leader, session, request)
+
+    def _read_for_checks(
+        self, leader: ShardLeader, session: Session, request: meta.Mutate, at: int
+    ) -> None:
+        """Read the records that decide what an operation has to wait for, and where it runs."""
+        state, op, seq = leader.group.state, request.ops[at], request.first_seq + at
+        if 0 <= seq < 1 << 63:
+            read.answer(state, session.session, seq)
+        for ino in (*touched(state, op).inos, *(op.inos if type(op) is meta.Release else ())):
+            leader.recalls.read_records(ino)
+        _last_names(leader, (op,))
+        if not request.chained and not (at and self._starts_entry(leader, session, op)):
+            self._transactions.spans(leader, op)
 
     async def _run(
         self, leader: ShardLeader, session: Session, request: meta.Mutate
@@ -453,15 +469,6 @@ def _trimmed(leader: ShardLeader, session: int, op: Any) -> Any:
         and not leader.recalls.running(session, i)
     )
     return msgspec.structs.replace(op, more=more)
-
-
-def _read_for_checks(leader: ShardLeader, ops: Sequence[Any]) -> None:
-    """Read the entries, inodes and leases that decide what some operations have to wait for."""
-    state = leader.group.state
-    for ino in _touched(state, ops):
-        if 0 < ino < visibility.INO_END:
-            read.inode(state, ino)
-            read.write_lease(state, ino)
 
 
 def _unanswered(state: Reader, session: int, first_seq: int, ops: Sequence[Any]) -> Sequence[Any]:

@@ -19,6 +19,7 @@ from cfs.core.errors import CfsError, DeadlineExceeded, Unavailable
 from cfs.core.ids import ALL_VOLUMES, DEFAULT_VOLUME, ROOT_GROUP
 from cfs.core.meta import needs, quota, read
 from cfs.core.meta.commands import Step
+from cfs.fs.kv.prefetch import restarting
 from cfs.fs.meta.replicas.host import Group
 
 CALL_TIMEOUT_S = 10.0
@@ -66,10 +67,10 @@ class QuotaShares:
         The request may not be granted in full. Raises Retryable.
         """
         state = self._group.state
-        if not self.version or not needs.lacking(state, ops, steps):
+        if not self.version or not await restarting(needs.lacking, state, ops, steps):
             return
         async with self._request_lock:
-            wants = needs.lacking(state, ops, steps)
+            wants = await restarting(needs.lacking, state, ops, steps)
             if not wants:
                 return
             request = RequestQuota(shard=self._shard, wants=wants)

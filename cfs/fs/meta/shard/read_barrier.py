@@ -13,6 +13,7 @@ from typing import Protocol
 import trio
 
 from cfs.core.meta import mirror
+from cfs.fs.kv.prefetch import rehearse
 from cfs.fs.meta.leases.leases import LeaseTable
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.replicas.group import Group
@@ -58,9 +59,10 @@ class ReadBarrier:
 
     async def close(self, leader: BarrierOwner) -> None:
         """Block reads and recall the leases on inodes that are about to change."""
+        state = leader.group.state
+        await rehearse(lambda: (mirror.staged_inos(state, STAGED_MAX), mirror.replaces_all(state)))
         self.closed, self._opened = True, trio.Event()
         self._until = trio.current_time() + CLOSED_S_MAX
-        state = leader.group.state
         changing = mirror.staged_inos(state, STAGED_MAX)
         if changing is None:  # scanning them all would take longer than an election
             changing = set(leader.table.read_inos())
@@ -68,6 +70,7 @@ class ReadBarrier:
             changing.update(leader.table.read_inos())
         inos = sorted(changing)
         for at in range(0, len(inos), INOS_AT_ONCE):
+            await leader.recalls.rehearse(inos[at : at + INOS_AT_ONCE])
             await leader.recalls.clear(NO_SESSION, inos[at : at + INOS_AT_ONCE])
 
     def open(self) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 from cfs.core.api.sorted_names import SortedNames, SortedNamesReply
 from cfs.core.errors import CfsError
 from cfs.core.meta import commands, mirror, name_index, results
+from cfs.fs.kv.prefetch import restarting
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.log import LOG
@@ -53,7 +54,7 @@ class NameIndexes:
             return
         self._building.add(command.ino)
         try:
-            while self._should_build(leader.group, command.ino):
+            while await restarting(self._should_build, leader.group, command.ino):
                 _, (result,) = await leader.work(command)
                 if isinstance(result, results.Failed):  # the directory is gone
                     return

@@ -25,7 +25,7 @@ from cfs.core.ids import ALL_VOLUMES
 from cfs.core.kv import Reader
 from cfs.core.meta import commands, keys, mirror, read, results, trash_index, visibility
 from cfs.core.meta.trash import EMPTIED_MAX, TrashRow, entry_of, is_due, is_enabled, listing, size
-from cfs.fs.kv.prefetch import rehearse
+from cfs.fs.kv.prefetch import restarting
 from cfs.fs.meta.leases.leases import MARGIN_MS, TERM_MS
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.periodic import run_periodically
@@ -127,7 +127,8 @@ async def set_retention(leader: ShardLeader, command: commands.SetTrash) -> resu
     setting with each renewal of its leases, so the leases renewed until now have to run out.
     """
     _, (result,) = await leader.propose(command)
-    if _needs_index(leader):  # an empty trash is indexed in one step; `maintain` does the rest
+    # An empty trash is indexed in one step; `maintain` does the rest.
+    if await restarting(_needs_index, leader):
         with suppress(Retryable):
             await leader.work(commands.IndexTrash())
     if command.keep_s:
@@ -140,12 +141,14 @@ async def maintain(
 ) -> None:
     """Expire and index the trash for as long as this node leads the metadata shard."""
 
+    def expired_before() -> int:
+        return 0 if is_held() else is_due(leader.group.state, clock.time_ns())
+
     async def step() -> None:
-        await rehearse(is_due, leader.group.state, clock.time_ns())
-        while not is_held() and (before_ns := is_due(leader.group.state, clock.time_ns())):
+        while before_ns := await restarting(expired_before):
             await _empty(leader, commands.EmptyTrash(before_ns=before_ns))
             await _wait_for_reaper(leader, EMPTIED_MAX)
-        while _needs_index(leader) and not is_full():
+        while await restarting(_needs_index, leader) and not is_full():
             _, (result,) = await leader.work(commands.IndexTrash())
             if isinstance(result, results.Failed):
                 raise Unavailable(f"the trash cannot be indexed: {from_wire(result.error)}")

@@ -1,25 +1,29 @@
-"""Keeps the root group's flushed records in memory, so that the control plane reads no disk.
+"""Keeps the flushed records in memory whose readers cannot start again (`cfs.fs.kv.prefetch`).
 
-The control plane reads in many places that cannot start again (`cfs.fs.kv.prefetch`), and its
-records are few. The entries of the audit log are not, so they stay in the store. If the rest is too
-large or damaged, all reads go to the store. Keys are those of the store, with their slot.
+These are all records of the root group except the audit log's entries, and the kinds of a shard's
+records whose number does not grow with its files. If they are too large or damaged, all reads go to
+the store. A record's kind is the first byte of its key. Readers pass keys with their slot.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from itertools import islice
 
 import lmdb
 from sortedcontainers import SortedDict
 
 from cfs.core.errors import Corrupt
+from cfs.core.ids import ROOT_GROUP
 from cfs.core.kv import Reader, prefix_end
 from cfs.core.root.audit import AUDIT_PREFIX
 from cfs.fs.meta.state.group_record import pack_slot, slot_range
 from cfs.net.log import LOG
 
 RESIDENT_BYTES_MAX = 64 << 20
+SHARD_BYTES_MAX = 16 << 20
+SHARD_KINDS = b"skKtTlmFVA"
+"""Sessions, file locks, transactions and the shard's own state; see `cfs.core.meta.keys`."""
 _RECORD_OVERHEAD_BYTES = 128
 _BATCH_PAIRS = 32
 
@@ -27,29 +31,35 @@ _BATCH_PAIRS = 32
 class Resident:
     """A `Reader` of one slot of a store. The constructor reads its records."""
 
-    def __init__(self, store: Reader, slot: int) -> None:
-        self._store = store
-        self._audit_start = pack_slot(slot) + AUDIT_PREFIX
-        self._audit_end = prefix_end(self._audit_start)
+    def __init__(self, store: Reader, group: int, slot: int) -> None:
+        self._store, self._group = store, group
+        self._prefix = prefix = pack_slot(slot)
         self._pairs: SortedDict[bytes, bytes] | None = SortedDict()
         self._bytes = 0
-        start, end = slot_range(slot)
-        ranges = (start, self._audit_start), (self._audit_end, end)
+        if group == ROOT_GROUP:
+            self._kinds = frozenset(range(256)).difference(AUDIT_PREFIX)
+            (start, end), audit = slot_range(slot), prefix + AUDIT_PREFIX
+            self._ranges = [(start, audit), (prefix_end(audit), end)]
+        else:
+            self._kinds = frozenset(SHARD_KINDS)
+            self._ranges = [(prefix + bytes([k]), prefix + bytes([k + 1])) for k in SHARD_KINDS]
         try:
-            self.follow(chain.from_iterable(store.scan(*keys) for keys in ranges))
+            self.follow((key[2:], value) for r in self._ranges for key, value in store.scan(*r))
         except (Corrupt, lmdb.Error):  # the reader of the record reports it
             self._pairs = None
 
     def follow(self, changes: Iterable[tuple[bytes, bytes | None]]) -> None:
-        """Apply changes that have been written to the store."""
+        """Apply changes that have been written to the store. Their keys lack the slot."""
         if (pairs := self._pairs) is None:
             return
-        for key, value in changes:
-            if key.startswith(self._audit_start):
+        bytes_max = RESIDENT_BYTES_MAX if self._group == ROOT_GROUP else SHARD_BYTES_MAX
+        for short_key, value in changes:
+            if short_key[0] not in self._kinds:
                 continue
+            key = self._prefix + short_key
             self._bytes += _size(key, value) - _size(key, pairs.get(key))
-            if self._bytes > RESIDENT_BYTES_MAX:
-                LOG.info("root_state_not_resident", bytes_max=RESIDENT_BYTES_MAX)
+            if self._bytes > bytes_max:
+                LOG.info("state_not_resident", group=self._group, bytes_max=bytes_max)
                 self._pairs = None
                 return
             if value is None:
@@ -59,7 +69,7 @@ class Resident:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value stored under `key`, or None."""
-        if self._pairs is None or key.startswith(self._audit_start):
+        if self._pairs is None or key[2] not in self._kinds:
             return self._store.get(key)
         value: bytes | None = self._pairs.get(key)
         return value
@@ -68,8 +78,14 @@ class Resident:
         self, start: bytes, end: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the pairs of a key range in order. A flush meanwhile may or may not show."""
-        has_audit = start < self._audit_end and end > self._audit_start
-        while (pairs := self._pairs) is not None and not has_audit:
+        if len(start) == len(self._prefix) or start[2] in self._kinds:
+            for first, last in self._ranges:
+                if first <= start and end <= last:
+                    return self._scan(start, end, reverse=reverse)
+        return self._store.scan(start, end, reverse=reverse)
+
+    def _scan(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        while (pairs := self._pairs) is not None:
             keys = pairs.irange(start, end, inclusive=(True, False), reverse=reverse)
             batch = [(key, pairs[key]) for key in islice(keys, _BATCH_PAIRS)]
             yield from batch

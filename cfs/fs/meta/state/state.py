@@ -15,7 +15,7 @@ Invariants:
 * `digest` is the sum modulo 2^128 of blake2b-128(u32 key length, key, value) over the records of
   a group, so replicas at equal applied index have equal digests and any order of changes agrees.
 * Records read from LMDB or written by a flush are cached in two generations. The cache always
-  matches LMDB, and any overlay takes precedence over it. The root group is also `resident`.
+  matches LMDB, and any overlay takes precedence over it. Some records are also `resident`.
 * A group's records lie in a *slot*; a snapshot fills a fresh slot, and one transaction points the
   group to it, so a crash leaves the old state or the new one. Slots without a group are wiped.
 
@@ -38,8 +38,7 @@ import lmdb
 
 from cfs.core import levels
 from cfs.core.errors import Corrupt, Unavailable
-from cfs.core.ids import ROOT_GROUP
-from cfs.core.kv import Reader, ViewableStore, prefix_end
+from cfs.core.kv import ViewableStore, prefix_end
 from cfs.core.raft.message import Config, SnapshotMeta
 from cfs.fs.meta.state.change_log import ChangeLog
 from cfs.fs.meta.state.group_record import (
@@ -362,8 +361,7 @@ class GroupState:
         """Move the changes that were flushed to LMDB into the read cache."""
         assert self._flushing is not None
         flushed = self._flushing.values
-        if isinstance(self._store, Resident):
-            self._store.follow((self._prefix + key, value) for key, value in flushed.items())
+        self._store.follow(flushed.items())
         self._clean.update(flushed)
         self._state.clean_bytes += self._flushing_bytes
         self._flushing = None
@@ -404,9 +402,8 @@ class GroupState:
         self.tracker = self._stored_tracker()
         self.flushed = SnapshotMeta(index=record.applied, term=record.term, config=record.config)
 
-    def _reader(self) -> Reader:
-        store = self._state.store
-        return Resident(store, self.slot) if self.group == ROOT_GROUP else store
+    def _reader(self) -> Resident:
+        return Resident(self._state.store, self.group, self.slot)
 
     def _stored_tracker(self) -> Tracker | None:
         if self.level < levels.SITE_RESUME:

@@ -60,9 +60,10 @@ from cfs.core.meta import (
     watching,
 )
 from cfs.core.meta.commands import Adjust, Attach, CheckPlaces
-from cfs.core.meta.conflict import has_remote_ancestors, touched
+from cfs.core.meta.conflict import has_remote_ancestors, inos_of, touched
 from cfs.core.meta.event_queries import GetPlaces
 from cfs.core.meta.operations import OPERATIONS
+from cfs.fs.kv.prefetch import rehearse, restarting
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.fs.meta.transactions import participant
 from cfs.fs.meta.transactions.leaders import Leaders
@@ -116,7 +117,7 @@ class Transactions:
         return only means that the plan is stale.
         """
         if request_id := receipts.request_id_of(op):
-            receipts.check_new(leader.group.state, request_id)
+            await restarting(receipts.check_new, leader.group.state, request_id)
         # Recall other sessions' delegations first, so that the plan sees all changes.
         here = [i for i in touched(leader.group.state, op).inos if not leader.owns(session, i)]
         await leader.recalls.recall(here, but=session, keep=Lease.READ)
@@ -132,6 +133,7 @@ class Transactions:
                 await _hide_annex(leader.group.state, space, op, txn_plan)
             if leader.level >= levels.NOTIFICATIONS:
                 await _add_relinks(space, op, home, txn_plan)
+            await leader.recalls.rehearse(inos_of(txn_plan.steps.get(leader.shard, ())))
             result = await self._begin(leader, session, seq, txn_plan, request_id)
         except FsError as error:
             if _is_impossible(op, error) or await space.changed():
@@ -144,13 +146,7 @@ class Transactions:
 
     async def visit(self, leader: ShardLeader, directory: int, name: bytes) -> None:
         """Update the places of an entry's inode in another shard; see `tree_walks`."""
-        state = leader.group.state
-        entry = entries.find(state, directory, name)
-        if entry is not None and shard_of(Ino(entry.ino)) != leader.shard:
-            above, txn_plan = places.read(state, directory), Plan()
-            txn_plan.add(entry.ino, tree_walks.visit(state, directory, entry), answers=False)
-            check = CheckPlaces(directory=directory, places=above, visited=name, ino=entry.ino)
-            txn_plan.add(directory, check, answers=False)
+        if txn_plan := await restarting(_plan_visit, leader, directory, name):
             await self._begin(leader, participant.NO_SESSION, 0, txn_plan, b"")
 
     async def _begin(
@@ -390,6 +386,7 @@ class _NamespaceReader:
     async def _read_entry(self, parent: int, name: bytes) -> DirectoryEntry | None:
         shard = shard_of(Ino(parent))
         if shard == self._leader.shard:
+            await rehearse(read.lookup, self._leader.group.state, parent, name)
             self._check_free((parent, name))
             return read.lookup(self._leader.group.state, parent, name)
         request = meta.Lookup(
@@ -408,6 +405,7 @@ class _NamespaceReader:
     async def _attr(self, ino: int) -> Attr:
         shard = shard_of(Ino(ino))
         if shard == self._leader.shard:
+            await rehearse(read.inode, self._leader.group.state, ino)
             try:
                 return read.attr(self._leader.group.state, ino)
             except FsError:
@@ -421,7 +419,7 @@ class _NamespaceReader:
     async def places(self, ino: int) -> tuple[commands.Place, ...]:
         shard = shard_of(Ino(ino))
         if shard == self._leader.shard:
-            return places.read(self._leader.group.state, ino)
+            return await restarting(places.read, self._leader.group.state, ino)
         group, query = group_of(shard), queries.encode(GetPlaces(ino))
         request = Internal(group=group, command=query, read=True)
         reply = await self._leaders.call(group, META_INTERNAL, request, timeout_s=STEP_S)
@@ -437,6 +435,18 @@ class _NamespaceReader:
             raise Locked(f"a transaction holds {target!r}", txid=txid, coordinator=coordinator)
 
 
+def _plan_visit(leader: ShardLeader, directory: int, name: bytes) -> Plan | None:
+    state = leader.group.state
+    entry = entries.find(state, directory, name)
+    if entry is None or shard_of(Ino(entry.ino)) == leader.shard:
+        return None
+    above, txn_plan = places.read(state, directory), Plan()
+    txn_plan.add(entry.ino, tree_walks.visit(state, directory, entry), answers=False)
+    check = CheckPlaces(directory=directory, places=above, visited=name, ino=entry.ino)
+    txn_plan.add(directory, check, answers=False)
+    return txn_plan
+
+
 async def _add_relinks(space: _NamespaceReader, op: Any, home: int, txn_plan: Plan) -> None:
     """Add the steps that follow an operation in subscribed trees. They involve no further shard."""
     changes = [step for steps in txn_plan.steps.values() for step in steps]
@@ -449,11 +459,11 @@ async def _add_relinks(space: _NamespaceReader, op: Any, home: int, txn_plan: Pl
 
 async def _hide_annex(kv: Reader, space: _NamespaceReader, op: meta.Unlink, txn_plan: Plan) -> None:
     """Apply the trash's rules for annexes, because the file's own shard cannot see the annex."""
-    if chain := trash.annex_ancestors(lambda ino: read.inode(kv, ino), op.parent):
+    if chain := await restarting(trash.annex_ancestors, lambda ino: read.inode(kv, ino), op.parent):
         shard, index = txn_plan.order[0]
         step = txn_plan.steps[shard][index]
         assert isinstance(step, Adjust)
-        entry = trash.annex_entry(kv, chain, await space.attr(step.ino), op.name)
+        entry = await restarting(trash.annex_entry, kv, chain, await space.attr(step.ino), op.name)
         txn_plan.steps[shard][index] = msgspec.structs.replace(step, thrown_from=entry)
 
 

@@ -109,7 +109,7 @@ class AuditLog:
         action = audit.bounded(action)
         number = 0
         if self._replica.require().level >= AUDIT_LEVEL:
-            number = await self._replica.propose(self._command(action))
+            number = await self._replica.propose(await restarting(self._command, action))
         stored = read_entry(self._replica.state, number) if number else None
         log_action("audit", action, anchor=f"{number}:{stored.digest}" if stored else "")
         return number

@@ -12,6 +12,7 @@ from cfs.core.errors import Unavailable
 from cfs.core.root import audit, commands, findings, sites, snapshots
 from cfs.core.root.records import SnapshotPhase
 from cfs.core.times import is_future
+from cfs.fs.kv.prefetch import if_cached
 from cfs.fs.membership.trusted_clock import TrustedClock
 from cfs.fs.root.cluster import kinds
 from cfs.fs.root.cluster.health.skew import future_time
@@ -33,6 +34,7 @@ class ClusterClock:
     def __init__(self, replica: RootReplica, time: TrustedClock) -> None:
         self._replica = replica
         self._time = time
+        self._audit_times: dict[int, int] = {}
         self.worker = Worker("clock")
         self.table: Table = {admin.ClockStatus: self._status, admin.ClockAccept: self._accept}
 
@@ -45,12 +47,18 @@ class ClusterClock:
         ready = (r.snapshot for r in records if r.phase == SnapshotPhase.READY)
         if newest := max(ready, key=lambda s: s.created_ms, default=None):
             yield from future_time(f"snapshot {newest.name}", newest.created_ms, now_ms)
-        head = audit.read_head(state)
-        for number in sorted({head.first, head.last} - {0}):  # the first one delays expiry
-            if entry := audit.read_entry(state, number):
-                yield from future_time(f"audit entry {entry.number}", entry.at_ms, now_ms)
+        self._audit_times = if_cached(self._audit_times, self._read_audit_times)
+        for number, at_ms in self._audit_times.items():
+            yield from future_time(f"audit entry {number}", at_ms, now_ms)
         if (site := sites.read_site(state)) is not None:
             yield from future_time("the last recovery point", site.moment_ms, now_ms)
+
+    def _read_audit_times(self) -> dict[int, int]:
+        """Return the times of the newest audit entry and of the oldest, which delays expiry."""
+        state = self._replica.state
+        head = audit.read_head(state)
+        entries = (audit.read_entry(state, n) for n in sorted({head.first, head.last} - {0}))
+        return {entry.number: entry.at_ms for entry in entries if entry}
 
     async def run(self) -> None:
         """Date open findings back from the future, where no scrub could close them."""

@@ -42,7 +42,7 @@ HANDOVER_PAUSE_S = 3.0
 HANDOVER_RETRY_S = 30.0
 """Delay after a failed leadership transfer, which blocks proposals for an election timeout."""
 CREATES_AT_ONCE = 8
-"""The most Raft replicas created per pass; each blocks the event loop for one log sync."""
+"""The most Raft replicas created per pass; each pauses the log for one sync."""
 CHANGES_AT_ONCE = 8
 """Maximum number of concurrent membership changes; each may stream a snapshot."""
 LAG_MAX = 256
@@ -123,7 +123,7 @@ class Members:
         """Reconcile Raft group membership until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                self._create_missing()
+                await self._create_missing()
                 await self._remove_left()
                 for number, step in self._due():
                     self._busy.add(number)
@@ -162,16 +162,16 @@ class Members:
             if n.state in (NodeState.IN, NodeState.DRAINING, NodeState.JOINING)
         )
 
-    def _create_missing(self) -> None:
-        created = 0
-        for wanted in self._view.map.groups:
+    async def _create_missing(self) -> None:
+        created, cluster = 0, self._view.map
+        for wanted in cluster.groups:
             mine = self._me in wanted.voters or self._me in wanted.learners
             if mine and wanted.group not in self._host.groups:
-                if self._host.disk_space.full_reason:
+                if self._host.disk_space.full_reason or self._view.map is not cluster:
                     return
-                founders = wanted.voters if self._view.map.is_pending(wanted.group) else ()
+                founders = wanted.voters if cluster.is_pending(wanted.group) else ()
                 try:
-                    self._host.create(wanted.group, founders)
+                    await self._host.add(wanted.group, founders)
                 except NoSpace as error:  # retried in the next pass
                     if not self._disk_full:
                         LOG.warning("disk_full", group=wanted.group, error=str(error))

@@ -149,6 +149,10 @@ class Host(Protocol):
         ...
 
     def create(self, group: int, voters: tuple[int, ...]) -> Any:
+        """Do what `add` does, but block: for a node that does not serve yet."""
+        ...
+
+    async def add(self, group: int, voters: tuple[int, ...]) -> None:
         """Create a Raft replica durably. Without voters, it waits for a leader to contact it."""
         ...
 

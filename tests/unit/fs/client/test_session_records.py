@@ -75,7 +75,7 @@ def test_a_new_leader_on_a_cold_disk_loads_its_sessions_off_the_loop(
         monkeypatch.setattr(read, "sessions", on_slow_disk)
         world.lead(2)
         assert await (await world.client("reader")).read_file("/f") == b"x"
-        assert reads == ["thread", "loop", "loop"]
+        assert reads == ["thread", "loop"]
 
     run(scenario, seeds=1)
 

@@ -73,6 +73,7 @@ class Group:
     """A fake Raft replica of a metadata shard, on one test node."""
 
     journals = SimpleNamespace(end_grants=lambda: None, by_serial=dict)
+    removed = False
 
     def __init__(self, node: int, shared: SharedGroup) -> None:
         self.node = node

@@ -22,6 +22,7 @@ from cfs.core.ids import ALL_VOLUMES
 from cfs.core.meta import commands, journal, read
 from cfs.core.meta.results import Failed
 from cfs.core.raft.message import Config
+from cfs.fs.kv.prefetch import NotCached
 from cfs.fs.meta.journal import records as journal_records
 from cfs.fs.meta.journal.records import Records
 from cfs.fs.meta.journal.replayer import (
@@ -78,6 +79,7 @@ class Node:
             is_leader=False,
             doubtful=False,
             paused=False,
+            removed=False,
             has_journals=True,
         )
         self.replayer = Replayer(self.group, self.propose)
@@ -264,6 +266,44 @@ def test_a_record_is_dropped_only_when_the_state_shows_that_its_journal_has_ende
         await node.log.writer.written()
         logged = logs.after_power_loss(node.log.disk).journals
         assert node.kept() == list(logged.values()) == [still_open, not_begun]
+
+    run(test)
+
+
+def evict(node, meanwhile):
+    """Make the next read wait for the disk, and set a flag of the replica during that wait."""
+    state = node.group.state
+
+    async def seek():
+        await trio.sleep(0.01)
+        state.get = node.world.kvs[0].get
+        setattr(node.group, meanwhile, True)
+
+    state.get = mock.Mock(side_effect=NotCached(seek))
+
+
+@pytest.mark.parametrize("meanwhile", ["paused", "removed"])
+def test_a_sweep_drops_nothing_if_its_replica_leaves_during_a_wait_for_the_disk(meanwhile):
+    async def test(node):
+        node.keep(node.records[0])
+        commit(node.world, node.ino, inline(0, 1, 1))
+        evict(node, meanwhile)
+        node.log.nursery.start_soon(node.service.run, None)
+        await trio.sleep(2)
+        assert getattr(node.group, meanwhile)
+        assert node.kept() == [node.records[0]]
+
+    run(test)
+
+
+def test_a_replay_fails_if_its_replica_is_removed_during_a_wait_for_the_disk():
+    async def test(node):
+        await node.lead()
+        node.keep(node.records[0])
+        evict(node, "removed")
+        with pytest.raises(Unavailable, match="removed"):
+            async with node.replayer.replayed():
+                pass
 
     run(test)
 

@@ -55,9 +55,9 @@ class Log:
         self.writer = LogWriter(self.wal, self.done, inline=None if threaded else self)
         self.writer.start(nursery)
 
-    async def run(self, function):
+    async def run(self, function, *args):
         await trio.sleep(1)
-        function()
+        return function(*args)
 
     def done(self, saves, _error):
         self.saved.update(saves)
@@ -149,10 +149,53 @@ def test_a_renewal_includes_the_waiting_records_and_wakes_their_waiters():
         async with trio.open_nursery() as waiters:
             waiters.start_soon(log.writer.written)
             await trio.testing.wait_all_tasks_blocked()
-            assert log.writer.renew_now([mark(GROUP, 1, kind=Kind.RESET), entries(GROUP, 2, 3)])
+            async with log.writer.paused():
+                records = [mark(GROUP, 1, kind=Kind.RESET), entries(GROUP, 2, 3)]
+                assert await log.writer.renew(records, log)
         replayed = after_power_loss(log.disk)
         assert (replayed.state.term, indexes(replayed)) == (2, [(2, 1), (3, 1)])
         assert FIRST not in log.disk.names()
+
+    run(test)
+
+
+def test_records_that_arrive_during_a_renewal_follow_it():
+    async def test(log):
+        log.writer.add(entries(GROUP, 1, 1))
+        async with trio.open_nursery() as waiters, log.writer.paused():
+            waiters.start_soon(log.writer.write_through, entries(GROUP, 4, 4))
+            await log.writer.renew([mark(GROUP, 1, kind=Kind.RESET), entries(GROUP, 2, 3)], log)
+        assert indexes(after_power_loss(log.disk)) == [(2, 1), (3, 1), (4, 1)]
+
+    run(test)
+
+
+def test_a_pause_begins_as_soon_as_the_batch_in_flight_ends(monkeypatch):
+    monkeypatch.setattr(log_writer, "_LOCK_S", 0.3)
+
+    async def test(log):
+        began = trio.current_time()
+        log.start(term(1))
+        log.start(term(2))
+        async with log.writer.paused():
+            assert trio.current_time() - began == pytest.approx(1)
+            await trio.sleep(5)
+            assert Wal(rebuilt(raw(log.disk))).replayed[GROUP].state.term == 1
+
+    run(test)
+
+
+@pytest.mark.parametrize("error", [LogFull, Unavailable])
+def test_a_full_or_stopped_log_refuses_a_pause(error):
+    async def test(log):
+        log.disk.capacity = 0
+        log.start(LARGE)
+        if error is Unavailable:
+            log.writer.stop()
+        with pytest.raises(error):
+            async with log.writer.paused():
+                pass
+        assert error is Unavailable or not log.writer._in_flight.waiters
 
     run(test)
 

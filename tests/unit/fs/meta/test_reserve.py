@@ -105,11 +105,34 @@ def test_a_log_that_was_renewed_replays_whatever_is_compacted_next(play):
             await cluster.propose(b"k=%4000d" % number)
             await trio.sleep(0.1)
             if number % 8 == 0:
-                assert node.host.renew_log()
+                assert await node.host.renew_log()
             copy = MemoryDirectory()
             for name in node.directory.names():
                 copy.write_whole(name, node.directory.open(name).pread(0, 1 << 30))
             assert 1 in Wal(copy).replayed
+
+    play(story, count=1)
+
+
+def test_a_log_that_is_renewed_and_gains_replicas_under_load_replays(play):
+    async def story(cluster, nursery):
+        node = cluster.nodes[1]
+
+        async def maintain():
+            for group in range(2, 12):
+                await node.host.add(group, ())
+                await node.host.renew_log()
+
+        await cluster.leader()
+        async with trio.open_nursery() as tasks:
+            tasks.start_soon(maintain)
+            for number in range(60):
+                await cluster.propose(b"k%d=v" % number)
+        await node.stop()
+        node.directory.crash()
+        await node.start(nursery)
+        assert sorted(node.host.groups) == list(range(1, 12))
+        assert len(list((await cluster.leader()).state.scan(b"k", b"l"))) == 60
 
     play(story, count=1)
 

@@ -28,6 +28,7 @@ class Group:
     """A fake single-replica Raft group that commits immediately."""
 
     journals = SimpleNamespace(end_grants=lambda: None, by_serial=dict)
+    removed = False
 
     def __init__(self, shard):
         self.group = group_of(shard)

@@ -104,6 +104,10 @@ class FakeHost:
         self.node = node
         self.groups: dict[int, FakeGroup] = {}
 
+    async def add(self, group: int, voters: tuple[int, ...]) -> None:
+        await trio.lowlevel.checkpoint()
+        self.create(group, voters)
+
     def create(self, group: int, voters: tuple[int, ...]) -> FakeGroup:
         if group not in self.groups:
             self.groups[group] = FakeGroup(group, self.node, voters, RootMachine())
