@@ -85,8 +85,9 @@ class Mutations:
     ) -> None:
         """Read the records that decide what an operation has to wait for, and where it runs."""
         state, op, seq = leader.group.state, request.ops[at], request.first_seq + at
-        if 0 <= seq < 1 << 63:
-            read.answer(state, session.session, seq)
+        if 0 <= seq < 1 << 63 and (answer := read.answer(state, session.session, seq)):
+            for attr in answer.attrs:  # `_after` also runs for a repeated request
+                leader.recalls.read_records(attr.ino)
         for ino in (*touched(state, op).inos, *(op.inos if type(op) is meta.Release else ())):
             leader.recalls.read_records(ino)
         _last_names(leader, (op,))
