@@ -80,8 +80,7 @@ def create(draft: Draft, session: int, op: Create) -> tuple[Attr, ...]:
     set_entry(draft, op.parent, op.name, ino, kind)
     if is_directory:
         links.adopt(draft, parent, ino)
-    if op.lease & Lease.WRITE:
-        leases.grant(draft, session, ino)
+    _lease_new(draft, session, ino, op.lease)
     after = links.change_entries(
         draft, op.parent, entries=1, subdirectories=int(is_directory), now=now
     )
@@ -101,9 +100,15 @@ def make_orphan(draft: Draft, session: int, op: MakeOrphan) -> tuple[Attr, ...]:
     flags = inode.flags | (links.LINKABLE if op.linkable else 0)
     attr = draft.set_inode(ino, msgspec.structs.replace(inode, nlink=0, flags=flags))
     draft.set_orphan(ino)
-    if op.lease & Lease.WRITE:
-        leases.grant(draft, session, ino)
+    _lease_new(draft, session, ino, op.lease)
     return (attr,)
+
+
+def _lease_new(draft: Draft, session: int, ino: int, modes: int) -> None:
+    if modes & Lease.WRITE:
+        leases.grant(draft, session, ino)
+    elif modes:  # the leader grants these afterwards, when it cannot wait for this record's page
+        leases.holder(draft, ino)
 
 
 def unlink(draft: Draft, _session: int, op: Unlink) -> tuple[Attr, ...]:

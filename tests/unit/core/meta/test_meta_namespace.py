@@ -46,6 +46,15 @@ def refusal(world: World, op: ClientOp) -> FsError:
     return error
 
 
+def test_a_create_loads_the_record_by_which_the_leader_grants_its_read_lease(monkeypatch) -> None:
+    world, asked = World(), []
+    kind = type(world.kvs[0])
+    get = kind.get
+    monkeypatch.setattr(kind, "get", lambda kv, key: asked.append(key) or get(kv, key))
+    assert keys.lease(make(world, b"leased", lease=int(Lease.READ)).ino) in asked
+    assert keys.lease(make(world, b"plain").ino) not in asked
+
+
 def test_the_root_is_inode_one() -> None:
     root = read.attr(World().kvs[0], ROOT_INO)
     assert (root.mode, root.nlink, root.parent, root.size) == (DIR | 0o755, 2, ROOT_INO, 0)
