@@ -25,7 +25,7 @@ from cfs.fs.client.inodes.cache import Cache
 from cfs.fs.client.publishing import Publisher
 from cfs.fs.meta.shard import lookups, tentative
 from tests.sim import faults, run
-from tests.sim.workload import Worker
+from tests.sim.workload import TREE_OPS, Worker
 
 WORK_S = 12.0
 KINDS = tuple(kind for kind in faults.KINDS if kind != "upgrade")
@@ -68,9 +68,9 @@ class CompoundWorker(Worker):
             return await super()._read_name(name)
         return b""
 
-    async def tree(self, only: int = 0) -> None:
+    async def tree(self, only: int = 0, weights: dict[str, int] = TREE_OPS) -> None:
         if self.rng.random() < 0.85:
-            await super().tree(only)
+            await super().tree(only, weights)
             return
         parent = only or self.rng.choice(self.world.bases)
         with contextlib.suppress(CfsError):
