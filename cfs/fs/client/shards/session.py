@@ -36,6 +36,7 @@ from cfs.core.errors import (
     CfsError,
     DeadlineExceeded,
     FsError,
+    Refused,
     SessionExpired,
     SessionUnknown,
     Unavailable,
@@ -58,6 +59,9 @@ from cfs.net.pacer import Pacer
 from cfs.net.tasks import open_tasks
 
 CLOSE_TIMEOUT_S = 2.0
+END_TIMEOUT_S = 6.0
+"""How long the end of a session waits for shards without a leader."""
+END_POLL_S = 0.25
 KERNEL_ENTRIES_S = 1.2
 """How long after a suspend the kernel may use directory entries that have timed out meanwhile.
 
@@ -527,13 +531,28 @@ class Session:
             self._nursery.start_soon(self._renew, node, states)
 
     async def end(self) -> None:
-        """End the session in every shard, best effort, so other clients need not await expiry."""
+        """End the session in every shard, best effort: a shard that misses the end parks it.
+
+        This waits for an election, but not for a cluster of which no node answers.
+        """
         self._stopped = self._has_ended = True
+        left = {state.shard for state in self._shards.values() if state.term_s}
+        with trio.move_on_after(END_TIMEOUT_S):
+            await self._send_ends(left, to_all_voters=False)
+            while left and await self._send_ends(left, to_all_voters=True):  # noqa: ASYNC110
+                await trio.sleep(END_POLL_S if left else 0)
+
+    async def _send_ends(self, left: set[int], *, to_all_voters: bool) -> bool:
+        """Remove the shards that take the end from `left`; return whether any node answered."""
         by_node: dict[int, list[int]] = {}
-        for state in self._shards.values():
-            node = self._router.leader(group_of(ShardId(state.shard)))
-            if node is not None and state.term_s:
-                by_node.setdefault(node, []).append(state.shard)
+        for shard in sorted(left):
+            group = group_of(ShardId(shard))
+            for node in (
+                self._router.voters(group) if to_all_voters else [self._router.leader(group)]
+            ):
+                if node is not None:
+                    by_node.setdefault(node, []).append(shard)
+        answering: set[int] = set()
 
         async def send_end(node: int, shards: list[int]) -> None:
             numbers = self._numberings
@@ -546,13 +565,21 @@ class Session:
                 losses=self._holder.loss_report(),
             )
             try:
-                await self._router.call_node(node, META_RENEW, request, timeout_s=CLOSE_TIMEOUT_S)
-            except CfsError as error:  # refusals too: ending the session is best effort
+                reply = await self._router.call_node(
+                    node, META_RENEW, request, timeout_s=CLOSE_TIMEOUT_S
+                )
+            except CfsError as error:
                 LOG.debug("session_end_failed", node=node, error=str(error))
+                if isinstance(error, Refused):
+                    left.difference_update(shards)
+            else:
+                answering.add(node)
+                left.difference_update(set(shards).difference(reply.not_leader))
 
         async with open_tasks() as nursery:
             for node, shards in by_node.items():
                 nursery.start_soon(send_end, node, shards)
+        return bool(answering)
 
     async def _renew(self, node: int, states: list[ShardSession]) -> None:
         drops = self.drops.take(state.shard for state in states)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
+from unittest import mock
 
 import pytest
 import trio
 from msgspec.structs import replace
 
 from cfs.core.api.meta import Release
-from cfs.core.errors import Unavailable
+from cfs.core.errors import Refused, Unavailable
 from cfs.core.meta import commands, read
 from cfs.fs.kv import prefetch
 from cfs.fs.meta.leases.leases import FORGET_S
@@ -33,6 +34,42 @@ def test_ended_sessions_are_deleted_with_their_replies(level: int, kept: set[str
         assert {record.name for record in read.sessions(state).values()} == kept
         assert bool(list(state.scan(b"a", b"b"))) == ("writer" in kept)
         assert await staying.read_file("/f") == b"x"
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize(("election_s", "waits_s"), [(0, 0.5), (3, 3.5), (30, 6.5)])
+def test_the_end_of_a_session_follows_an_election(election_s, waits_s) -> None:
+    async def scenario(world: World) -> None:
+        async def close() -> None:
+            with trio.fail_after(waits_s):
+                await files.client.session.end()
+
+        files = await world.client("writer")
+        await write(files, b"f", b"x")
+        await files.sync()
+        world.lead(None)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(close)
+            await trio.sleep(election_s)
+            world.lead(2)
+        await trio.sleep(1)
+        is_open = any(record.open for record in read.sessions(world.shared.state).values())
+        assert is_open == (election_s > waits_s)
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("error", [Unavailable("down"), Refused("revoked")])
+def test_the_end_of_a_session_does_not_wait_for_a_cluster_that_is_down_or_refuses(error) -> None:
+    async def scenario(world: World) -> None:
+        files = await world.client("writer")
+        await write(files, b"f", b"x")
+        await files.sync()
+        world.serve = mock.AsyncMock(side_effect=error)
+        began = trio.current_time()
+        await files.client.session.end()
+        assert trio.current_time() - began < 0.1
 
     run(scenario, seeds=1)
 
