@@ -547,9 +547,8 @@ class Session:
         by_node: dict[int, list[int]] = {}
         for shard in sorted(left):
             group = group_of(ShardId(shard))
-            for node in (
-                self._router.voters(group) if to_all_voters else [self._router.leader(group)]
-            ):
+            leader = self._router.leader(group)
+            for node in self._router.voters(group) if to_all_voters else (leader,):
                 if node is not None:
                     by_node.setdefault(node, []).append(shard)
         answering: set[int] = set()

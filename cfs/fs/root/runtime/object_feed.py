@@ -46,6 +46,13 @@ class _Row(NamedTuple):
     shard: int
     number: int
 
+    @property
+    def is_remote_removal(self) -> bool:
+        """Whether a key was removed outside the shard of its directory."""
+        event = self.event
+        is_removal = event.kind in (EventKind.DELETE, EventKind.EXPIRY) and not event.version_id
+        return is_removal and shard_of(Ino(event.parent)) != self.shard
+
 
 @dataclass(frozen=True)
 class Page:
@@ -67,6 +74,8 @@ class ObjectFeed:
     def __init__(self, shards: Shards, count: Callable[[], int]) -> None:
         self._shards = shards
         self._count = count
+        self._synchronized = 0
+        """A stamp that the clocks of all shards have reached."""
 
     async def configure(self, wanted: Wanted) -> None:
         """Subscribe exactly the directories that `wanted` returns, each with its readers.
@@ -132,6 +141,8 @@ class ObjectFeed:
         rows.sort(key=lambda row: (row.event.stamp, row.shard))
         clock, lagging = rows[-1].event.stamp if rows else 0, None
         if rows and len(first) > 1:
+            if any(r.is_remote_removal and r.event.stamp > self._synchronized for r in rows):
+                await self._synchronize(tree, reader, clock)
             ends = {shard: found.first + len(found.events) for shard, found in first.items()}
             following = await self._each(
                 lambda shard: ReadEvents(
@@ -165,15 +176,24 @@ class ObjectFeed:
 
         await run_all(send, numbers, at_once=CONCURRENCY)
 
-    async def _outdated_removals(self, tree: int, reader: str, rows: list[_Row]) -> set[int]:
-        """Find the removals whose key a file in another directory had taken over before.
+    async def _synchronize(self, tree: int, reader: str, clock: int) -> None:
+        """Make every shard stamp its further events after `clock`."""
+        command = commands.Acknowledge(tree=tree, reader=reader, number=0, clock=clock)
+        shards = range(self._count())
+        await run_all(lambda shard: self._command(shard, command), shards, at_once=CONCURRENCY)
+        self._synchronized = clock
 
-        The files of a moved directory give up their keys some time after the move.
+    async def _outdated_removals(self, tree: int, reader: str, rows: list[_Row]) -> set[int]:
+        """Find the removals whose key another file had taken over before.
+
+        The files of a moved directory give up their keys some time after the move, and a file in
+        another shard than its directory only when the transaction is finished there.
         """
         searches = {
             index: Search(tree, row.event.key)
             for index, row in enumerate(rows)
-            if row.event.kind == EventKind.DELETE and not row.event.via_s3
+            if (row.event.kind == EventKind.DELETE and not row.event.via_s3)
+            or row.is_remote_removal
         }
         outdated: set[int] = set()
         while searches:
@@ -184,7 +204,7 @@ class ObjectFeed:
             for index, rest, held in zip(here, reply.rests, reply.places, strict=True):
                 if rest is not None:
                     searches[index] = rest
-                elif any(_precedes(p, tree, rows[index].event, reply.waiting_from) for p in held):
+                elif any(_precedes(p, tree, rows[index], reply.waiting_from) for p in held):
                     outdated.add(index)
         return outdated
 
@@ -215,11 +235,11 @@ def _is_current(found: Subscriptions, readers: Mapping[int, tuple[str, ...]]) ->
     return stored == readers and not found.has_garbage
 
 
-def _precedes(
-    place: commands.Place, tree: int, removal: ObjectEvent, waiting_from: int | None
-) -> bool:
-    """Return whether a reader learns of another directory's file before a removal of its key."""
-    if (place.tree, place.path) != (tree, removal.key) or place.parent == removal.parent:
+def _precedes(place: commands.Place, tree: int, row: _Row, waiting_from: int | None) -> bool:
+    """Return whether a reader learns of a key's present file before its predecessor's removal."""
+    removal = row.event
+    is_ordered = place.parent == removal.parent and not row.is_remote_removal
+    if (place.tree, place.path) != (tree, removal.key) or is_ordered:
         return False
     is_acknowledged = waiting_from is None or place.announced < waiting_from
     return place.announced > places.ASSUMED and (is_acknowledged or place.announced < removal.stamp)

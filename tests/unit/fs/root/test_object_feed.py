@@ -5,11 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 import trio
 
 from cfs.core.api.methods import InternalReply
 from cfs.core.api.object_events import EventKind, ObjectEvent
-from cfs.core.meta.event_queries import Events, ReadEvents
+from cfs.core.meta.event_queries import Events, FindHolders, Holders, ReadEvents
+from cfs.core.meta.watch_commands import Place
 from cfs.fs.root.runtime.object_feed import ObjectFeed
 
 
@@ -42,6 +44,46 @@ def test_a_page_ends_before_an_event_that_was_committed_during_the_read() -> Non
     shards = Shards({1: [], 2: [10, 30]}, late={1: [20]})
     assert read(shards, 8) == [10]
     assert shards.acknowledged == {1: (0, 30), 2: (1, 30)}
+
+
+class Replaced(Shards):
+    """A key of shard 0's directory was removed at 20 in `group`; its next file is `announced`."""
+
+    def __init__(self, group: int, announced: int, **fields: Any) -> None:
+        super().__init__({}, {})
+        self.place = Place(tree=1, parent=1, name=b"k", path=b"k", announced=announced)
+        event = ObjectEvent(
+            kind=EventKind.DELETE, key=b"k", stamp=20, time_ns=0, parent=1, **fields
+        )
+        self.events = {group: (event,)}
+
+    async def call(self, group: int, _method: str, request: Any, **_: Any) -> InternalReply:
+        query = msgspec.msgpack.decode(request.command, type=ReadEvents | FindHolders)
+        if isinstance(query, FindHolders):
+            reply = Holders((None,), ((self.place,),), self.place.announced)
+        else:
+            reply = Events(query.first, self.events.get(group, ())[query.first :])
+        return InternalReply(result=msgspec.msgpack.encode(reply))
+
+
+@pytest.mark.parametrize(("group", "advanced"), [(1, {}), (2, {1: (0, 20), 2: (0, 20)})])
+def test_only_a_removal_in_another_shard_advances_all_clocks_and_only_once(group, advanced) -> None:
+    shards = Replaced(group, 0)
+    feed = ObjectFeed(shards, lambda: 2)
+    for expected in advanced, {}:
+        assert len(trio.run(feed.read, 1, "r").events) == 1
+        assert shards.acknowledged == expected
+        shards.acknowledged = {}
+
+
+@pytest.mark.parametrize("via_s3", [False, True])
+def test_a_removal_that_the_next_file_has_overtaken_is_left_out(via_s3) -> None:
+    assert read(Replaced(2, 10, via_s3=via_s3), 8) == []
+    assert read(Replaced(2, 30, via_s3=via_s3), 8) == [20]
+
+
+def test_the_removal_of_a_version_is_never_left_out() -> None:
+    assert read(Replaced(2, 10, via_s3=True, version_id="v"), 8) == [20]
 
 
 def test_a_later_event_holds_nothing_back() -> None:
