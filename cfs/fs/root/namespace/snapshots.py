@@ -74,7 +74,8 @@ class Snapshots:
         self._worker = worker
         self._wake = trio.Event()
         self._taking = trio.Lock()
-        self._in_progress: set[int] = set()
+        self._in_progress = ""
+        """The name of the snapshot being taken. Its record exists before `take` knows its epoch."""
         self._flushed = 0
         """The number of the last flush, which a later leader does not repeat."""
         self._read_by = read_by
@@ -97,7 +98,7 @@ class Snapshots:
             self.require_local()
         for attempt in range(ATTEMPTS):
             await self.flush(coverage)
-            async with self._at_recovery_point() if local else self._taking:
+            async with self._turn(name, local=local):
                 begin = (commands.BeginLocalSnapshot if local else commands.BeginSnapshot)(
                     name=name,
                     scope=scope,
@@ -108,7 +109,6 @@ class Snapshots:
                     shares=shares,
                 )
                 epoch = await self._replica.propose(begin)
-                self._in_progress.add(epoch)
                 started = trio.current_time()
                 try:
                     await self._attempt(epoch, coverage)
@@ -124,10 +124,17 @@ class Snapshots:
                     stalled_ms = round((trio.current_time() - started) * 1000)
                     LOG.info("snapshot_taken", name=name, epoch=epoch, stalled_ms=stalled_ms)
                     return snapshots.require(self._replica.state, epoch).snapshot
-                finally:
-                    self._in_progress.discard(epoch)
             await trio.sleep(RETRY_S)
         raise AssertionError
+
+    @asynccontextmanager
+    async def _turn(self, name: str, *, local: bool) -> AsyncIterator[None]:
+        async with self._at_recovery_point() if local else self._taking:
+            self._in_progress = name
+            try:
+                yield
+            finally:
+                self._in_progress = ""
 
     async def flush(self, coverage: Coverage) -> None:
         """Wait until clients have stored their changes so far. Raises Refused, Retryable."""
@@ -246,10 +253,13 @@ class Snapshots:
         One call handles either the site-local or the replicated snapshots.
         """
         state = self._replica.state
-        for record in snapshots.read_snapshots(state, local=local):
-            epoch = record.snapshot.epoch
-            if record.phase == SnapshotPhase.TAKING and epoch not in self._in_progress:
-                await self._replica.propose(commands.SettleSnapshot(epoch=epoch, ready=False))
+        abandoned = [
+            record.snapshot.epoch
+            for record in snapshots.read_snapshots(state, local=local)
+            if record.phase == SnapshotPhase.TAKING and record.snapshot.name != self._in_progress
+        ]
+        for epoch in abandoned:
+            await self._replica.propose(commands.SettleSnapshot(epoch=epoch, ready=False))
         deleted = await self.binding.deleted(local=local)
         expired = snapshots.expired(state, local=local, deleted=deleted)
         expired += undo_snapshots(state) if local else []
