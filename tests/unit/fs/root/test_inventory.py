@@ -62,3 +62,27 @@ def test_a_segment_is_lost_when_too_few_fragments_are_there_once_it_is_referred_
     context = cast("Any", SimpleNamespace(findings=0, last_error=""))
     assert trio.run(inventory.judge, context, {0: [SEGMENT]}, (1, 2, 3)) == {}
     assert context.findings == len(findings.read_findings(replica.state)) == lost
+
+
+@pytest.mark.parametrize(
+    ("state", "spare", "waits"),
+    [(NodeState.DOWN, -1, True), (NodeState.DOWN, 0, False), (NodeState.OUT, -1, False)],
+)
+def test_a_group_waits_for_a_node_that_may_have_the_only_copy_of_an_uncommitted_write(
+    state, spare, waits
+) -> None:
+    async def none_referenced(_groups):
+        yield {}
+
+    cluster_map = SimpleNamespace(moves=(), holders=lambda _group: (1, 2, 3))
+    inventory = Inventory(
+        replica=AsyncMock(),
+        view=SimpleNamespace(map=cluster_map, node=lambda _node: SimpleNamespace(state=state)),
+        census=AsyncMock(spares=lambda _unlisted: {0: spare}),
+        fragments=AsyncMock(name_of=str, is_up=bool),
+        shards=AsyncMock(),
+        sweep=AsyncMock(),
+    )
+    inventory._without_fragments = none_referenced
+    waiting = trio.run(inventory.find_unlisted, SimpleNamespace(), [0], (2, 3))
+    assert waiting == ({0: "recent writes may need 1: start it"} if waits else {})

@@ -116,6 +116,10 @@ class Inventory:
                 waiting |= await self.judge(context, segments, answering)
                 if waiting.keys() == exposed:
                     break
+        for group in sorted(exposed - waiting.keys()):  # no shard knows an uncommitted segment yet
+            if down := [node for node in self._silent(group, listed) if not self._is_out(node)]:
+                names = ", ".join(map(self._fragments.name_of, down))
+                waiting[group] = f"recent writes may need {names}: start it"
         return waiting
 
     async def _exposed(self, groups: Collection[int], listed: Collection[int]) -> set[int]:
