@@ -12,11 +12,11 @@ from unittest.mock import AsyncMock, Mock
 
 import trio
 
+from bench.cluster_map import map_of
 from bench.hard_disk import BYTES_PER_S, HardDisks, new_image
-from cfs.core.api.cluster import ClusterMap, NodeState, Profile, Role
+from cfs.core.api.cluster import NodeState, Profile, Role
 from cfs.core.api.store import PutFragment
 from cfs.core.ids import make_segment_id
-from cfs.core.levels import newest
 from cfs.core.place.classes import group_of_segment
 from cfs.fs.root.storage.placement.batches import BATCH_GROUPS, next_batch
 from cfs.fs.root.storage.placement.fragments import Fragments
@@ -38,19 +38,8 @@ class Cluster:
 
     def __init__(self, groups):
         self._handlers = {}
-        self.map = ClusterMap(
-            epoch=1,
-            cluster_id=bytes(16),
-            name="bench",
-            site=0,
-            shard_count=1,
-            profile=Profile(2, 1),
-            key_version=1,
-            nodes=(),
-            groups=(),
-            placement=((*SOURCES, TARGET), (*SOURCES[::-1], TARGET)) * (groups // 2),
-            level=newest(),
-        )
+        placement = ((*SOURCES, TARGET), (*SOURCES[::-1], TARGET)) * (groups // 2)
+        self.map = map_of(bytes(16), Profile(2, 1), placement)
 
     def node(self, node):
         return SimpleNamespace(role=Role.STORAGE, state=NodeState.IN) if node else None

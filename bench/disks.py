@@ -24,9 +24,10 @@ from pathlib import Path
 
 import trio
 
+from bench.cluster_map import map_of
 from bench.disk_repair import measure_repair
 from bench.hard_disk import HardDisks, mounted, new_image, run
-from cfs.core.api.cluster import ClusterMap, Profile
+from cfs.core.api.cluster import Profile
 from cfs.core.api.store import ChunkRef, FindChunks, PublishChunks, PutFragment
 from cfs.core.ids import make_segment_id
 from cfs.core.levels import newest
@@ -142,19 +143,7 @@ class Stream:
 
     def __init__(self, path, index_dir):
         self.written = self.found = self.late_s = 0
-        self._map = ClusterMap(
-            epoch=1,
-            cluster_id=CLUSTER,
-            name="bench",
-            site=0,
-            shard_count=1,
-            profile=Profile(1, 0),
-            key_version=1,
-            nodes=(),
-            groups=(),
-            placement=((1,),),
-            level=newest(),
-        )
+        self._map = map_of(CLUSTER, Profile(1, 0), ((1,),))
         self.service = StorageService(
             node_id=1,
             cluster_id=CLUSTER,
