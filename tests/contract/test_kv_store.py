@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import _sqlite3
+import ctypes
 import random
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -89,6 +91,20 @@ def test_abandoned_scan_holds_nothing(store: Store) -> None:
     for _ in range(2000):
         next(iter(store.scan(b"", b"\xff")))
     store.write([(b"z", b"")], sync=True)
+
+
+def test_sqlite_keeps_little_memory_after_batches_of_every_size(tmp_path: Path) -> None:
+    used = ctypes.CDLL(getattr(_sqlite3, "__file__", None)).sqlite3_memory_used
+    store = SqliteStore(tmp_path / "kv", hints=True)
+    before = used()
+    for count in range(1, 257):
+        keys = [b"%032d" % i for i in range(count)]
+        store.write([(key, key) for key in keys], sync=False)
+        assert len(store.get_many(keys)) == count
+    grown = used() - before
+    store.close()
+    assert before > 0
+    assert grown < 2 << 20
 
 
 def test_random_changes_match_a_dict(store: Store) -> None:

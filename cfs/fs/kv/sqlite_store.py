@@ -25,12 +25,15 @@ from typing import Any
 from crc32c import crc32c
 
 from cfs.core.errors import CfsError, Corrupt, NoSpace, Unavailable
+from cfs.net.caches import cache_limit
 
 PAGE_BYTES = 32 << 10
 """Large pages take few seeks to list."""
 HINT_PAGE_BYTES = 8 << 10
 """Hints are written at random places, and each write replaces a whole page."""
-CACHE_KIB = 2048
+CACHE_KIB = cache_limit(2048)
+_CACHED_STATEMENTS = 8
+"""Each size of a batch is another statement. Python's default of 128 would keep 4 MiB of them."""
 LOG_BYTES = 1 << 20
 """The size at which the write-ahead log is merged into the file."""
 BATCH_PAIRS = 256
@@ -65,7 +68,11 @@ class SqliteStore:
         file.touch(mode=0o600)  # SQLite gives its log the same mode
         try:
             self._connection = sqlite3.connect(
-                file, timeout=0, isolation_level=None, check_same_thread=False
+                file,
+                timeout=0,
+                isolation_level=None,
+                check_same_thread=False,
+                cached_statements=_CACHED_STATEMENTS,
             )
         except sqlite3.Error as error:
             raise self._failure(error) from error

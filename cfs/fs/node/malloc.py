@@ -25,6 +25,11 @@ from cfs.net.periodic import run_periodically
 
 _MMAP_THRESHOLD, _TRIM_THRESHOLD, _ARENA_MAX = -3, -1, -8
 """Options of mallopt(3)."""
+_UNTRIMMED_BYTES = cache_limit(192 << 20)
+"""The free memory that `free` leaves at the top of an arena.
+
+Nothing else shrinks a second arena, which therefore stays at its peak size, up to 64 MiB.
+"""
 TRIM_S = 30.0
 GROWN_BYTES = cache_limit(64 << 20)
 """Memory growth that triggers a garbage collection (about 0.1 s per million objects)."""
@@ -59,7 +64,7 @@ def keep_freed(memory: Memory) -> None:
     with contextlib.suppress(OSError, AttributeError):
         libc = ctypes.CDLL(None)
         libc.mallopt(_MMAP_THRESHOLD, 1 << 30)
-        libc.mallopt(_TRIM_THRESHOLD, 192 << 20)
+        libc.mallopt(_TRIM_THRESHOLD, _UNTRIMMED_BYTES)
         libc.mallopt(_ARENA_MAX, memory.arenas)
 
 
