@@ -213,6 +213,9 @@ def restore_metadata(cluster, backup, *options):
     shutil.rmtree(meta := cluster.state / "meta1")
     cfs("admin", "restore", backup, "--dir", meta, "--log-file", "log/node.log", *options)
     cluster.up()
+    if "--map-from" in options:
+        assert "S3 key" in admin(cluster, "admin", "review").stdout
+        admin(cluster, "admin", "review", "--done")
     wait_for_jobs(cluster, "relink")
     admin(cluster, "admin", "release")
 
