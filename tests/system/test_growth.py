@@ -12,7 +12,7 @@ import pytest
 
 from cfs.core.ids import shard_of
 from cfs.core.meta.spreading import HUB_SUBDIRECTORIES
-from cfs.core.root import restore_hold
+from cfs.core.root import restore_hold, restore_review
 from cfs.fs.gateway.s3.objects.order import INDEXED_NAMES
 from cfs.fs.node import processes
 from tests.buckets.faulty import faulty_bucket
@@ -66,8 +66,9 @@ def add_storage(cluster, name):
 
 def wait_for_jobs(cluster, kind):
     def are_done():
-        """The hold of a restore lasts until `cfs admin release`."""
-        others = [job for job in jobs(cluster) if job["kind"] != restore_hold.KIND]
+        """The hold and the review of a restore last until an administrator ends them."""
+        manual = (restore_hold.KIND, restore_review.KIND)
+        others = [job for job in jobs(cluster) if job["kind"] not in manual]
         return all(job["state"] == "done" for job in others)
 
     until(lambda: jobs(cluster, kind) and are_done(), seconds=WAIT_S, what=lambda: jobs(cluster))
@@ -213,9 +214,8 @@ def restore_metadata(cluster, backup, *options):
     shutil.rmtree(meta := cluster.state / "meta1")
     cfs("admin", "restore", backup, "--dir", meta, "--log-file", "log/node.log", *options)
     cluster.up()
-    if "--map-from" in options:
-        assert "S3 key" in admin(cluster, "admin", "review").stdout
-        admin(cluster, "admin", "review", "--done")
+    assert ("S3 key" in admin(cluster, "admin", "review").stdout) == ("--map-from" in options)
+    admin(cluster, "admin", "review", "--done")
     wait_for_jobs(cluster, "relink")
     admin(cluster, "admin", "release")
 
