@@ -49,7 +49,7 @@ from cfs.fs.client.leases.idle_writes import IdleWrites
 from cfs.fs.client.leases.in_flight import Touched
 from cfs.fs.client.leases.local_changes import LocalChanges
 from cfs.fs.client.leases.lock_table import LockTable
-from cfs.fs.client.leases.queue import Queue
+from cfs.fs.client.leases.queue import Queue, resizes
 from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.states import Leases
 from cfs.fs.client.leases.turns import Turns
@@ -389,7 +389,7 @@ class Client:
         gone = set(inos)
 
         def refusal(waiting: PendingOp) -> FsError | None:
-            is_unsafe = _resizes(waiting.op) and waiting.op.ino in gone
+            is_unsafe = resizes(waiting.op) and waiting.op.ino in gone
             return (
                 self._needs_lost_lease(waiting)
                 if is_unsafe and not self._is_checked(waiting)
@@ -452,7 +452,7 @@ class Client:
         and data that was written under a lost lock to a file whose creation is still queued.
         """
         op = waiting.op
-        if _resizes(op) and not self.inodes[op.ino].local_only:
+        if resizes(op) and not self.inodes[op.ino].local_only:
             return FsError(errno.EIO, f"inode {op.ino}: the WRITE lease was lost while resizing")
         file = self.inodes.file(op.ino) if isinstance(op, meta.Commit) else None
         if (isinstance(op, meta.Lock) and op.held) or (file is not None and file.forfeited):
@@ -538,7 +538,3 @@ class Client:
 
     def _invalidate_kernel(self, ino: int) -> None:
         try_start(self.nursery, self.kernel.invalidate, ino)
-
-
-def _resizes(op: Any) -> bool:
-    return isinstance(op, meta.SetAttr) and op.size is not None

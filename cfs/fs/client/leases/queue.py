@@ -35,7 +35,15 @@ from typing import Any, Protocol
 import trio
 from msgspec.structs import replace
 
-from cfs.core.api.meta import Acquire, Attr, Release, ReserveInos, ResumeLeases, SuspendLeases
+from cfs.core.api.meta import (
+    Acquire,
+    Attr,
+    Release,
+    ReserveInos,
+    ResumeLeases,
+    SetAttr,
+    SuspendLeases,
+)
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.inodes.inode import Inode, Inodes
@@ -197,6 +205,9 @@ class Queue:
             if inode is None:
                 continue
             inode.local_only = False
+            if inode.file is not None and resizes(waiting.op):
+                # Even without the lease, or the resize would look like another client's write.
+                inode.file.base_version = attr.data_version
             if inode.pending is waiting:
                 _clear_pending(inode)
                 self.recovery_log.applied(ino)
@@ -306,6 +317,11 @@ class Queue:
         finally:
             self.in_flight.ended(touched.ends)
             self.in_flight.unblock_queueing(inos)
+
+
+def resizes(op: Any) -> bool:
+    """Return whether an operation sets the size of a file."""
+    return isinstance(op, SetAttr) and op.size is not None
 
 
 def _clear_pending(inode: Inode) -> None:

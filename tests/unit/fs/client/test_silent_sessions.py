@@ -160,6 +160,41 @@ def test_queued_data_survives_a_reader_but_not_a_writer(rival: str, *, truncates
     run(scenario)
 
 
+@pytest.mark.parametrize("rival", ["reads", "writes"])
+@pytest.mark.parametrize("arrives", [False, True], ids=["request lost", "reply lost"])
+@pytest.mark.parametrize("sizes", [(0,), (5,), (9, 0)], ids=str)
+def test_its_own_resize_costs_a_client_no_dirty_data(
+    rival: str, sizes: tuple[int, ...], *, arrives: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        def cut_at_reply(method: str, _request: Any) -> bool:
+            if method == "meta.mutate":
+                world.cut.add("a")
+            return method == "meta.mutate"
+
+        a, b, _ = await clients(world)
+        await a.write_file("/work/f", b"older", sync=True)
+        ino = (await a.walk("/work/f")).ino
+        fh = await a.open(ino, os.O_WRONLY)
+        if arrives:
+            world.lose.append(cut_at_reply)
+        else:
+            world.cut.add("a")
+        for size in sizes:
+            await a.setattr(ino, size=size)
+        await a.write(fh, 0, LARGE)
+        await trio.sleep(8)
+        assert await b.read_file("/work/f") == (b"older"[: sizes[-1]] if arrives else b"older")
+        if rival == "writes":
+            await b.write_file("/work/f", b"from b", sync=True)
+        world.cut.clear()
+        with pytest.raises(FsError) if rival == "writes" else nullcontext():
+            await a.sync()
+        assert await b.read_file("/work/f") == (b"from b" if rival == "writes" else LARGE)
+
+    run(scenario, seeds=2)
+
+
 @pytest.mark.parametrize(("how", "lost_replies"), [("waits", 0), ("tries", 1), ("tests", 0)])
 def test_a_rival_takes_one_lock_and_nothing_else(how: str, lost_replies: int) -> None:
     async def scenario(world: World) -> None:
