@@ -42,9 +42,8 @@ def test_nodes_move_singly_and_all_at_once_under_a_running_mount(tmp_path, metas
         configure(cluster, "storage1", "meta", pack_after_s=1)
         start(cluster, "storage1")
         until(lambda: addresses(cluster)["storage1"] == "127.0.0.2", seconds=60, what="announced")
-        assert "storage1 has no effect: delete meta.pack_after_s" in str(
-            cluster.status()["problems"]
-        )
+        problem = "storage1 has no effect: delete meta.pack_after_s"  # it needs a heartbeat
+        until(lambda: problem in str(cluster.status()["problems"]), seconds=10, what=problem)
 
         for name in names:
             cluster.kill(name)
