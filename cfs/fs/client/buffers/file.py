@@ -32,6 +32,7 @@ from cfs.fs.client.buffers.journal import Journal
 from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.programs import Program
 from cfs.fs.client.receive_buffer import SlabSlice
+from cfs.fs.client.shards.lane import PendingOp
 
 TILES_MAX = 16_384
 """Maximum extents cached per file (about 1 GiB of chunks, 8 MiB of memory)."""
@@ -71,6 +72,7 @@ class File:
     """State of an inode that is open, dirty, or write-leased."""
 
     __slots__ = (
+        "abandoned_commits",
         "acquirers",
         "acquiring",
         "ahead_until",
@@ -162,6 +164,8 @@ class File:
         It is then ahead of any new operation. Only if it is also chained does its failure stop the
         operations that depend on it.
         """
+        self.abandoned_commits: tuple[PendingOp, ...] = ()
+        """The commits that were sent by flushes which ended before the reply."""
         self.stream: Streaming | None = None
         """The streaming flush in progress, if any."""
         self.journal: Journal | None = None
@@ -511,6 +515,7 @@ class File:
             self.store_tiles([], 0, 0)  # the file was empty, so these are all its extents
         complete = self.tiles_end >= self.base_size  # otherwise the last extents are not cached
         self.base_version, self.base_size = attr.data_version, attr.size
+        self.abandoned_commits = ()  # they were ahead of this one
         self.changed(attr)
         cached = self.inode.attr
         if cached is not None and cached.data_version <= attr.data_version:

@@ -224,6 +224,8 @@ class Ownership:
 
         Nothing is sent while a release keeps the grant out.
         """
+        if inode.file is not None:
+            await _count_abandoned_commits(inode.file, deadline)
         await self._wait_for_return(inode, deadline)
         leases, ino = self._leases, inode.ino
         with leases.acquiring(ino) as may_send:
@@ -284,3 +286,18 @@ class Ownership:
             message = f"inode {file.ino}: dirty data was discarded because {cause} lost"
             self.fail(file, FsError(errno.EIO, message))
             self.discard(file)
+
+
+async def _count_abandoned_commits(file: File, deadline: float) -> None:
+    """Learn the outcome of a file's abandoned commits, before its lease is requested again.
+
+    A stored one would look like another client's write, and the new lease would let a late one
+    overwrite such a write. Raises DeadlineExceeded.
+    """
+    for commit in file.abandoned_commits:
+        with trio.move_on_at(deadline):
+            await commit.done.wait()
+        if not commit.done.is_set():
+            raise DeadlineExceeded(f"inode {file.ino}: timed out waiting for its metadata shard")
+        if commit.result is not None and commit.failure is None:
+            file.base_version = max(file.base_version, commit.result.attrs[0].data_version)

@@ -278,8 +278,7 @@ class Writeback:
                 waiting = self._enqueue(file, lane, commit, chained=chained)
                 if follow is not None and file.size <= self._limits.inline:
                     follow.begin(lane)
-                _, result = await lane.result(waiting, deadline=deadline)
-                attr = result.attrs[0]
+                attr = await _await_commit(file, lane, waiting, deadline)
                 self._cache.store_change(attr, token)
         except BaseException as error:
             if self._put_back(file, error):
@@ -303,14 +302,14 @@ class Writeback:
             latest = trio.current_time() + left_s
             with self._replies.request() as token:
                 lane = await self._session.data_lane(file.inode.shard, latest)
-                _, result = await lane.result(lane.enqueue(op), deadline=latest)
-                self._cache.store_change(result.attrs[0], token)
+                attr = await _await_commit(file, lane, lane.enqueue(op), latest)
+                self._cache.store_change(attr, token)
             before, size = taken.cost, taken.size
             taken.cut(taken.start, end_of(extents))
             self._buffer.add(taken.cost - before)
             self._space.stored(size - taken.size)
             self._volume_space.stored(file.volume, size - taken.size)
-            file.committed(extents, result.attrs[0])
+            file.committed(extents, attr)
 
         stream = file.stream = Stream(file, commit, self._buffer.add, until)
         file.flushing = stream.taken
@@ -702,6 +701,17 @@ def _commit(file: File, extents: list[Extent], size: int | None = None) -> meta.
         mtime_ns=file.mtime_ns,
         ctime_ns=file.written_ns,
     )
+
+
+async def _await_commit(file: File, lane: Lane, waiting: PendingOp, deadline: float) -> meta.Attr:
+    """Return the attributes after a commit. Raises as `Lane.result`."""
+    try:
+        _, result = await lane.result(waiting, deadline=deadline)
+    except BaseException:
+        if not waiting.withdrawn and waiting.failure is None:
+            file.abandoned_commits += (waiting,)
+        raise
+    return result.attrs[0]
 
 
 def _has_queued_changes(file: File) -> bool:

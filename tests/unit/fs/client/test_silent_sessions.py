@@ -14,9 +14,11 @@ from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api.locking import LOCK_GRACE_S, OFFSET_MAX
+from cfs.core.api.meta import Commit
 from cfs.core.errors import FsError, NotFound, Refused, Unavailable
 from cfs.core.ledger import UNIDENTIFIED
 from cfs.core.meta import read
+from cfs.fs.client.buffers.writeback import STREAM_BYTES_MIN
 from cfs.fs.client.files import Files
 from cfs.fs.meta.leases import revocations, silent_sessions
 from cfs.fs.meta.shard import reaper
@@ -61,6 +63,20 @@ async def temporary(files: Files, parent: int) -> tuple[int, int]:
     await files.write(fh, 0, b"scratch")
     await files.fsync(fh)
     return attr.ino, fh
+
+
+def cut_off(world: World, *, after_a_change: bool) -> None:
+    """Cut the first client off, at once or between its next change and the reply."""
+
+    def cut_at_reply(method: str, _request: Any) -> bool:
+        if method == "meta.mutate":
+            world.cut.add("a")
+        return method == "meta.mutate"
+
+    if after_a_change:
+        world.lose.append(cut_at_reply)
+    else:
+        world.cut.add("a")
 
 
 async def silence(world: World, elections_at: tuple[int, ...] = ()) -> None:
@@ -167,19 +183,11 @@ def test_its_own_resize_costs_a_client_no_dirty_data(
     rival: str, sizes: tuple[int, ...], *, arrives: bool
 ) -> None:
     async def scenario(world: World) -> None:
-        def cut_at_reply(method: str, _request: Any) -> bool:
-            if method == "meta.mutate":
-                world.cut.add("a")
-            return method == "meta.mutate"
-
         a, b, _ = await clients(world)
         await a.write_file("/work/f", b"older", sync=True)
         ino = (await a.walk("/work/f")).ino
         fh = await a.open(ino, os.O_WRONLY)
-        if arrives:
-            world.lose.append(cut_at_reply)
-        else:
-            world.cut.add("a")
+        cut_off(world, after_a_change=arrives)
         for size in sizes:
             await a.setattr(ino, size=size)
         await a.write(fh, 0, LARGE)
@@ -191,6 +199,41 @@ def test_its_own_resize_costs_a_client_no_dirty_data(
         with pytest.raises(FsError) if rival == "writes" else nullcontext():
             await a.sync()
         assert await b.read_file("/work/f") == (b"from b" if rival == "writes" else LARGE)
+
+    run(scenario, seeds=2)
+
+
+@pytest.mark.parametrize("rival", ["absent", "reads", "writes"])
+@pytest.mark.parametrize("arrives", [False, True], ids=["request lost", "reply lost"])
+@pytest.mark.parametrize("size", [3, STREAM_BYTES_MIN])
+def test_a_commit_whose_flush_was_cancelled_is_no_other_clients_write(
+    rival: str, size: int, *, arrives: bool
+) -> None:
+    def delay_commits(_method: str, request: Any) -> float:
+        return 0.5 * any(isinstance(op, Commit) for op in getattr(request, "ops", ()))
+
+    async def scenario(world: World) -> None:
+        a, b, _ = await clients(world, flush_age_s=20, flush_at=2 * STREAM_BYTES_MIN)
+        await a.write_file("/work/f", b"old", sync=True)
+        ino = (await a.walk("/work/f")).ino
+        fh = await a.open(ino, os.O_WRONLY)
+        cut_off(world, after_a_change=arrives)
+        await a.write(fh, 0, b"n" * size)
+        with trio.move_on_after(0.5):  # as a removal does with another program's file
+            await a.client.commit(ino)
+        await a.write(fh, 1, b"ew")
+        await trio.sleep(8)
+        if rival != "absent":
+            assert (await b.read_file("/work/f"))[:3] == (b"nnn" if arrives else b"old")
+        if rival == "writes":
+            await b.write_file("/work/f", b"from b", sync=True)
+        world.call_delay = delay_commits
+        world.cut.clear()
+        with pytest.raises(FsError) if rival == "writes" else nullcontext():
+            await a.sync()
+        await trio.sleep(5)
+        expected = b"from b" if rival == "writes" else b"new".ljust(size, b"n")
+        assert await b.read_file("/work/f") == expected
 
     run(scenario, seeds=2)
 
