@@ -440,7 +440,9 @@ class Follower:
                     "failover was interrupted: run cfs failover again for the site "
                     "that should be primary"
                 )
-            if site.handed not in (0, remote.moment):
+            # A restore can undo the handover. The primary's hold then protects this site's files.
+            is_undone = remote.rolled_back and remote.term < site.term
+            if site.handed not in (0, remote.moment) and not is_undone:
                 await self._site_state.change(
                     site,
                     msgspec.structs.replace(site, role=SiteRole.ASIDE, term=remote.term, handed=0),

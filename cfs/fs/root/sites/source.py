@@ -172,6 +172,7 @@ class Source:
                 term=1,
                 can_call=can_call,
                 rate=rate,
+                rolled_back=restore_hold.is_rolled_back(state),
                 finds_chunks=True,
             )
         return site.Site(

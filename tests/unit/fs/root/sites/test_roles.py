@@ -25,7 +25,7 @@ from cfs.core.errors import CfsError, Refused, Retryable, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
 from cfs.core.root import records, restore_hold
-from cfs.core.root.sites import SECRET_FOLLOWS, SetSite, SiteRecord, SiteRole, set_site
+from cfs.core.root.sites import SECRET_FOLLOWS, SITE_KEY, SetSite, SiteRecord, SiteRole, set_site
 from cfs.fs.root.sites.failback import Failback
 from cfs.fs.root.sites.failover import Failover
 from cfs.fs.root.sites.follower import Follower
@@ -413,6 +413,31 @@ def test_a_restored_primary_takes_the_newer_keys_before_it_replicates_again() ->
         for _ in range(3):
             await b.poll()
         assert len(taken) == 1
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize("knows_peer", [False, True])
+def test_a_primary_that_is_restored_right_after_a_handover_keeps_its_secondary(knows_peer) -> None:
+    async def main() -> None:
+        a, b = await pair(Faults())
+        saved = a.site_state.record
+        await take_over(b)
+        b.write("newer")
+        await a.poll()
+        await take_over(a)
+        a.data.remove("newer")
+        await a.site_state.change(a.site_state.record, saved)
+        if not knows_peer:
+            a.state.delete(SITE_KEY)
+        restore_hold.begin(a.state, 1)
+        await b.poll()
+        assert "newer" in b.data
+        release = restore_hold.ReleaseHold(number=restore_hold.read(a.state).number, now_ms=2)
+        restore_hold.release(a.state, release)
+        a.write("afterwards")
+        await b.poll()
+        assert (b.site_state.record.role, b.data) == (SiteRole.FOLLOWS, a.data)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
