@@ -68,6 +68,10 @@ async def damage_backup(rig: Rig, folder: str = "") -> bool:
         verified = await rig.primary.backup("verify", "--all")
         newest = max(before, default=0)
         is_hit = after.get(newest) != before.get(newest) and max(after, default=0) <= newest
+        if is_hit and not verified.code and folder == "backups" and not corrupt:
+            # Without its manifest, a backup that a restored cluster has forgotten looks unfinished.
+            status = await rig.primary.command("backup_status")
+            is_hit = any(destination["number"] >= newest for destination in status["destinations"])
         rig.require(verified.code or not is_hit, f"verify misses the damage of backup {newest}")
     await rig.accept_damage(BACKUPS)
     return True
