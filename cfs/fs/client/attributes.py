@@ -119,7 +119,8 @@ class Attributes:
                 await client.queue.drained(client.deadline())
                 await client.writeback.flush(file, client.deadline(), follow=follow)
                 if follow.begun:
-                    return await self._await_reply(follow, file, token)
+                    _, result = await follow.result(client.deadline())
+                    return self._apply_reply(result.attrs[0], op, file, token)
         if file.inode.writable:
             async with file.flush_lock:
                 return await self._set(op, file, held=bool(file.inode.modes & Lease.WRITE))
@@ -164,15 +165,14 @@ class Attributes:
         with client.replies.request() as token:
             await client.queue.drained(deadline)
             if held and file is not None:
-                follow = PiggybackedSetAttr(op)
-                follow.begin(await client.session.data_lane(shard, deadline))
-                return await self._await_reply(follow, file, token)
-            _, result = await client.session.mutate(shard, op, deadline=deadline)
+                lane = await client.session.data_lane(shard, deadline)
+                if op.size is not None:
+                    attrs = await file.await_change(lane, lane.enqueue(op), client.deadline())
+                    return self._apply_reply(attrs[0], op, file, token)
+                _, result = await lane.result(lane.enqueue(op), deadline=client.deadline())
+            else:
+                _, result = await client.session.mutate(shard, op, deadline=deadline)
             return self._apply_reply(result.attrs[0], op, file, token)
-
-    async def _await_reply(self, follow: PiggybackedSetAttr, file: File, token: int) -> Attr:
-        _, result = await follow.result(self.client.deadline())
-        return self._apply_reply(result.attrs[0], follow.op, file, token)
 
     def _apply_reply(self, attr: Attr, op: meta.SetAttr, file: File | None, token: int) -> Attr:
         self.client.cache.store_change(attr, token)

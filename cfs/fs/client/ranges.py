@@ -425,20 +425,20 @@ class Ranges:
         with client.replies.request() as token, trio.CancelScope(shield=True):
             lane = await client.session.data_lane(file.inode.shard, deadline)
             try:
-                _, result = await lane.result(lane.enqueue(op), deadline=deadline)
+                attrs = await file.await_change(lane, lane.enqueue(op), deadline)
             except (FsError, Condemned):
                 raise  # it did not take effect
             except CfsError:
                 client.cache.forget(file.ino)
                 raise
-            attr = result.attrs[0]
+            attr = attrs[0]
             client.cache.store_change(attr, token)
             file.end_loan()  # these extents were never dirty data
             file.committed(list(op.extents) if isinstance(op, meta.Commit) else [], attr)
             if isinstance(op, CopyRange):
                 file.tiles_epoch = -1
             file.size = max(file.size, attr.size)
-        return result.attrs
+        return attrs
 
 
 def _moved(extent: Extent, start: int, stop: int, shift: int) -> Extent:

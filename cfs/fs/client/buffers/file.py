@@ -32,7 +32,7 @@ from cfs.fs.client.buffers.journal import Journal
 from cfs.fs.client.inodes.inode import Inode
 from cfs.fs.client.programs import Program
 from cfs.fs.client.receive_buffer import SlabSlice
-from cfs.fs.client.shards.lane import PendingOp
+from cfs.fs.client.shards.lane import Lane, PendingOp
 
 TILES_MAX = 16_384
 """Maximum extents cached per file (about 1 GiB of chunks, 8 MiB of memory)."""
@@ -72,7 +72,7 @@ class File:
     """State of an inode that is open, dirty, or write-leased."""
 
     __slots__ = (
-        "abandoned_commits",
+        "abandoned_changes",
         "acquirers",
         "acquiring",
         "ahead_until",
@@ -164,8 +164,8 @@ class File:
         It is then ahead of any new operation. Only if it is also chained does its failure stop the
         operations that depend on it.
         """
-        self.abandoned_commits: tuple[PendingOp, ...] = ()
-        """The commits that were sent by flushes which ended before the reply."""
+        self.abandoned_changes: tuple[PendingOp, ...] = ()
+        """The changes of data or size that were sent, and whose callers left before the reply."""
         self.stream: Streaming | None = None
         """The streaming flush in progress, if any."""
         self.journal: Journal | None = None
@@ -268,6 +268,8 @@ class File:
         if not self.unclean or lost:
             self.size = attr.size
             self.mtime_ns = attr.mtime_ns
+        elif self.inode.pending is None and self.cut_to is None:
+            self.size = max(self.size, attr.size)  # an abandoned change may have extended the file
         self.base_version, self.base_size = attr.data_version, attr.size
         self.charged = attr.charged
         self.version = max(self.version, attr.version)
@@ -509,13 +511,23 @@ class File:
             start = tiles[0].offset
         self.store_tiles(tiles, start, end)
 
+    async def await_change(self, lane: Lane, sent: PendingOp, deadline: float) -> tuple[Attr, ...]:
+        """Return the attributes after a change of data or size. Raises as `Lane.result`."""
+        try:
+            _, result = await lane.result(sent, deadline=deadline)
+        except BaseException:
+            if not sent.withdrawn and sent.failure is None:
+                self.abandoned_changes += (sent,)
+            raise
+        return result.attrs
+
     def committed(self, new: list[Extent], attr: Attr) -> None:
         """Update the cached extents and attributes after a successful commit."""
         if not self.base_size and self.tiles_epoch != self.inode.epoch:
             self.store_tiles([], 0, 0)  # the file was empty, so these are all its extents
         complete = self.tiles_end >= self.base_size  # otherwise the last extents are not cached
         self.base_version, self.base_size = attr.data_version, attr.size
-        self.abandoned_commits = ()  # they were ahead of this one
+        self.abandoned_changes = ()  # they were ahead of this one
         self.changed(attr)
         cached = self.inode.attr
         if cached is not None and cached.data_version <= attr.data_version:

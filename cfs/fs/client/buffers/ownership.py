@@ -225,7 +225,7 @@ class Ownership:
         Nothing is sent while a release keeps the grant out.
         """
         if inode.file is not None:
-            await _count_abandoned_commits(inode.file, deadline)
+            await _count_abandoned_changes(inode.file, deadline)
         await self._wait_for_return(inode, deadline)
         leases, ino = self._leases, inode.ino
         with leases.acquiring(ino) as may_send:
@@ -288,16 +288,16 @@ class Ownership:
             self.discard(file)
 
 
-async def _count_abandoned_commits(file: File, deadline: float) -> None:
-    """Learn the outcome of a file's abandoned commits, before its lease is requested again.
+async def _count_abandoned_changes(file: File, deadline: float) -> None:
+    """Learn the outcome of a file's abandoned changes, before its lease is requested again.
 
     A stored one would look like another client's write, and the new lease would let a late one
     overwrite such a write. Raises DeadlineExceeded.
     """
-    for commit in file.abandoned_commits:
+    for change in file.abandoned_changes:
         with trio.move_on_at(deadline):
-            await commit.done.wait()
-        if not commit.done.is_set():
+            await change.done.wait()
+        if not change.done.is_set():
             raise DeadlineExceeded(f"inode {file.ino}: timed out waiting for its metadata shard")
-        if commit.result is not None and commit.failure is None:
-            file.base_version = max(file.base_version, commit.result.attrs[0].data_version)
+        if change.result is not None and change.failure is None:
+            file.base_version = max(file.base_version, change.result.attrs[0].data_version)

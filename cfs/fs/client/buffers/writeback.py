@@ -278,7 +278,7 @@ class Writeback:
                 waiting = self._enqueue(file, lane, commit, chained=chained)
                 if follow is not None and file.size <= self._limits.inline:
                     follow.begin(lane)
-                attr = await _await_commit(file, lane, waiting, deadline)
+                attr = (await file.await_change(lane, waiting, deadline))[0]
                 self._cache.store_change(attr, token)
         except BaseException as error:
             if self._put_back(file, error):
@@ -302,7 +302,7 @@ class Writeback:
             latest = trio.current_time() + left_s
             with self._replies.request() as token:
                 lane = await self._session.data_lane(file.inode.shard, latest)
-                attr = await _await_commit(file, lane, lane.enqueue(op), latest)
+                attr = (await file.await_change(lane, lane.enqueue(op), latest))[0]
                 self._cache.store_change(attr, token)
             before, size = taken.cost, taken.size
             taken.cut(taken.start, end_of(extents))
@@ -701,17 +701,6 @@ def _commit(file: File, extents: list[Extent], size: int | None = None) -> meta.
         mtime_ns=file.mtime_ns,
         ctime_ns=file.written_ns,
     )
-
-
-async def _await_commit(file: File, lane: Lane, waiting: PendingOp, deadline: float) -> meta.Attr:
-    """Return the attributes after a commit. Raises as `Lane.result`."""
-    try:
-        _, result = await lane.result(waiting, deadline=deadline)
-    except BaseException:
-        if not waiting.withdrawn and waiting.failure is None:
-            file.abandoned_commits += (waiting,)
-        raise
-    return result.attrs[0]
 
 
 def _has_queued_changes(file: File) -> bool:

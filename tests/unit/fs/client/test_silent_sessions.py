@@ -15,9 +15,10 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api.locking import LOCK_GRACE_S, OFFSET_MAX
 from cfs.core.api.meta import Commit
-from cfs.core.errors import FsError, NotFound, Refused, Unavailable
+from cfs.core.errors import DeadlineExceeded, FsError, NotFound, Refused, Unavailable
 from cfs.core.ledger import UNIDENTIFIED
 from cfs.core.meta import read
+from cfs.fs.client.buffers.dirty import HOLE_BYTES_MAX
 from cfs.fs.client.buffers.writeback import STREAM_BYTES_MIN
 from cfs.fs.client.files import Files
 from cfs.fs.meta.leases import revocations, silent_sessions
@@ -40,7 +41,7 @@ def virtual_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 async def clients(world: World, **limits: Any) -> tuple[Files, Files, int]:
     """Return a mount, another client, and a directory that is delegated to the first."""
     world.map = replace(world.map, level=levels.SILENT_SESSIONS)
-    a, b = await world.client("a", wait_s=math.inf, **limits), await world.client("b")
+    a, b = await world.client("a", **{"wait_s": math.inf} | limits), await world.client("b")
     a.client.programs.default = UNIDENTIFIED
     for files in (a, b):
         await files.getattr(1)
@@ -234,6 +235,44 @@ def test_a_commit_whose_flush_was_cancelled_is_no_other_clients_write(
         await trio.sleep(5)
         expected = b"from b" if rival == "writes" else b"new".ljust(size, b"n")
         assert await b.read_file("/work/f") == expected
+
+    run(scenario, seeds=2)
+
+
+@pytest.mark.parametrize("truncates", [False, True], ids=["fallocate", "truncate"])
+@pytest.mark.parametrize(("write_at_s", "delay_s"), [(0.5, 1.8), (1.2, 1.8), (1.2, 3)])
+def test_a_change_that_timed_out_is_no_other_clients_write(
+    write_at_s: float, delay_s: float, *, truncates: bool
+) -> None:
+    size = HOLE_BYTES_MAX + 1
+
+    def delay_change(_method: str, request: Any) -> float:
+        return delay_s * any(getattr(op, "size", 0) == size for op in getattr(request, "ops", ()))
+
+    async def scenario(world: World) -> None:
+        async def change() -> None:
+            with pytest.raises(DeadlineExceeded):
+                await (a.setattr(ino, size=size) if truncates else a.fallocate(fh, 0, 0, size))
+
+        a, b, _ = await clients(world, flush_age_s=20, wait_s=1)
+        await a.write_file("/work/f", b"old", sync=True)
+        ino = (await a.walk("/work/f")).ino
+        fh = await a.open(ino, os.O_WRONLY)
+        a.client.local.try_setattr = lambda _op: None  # as when the extents are not cached
+        world.call_delay = delay_change
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(change)
+            await trio.sleep(write_at_s)
+            if delay_s == 3:  # the write waits for the outcome, but not for ever
+                with pytest.raises(DeadlineExceeded):
+                    await a.write(fh, 0, b"bad")
+            await a.write(fh, 0, b"new")
+        await trio.sleep(5)
+        world.call_delay = None
+        await a.sync()
+        for files in (a, b):
+            assert (await files.getattr(ino)).size == size
+            assert await files.read(await files.open(ino, os.O_RDONLY), 0, 4) == b"new\0"
 
     run(scenario, seeds=2)
 
