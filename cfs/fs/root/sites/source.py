@@ -165,30 +165,27 @@ class Source:
         current, can_call = read_site(state), self._can_call(state)
         name = self._replica.cluster().name
         rate, observed = read_replication(state).rate, self._site_state.observed
-        if current is None:
-            return site.Site(
-                name=name,
-                role=SiteRole.WRITES,
-                term=1,
-                can_call=can_call,
-                rate=rate,
-                rolled_back=restore_hold.is_rolled_back(state),
-                finds_chunks=True,
-            )
-        return site.Site(
+        unpaired = site.Site(
             name=name,
+            role=SiteRole.WRITES,
+            term=1,
+            can_call=can_call,
+            rate=rate,
+            rolled_back=restore_hold.is_rolled_back(state),
+            finds_chunks=True,
+        )
+        if current is None:
+            return unpaired
+        return msgspec.structs.replace(
+            unpaired,
             role=current.role,
             term=current.term,
             moment=current.moment,
             moment_ms=current.moment_ms,
-            can_call=can_call,
             safe_failback=True,
             paused=is_paused(state),
-            rate=rate,
             full=observed.full,
             trouble=observed.trouble,
-            rolled_back=restore_hold.is_rolled_back(state),
-            finds_chunks=True,
             missing_bytes=observed.missing_bytes,
         )
 
