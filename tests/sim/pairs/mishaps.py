@@ -68,7 +68,8 @@ async def damage_backup(rig: Rig, folder: str = "") -> bool:
         verified = await rig.primary.backup("verify", "--all")
         newest = max(before, default=0)
         is_hit = after.get(newest) != before.get(newest) and max(after, default=0) <= newest
-        if is_hit and not verified.code and folder == "backups" and not corrupt:
+        lost_manifest = folder == "backups" and not corrupt
+        if is_hit and not verified.code and lost_manifest and rig.had_metadata_restore:
             # Without its manifest, a backup that a restored cluster has forgotten looks unfinished.
             status = await rig.primary.command("backup_status")
             is_hit = any(destination["number"] >= newest for destination in status["destinations"])
@@ -226,6 +227,7 @@ async def lose_and_restore(rig: Rig, *options: object) -> Machine:
     command = await site.cfs(*words, directory=rig.new_name("meta"))
     rig.require(not command.code, f"the metadata is not restored: {command.lines}")
     site.cluster.watch.commands.clear()  # the logs continue from the backup
+    rig.had_metadata_restore = True
     return machine
 
 

@@ -59,6 +59,7 @@ class Rig:
         """How far the true time has jumped ahead of the simulator's clock."""
         self.has_whole_backup = False
         self.had_mishap = False
+        self.had_metadata_restore = False
         self.oldest_shared_key = 0
         """The version of the primary's oldest volume key when the secondary was added."""
         self.held_data: set[object] = set()
