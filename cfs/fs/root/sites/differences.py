@@ -17,6 +17,7 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 import msgspec
+import trio.lowlevel
 
 from cfs.core.api.annex import ANNEX
 from cfs.core.api.meta import Attr
@@ -28,6 +29,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.numbers import identity, snapshot_ino
 
 PIECE_BYTES = 4 << 20
+STEPS_PER_TURN = 1024
 ANNEX_PART = b"\0annex"
 """The placeholder name of the S3 gateway's hidden state directory in failback paths.
 
@@ -72,11 +74,18 @@ class Tree:
         self.files = files
         self.root = root
         self._entries = EntryCopier(files, None)
+        self._steps = 0
 
     @classmethod
     def of_snapshot(cls, files: Files, slot: int, root: int = ROOT_INO) -> Tree:
         """Return the tree of one volume in a snapshot of the whole file system."""
         return cls(files, snapshot_ino(slot, root))
+
+    async def step(self) -> None:
+        """Count work on one entry, and yield at intervals, because Raft shares this event loop."""
+        self._steps += 1
+        if not self._steps % STEPS_PER_TURN:
+            await trio.lowlevel.checkpoint()
 
     async def entries(self, directory: Attr | None, path: bytes) -> dict[bytes, Attr]:
         """List the directory at `path`. Anything that is not a directory has no entries."""
@@ -85,6 +94,7 @@ class Tree:
             return entries
         listing = [entry async for page in self.files.pages(directory.ino) for entry in page]
         for listed in listing:
+            await self.step()
             attr = await self._entries.entry_attr(listed)
             if attr is not None and attr.volume != ALL_VOLUMES:
                 name = ANNEX_PART if listed.name == ANNEX else listed.name
@@ -120,6 +130,7 @@ class Tree:
         """Yield a directory entry and everything below it, parents first, in a stable order."""
         waiting = [(path, top)]
         while waiting:
+            await self.step()
             path, attr = waiting.pop()
             yield path, attr
             below = await self.entries(attr, path)
@@ -254,6 +265,7 @@ async def changes(
     """
     waiting = [(top, await base.find(top), await other.find(top)) for top in tops]
     while waiting:
+        await base.step()
         path, old, new = waiting.pop()
         if not relevant(path):
             continue

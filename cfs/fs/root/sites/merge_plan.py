@@ -25,7 +25,7 @@ from __future__ import annotations
 import posixpath
 import stat
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -66,6 +66,9 @@ FIRST_USER = 1000
 Lower uids are service accounts, and one application may use several of them.
 """
 NO_MERGE = "--no-merge was given"
+
+_Waiting = list[tuple[bytes, list[Attr | None]]]
+"""The paths that remain to be compared, each with its entry in the three trees."""
 
 
 @dataclass(frozen=True)
@@ -205,12 +208,13 @@ async def make_plan(
     theirs = {change.path: change for change in plan.promoted}
     wanted: list[Change] = []
     for change in plan.old_primary:
+        await survey.step()
         other = theirs.get(change.path)
         if other is None or not await equal(old_primary, change.new, promoted, other.new, pace):
             wanted.append(change)
         elif is_directory(change.new):  # both sites made it, which says nothing about its contents
             del theirs[change.path]
-    plan.units = _divide(plan, wanted, theirs, survey)
+    plan.units = await _divide(plan, wanted, theirs, survey)
     return plan
 
 
@@ -220,6 +224,7 @@ class _Survey:
     def __init__(self, common: Tree, old_primary: Tree, promoted: Tree, plan: Plan) -> None:
         self._trees = common, old_primary, promoted
         self.plan = plan
+        self.step = common.step
         self.root_names: set[bytes] = set()
         self.links: set[tuple[bytes, bytes, int]] = set()
         """The symlinks that may force failback to merge subtrees together: path, target, owner."""
@@ -227,28 +232,23 @@ class _Survey:
         """Listings of the old primary, which is read-only, that were read before their turn."""
 
     async def run(self) -> None:
-        common, _, promoted = self._trees
         tops = [await tree.find(b"") for tree in self._trees]
-        waiting: list[tuple[bytes, list[Attr | None]]] = [(b"", tops)]
+        waiting: _Waiting = [(b"", tops)]
         stack: list[tuple[bytes, _Directory]] = []
         while waiting:
+            await self.step()
             path, versions = waiting.pop()
             del stack[path.count(b"/") :]
             if any(map(is_directory, versions)):
-                listings = [
-                    await common.entries(versions[0], path),
-                    await self._list_old_primary(path, versions[1], waiting),
-                    await promoted.entries(versions[2], path),
-                ]
+                listings = await self._list(path, versions, waiting)
                 names = set[bytes]().union(*listings)
                 if not path:
                     self.root_names = names
                 stack.append((path, _describe(versions, names)))
                 self._compare_classes(versions, stack)
-                waiting += [
-                    (path + b"/" + name, [listing.get(name) for listing in listings])
-                    for name in sorted(names, reverse=True)
-                ]
+                for name in sorted(names, reverse=True):
+                    await self.step()
+                    waiting.append((path + b"/" + name, [each.get(name) for each in listings]))
             if await self._compare(path, versions):
                 self.plan.directories.update(stack)
                 if any(attr is not None and not is_directory(attr) for attr in versions):
@@ -268,8 +268,23 @@ class _Survey:
         if (after != is_above and (is_new or after != before)) or (was_own and after != before):
             self.plan.classes.append(ClassChange(path, there, before, was_own))
 
+    async def _list(
+        self, path: bytes, versions: list[Attr | None], waiting: _Waiting
+    ) -> list[dict[bytes, Attr]]:
+        """List a directory in the three trees together, so that both sites work at once."""
+        listings: list[dict[bytes, Attr]] = [{}, {}, {}]
+
+        async def read(index: int) -> None:
+            if index == 1:
+                listings[index] = await self._list_old_primary(path, versions[index], waiting)
+            else:
+                listings[index] = await self._trees[index].entries(versions[index], path)
+
+        await run_all(read, range(len(listings)))
+        return listings
+
     async def _list_old_primary(
-        self, path: bytes, attr: Attr | None, waiting: list[tuple[bytes, list[Attr | None]]]
+        self, path: bytes, attr: Attr | None, waiting: _Waiting
     ) -> dict[bytes, Attr]:
         """List a directory of the old primary, together with the next ones that are waiting."""
         if not is_directory(attr):
@@ -345,16 +360,18 @@ class _Joined:
         return sets
 
 
-def _divide(
+async def _divide(
     plan: Plan, wanted: list[Change], theirs: dict[bytes, Change], survey: _Survey
 ) -> list[Unit]:
     """Group the old primary's changes into all-or-nothing sets, and decide which can be merged."""
-    joined = _join(plan, survey.links)
+    joined = await _join(plan, survey)
     changes: dict[bytes, list[Change]] = defaultdict(list)
     for change in wanted:
+        await survey.step()
         changes[joined.find(plan.key_of(change.path))].append(change)
     obstacles: dict[bytes, bytes] = {}
     for path in theirs:
+        await survey.step()
         obstacles.setdefault(joined.find(plan.key_of(path)), path)
     contested = {
         owner: change.path
@@ -364,9 +381,11 @@ def _divide(
     }
     stems: dict[bytes, set[bytes]] = defaultdict(set)
     for name in survey.root_names:
+        await survey.step()
         stems[b"/" + stem_of(name)].update(database_files(b"/" + name))
     members, units = joined.members(), []
     for leader, unit_changes in changes.items():
+        await survey.step()
         tops = sorted({top for key in members[leader] for top in stems.get(key, {key})})
         unit = Unit(members[leader], tops, unit_changes)
         if not plan.options.merge:
@@ -379,16 +398,18 @@ def _divide(
     return units
 
 
-def _join(plan: Plan, links: Iterable[tuple[bytes, bytes, int]]) -> _Joined:
+async def _join(plan: Plan, survey: _Survey) -> _Joined:
     """Group the changes that failback must merge together, as an inode or symlink joins them."""
     joined = _Joined()
     first: dict[tuple[int, int], bytes] = {}
     for change in (*plan.old_primary, *plan.promoted):
+        await survey.step()
         key = plan.key_of(change.path)
         for attr in (change.old, change.new):
             if attr is not None:
                 joined.join(first.setdefault(identity(attr.ino), key), key)
-    for path, target, owner in sorted(links):
+    for path, target, owner in sorted(survey.links):
+        await survey.step()
         for reached in _destinations(path, target):
             directory = plan.directories.get(reached)
             if directory is not None and owner in directory.owners:

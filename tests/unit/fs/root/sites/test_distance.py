@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -21,7 +22,7 @@ from cfs.core.meta.extents import extent_of
 from cfs.core.segment import container
 from cfs.fs.data.fragments import Segment
 from cfs.fs.data.segment_reader import SegmentReader
-from cfs.fs.root.sites import chunks, merge_plan
+from cfs.fs.root.sites import chunks, differences, merge_plan
 from cfs.fs.root.sites.chunks import Chunks, Losses, Metered, Records, Transfers
 from cfs.fs.root.sites.differences import Tree
 from cfs.net.outbox import QUEUE_BYTES_MAX
@@ -183,4 +184,51 @@ def test_failback_lists_small_directories_of_the_old_primary_together(
         assert len(listed) == len(set(listed)) == 41
         assert at_most - 1 <= len(times) <= at_most
 
+    with_sites(scenario)
+
+
+def test_failback_lists_a_directory_at_both_sites_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(sites: Sites) -> None:
+        await sites.diverge({"/file": "common"})
+        entries, began = Tree.entries, trio.current_time()
+
+        async def slowly(tree: Tree, directory: Any, path: bytes) -> Any:
+            await trio.sleep(ROUND_TRIP_S)
+            return await entries(tree, directory, path)
+
+        monkeypatch.setattr(Tree, "entries", slowly)
+        assert (await sites.merging(sites.b).plan(merge_plan.Options())).entry_count == 2
+        assert trio.current_time() - began < 2 * ROUND_TRIP_S
+
+    with_sites(scenario)
+
+
+def test_failback_lets_raft_run_while_it_compares_a_large_directory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    calls: Counter[int] = Counter()
+
+    class Turns(trio.abc.Instrument):
+        number = 0
+
+        def before_task_step(self, _task: Any) -> None:
+            Turns.number += 1
+
+    def counted(function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any) -> Any:
+            calls[Turns.number] += 1
+            return function(*arguments)
+
+        return call
+
+    async def scenario(sites: Sites) -> None:
+        await sites.diverge({"/d/file": "common"})
+        await edit(sites.a, {f"/d/{number}": "" for number in range(100)})
+        trio.lowlevel.add_instrument(Turns())
+        assert len((await sites.merging(sites.b).plan(merge_plan.Options())).old_primary) == 100
+        assert max(calls.values()) <= 20
+
+    monkeypatch.setattr(differences, "STEPS_PER_TURN", 10)
+    for owner, name in ((merge_plan, "differs"), (merge_plan.Plan, "key_of"), (Tree, "resolve")):
+        monkeypatch.setattr(owner, name, counted(getattr(owner, name)))
     with_sites(scenario)
