@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from cfs.core import levels
+
 PARTS = {
     "unit": "static unit",
     "models": "contract model scenario",
@@ -33,10 +35,12 @@ PARTS = {
     "guests": "guests/*",
 }
 """The directories or modules of each part. A module belongs to the first part that matches it."""
+BY_LEVEL = "tests/upgrade/test_previous_release.py"
+"""This module takes hours, so it has a target for each earlier feature level, such as `PATH[8]`."""
 
 
 def targets(top: Path) -> dict[str, list[str]]:
-    """Return the paths of each part, which get one pytest process each."""
+    """Return the targets of each part, which get one pytest process each."""
     parts: dict[str, list[str]] = {}
     for part, patterns in PARTS.items():
         found = []
@@ -46,4 +50,14 @@ def targets(top: Path) -> dict[str, list[str]]:
             found += sorted(str(path.relative_to(top)) for path in top.glob(glob))
         taken = {path for paths in parts.values() for path in paths}
         parts[part] = [path for path in dict.fromkeys(found) if path not in taken]
-    return parts
+    return {part: [t for path in paths for t in _split(path)] for part, paths in parts.items()}
+
+
+def selection(target: str) -> tuple[str, ...]:
+    """Return the pytest arguments that select the tests of a target."""
+    path, bracket, level = target.partition("[")
+    return (path, "-k", bracket + level) if bracket else (path,)
+
+
+def _split(path: str) -> list[str]:
+    return [f"{path}[{n}]" for n in range(2, levels.newest())] if path == BY_LEVEL else [path]

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from tools.acceptance import tree
+from tools.acceptance.parts import selection
 from tools.acceptance.record import UNFINISHED, Attempt, Record
 from tools.shell import BuildError
 
@@ -47,7 +48,7 @@ def _run(top: Path, started: Attempt) -> Attempt:
     passed, failed, gaps = 0, [], []
     with tempfile.TemporaryDirectory() as directory:
         report = Path(directory, "report.xml")
-        command = (sys.executable, "-m", "pytest", f"--junitxml={report}", target)
+        command = (sys.executable, "-m", "pytest", f"--junitxml={report}", *selection(target))
         # PYTEST_ADDOPTS could deselect tests, which the report would not show.
         environment = {**os.environ, "CFS_FULL_SIZE": "1", "PYTEST_ADDOPTS": ""}
         code = subprocess.call(command, cwd=top, env=environment)  # noqa: S603 - no shell

@@ -2,12 +2,13 @@
 
 import re
 import subprocess
+import sys
 
 import pytest
 
 from tools.acceptance import runner, tree
 from tools.acceptance.__main__ import main
-from tools.acceptance.parts import targets
+from tools.acceptance.parts import BY_LEVEL, selection, targets
 from tools.shell import TOP, BuildError, git
 
 STEADY = """
@@ -68,9 +69,22 @@ def checkout(tmp_path, monkeypatch, capsys):
 def test_every_module_is_in_exactly_one_part():
     parts = targets(TOP)
     assert all(parts.values())
-    paths = [TOP / path for paths in parts.values() for path in paths]
+    paths = [TOP / path for part in parts.values() for path in {selection(t)[0] for t in part}]
     for module in (TOP / "tests").rglob("test_*.py"):
         assert sum(module.is_relative_to(path) for path in paths) == 1, module
+
+
+@pytest.mark.slow
+def test_the_targets_of_the_feature_levels_select_every_test_once():
+    def collected(target):
+        command = sys.executable, "-m", "pytest", "--collect-only", "-m", "", *selection(target)
+        output = subprocess.check_output(command, cwd=TOP, text=True, timeout=300)
+        return [line for line in output.splitlines() if line.startswith(f"{BY_LEVEL}::")]
+
+    names = collected(BY_LEVEL)
+    split = [target for target in targets(TOP)["upgrade"] if target.startswith(BY_LEVEL)]
+    assert {re.sub(r"::\w+", "", name) for name in names} == set(split)
+    assert set(collected(f"{BY_LEVEL}[8]")) == {name for name in names if name.endswith("[8]")}
 
 
 def test_the_tree_is_everything_but_markdown_and_the_record(checkout):
