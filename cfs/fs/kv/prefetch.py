@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from time import monotonic
 from typing import TypeVar, TypeVarTuple
 
@@ -37,6 +38,7 @@ RUN_S = 0.02
 """The sum of such waits after which a run is interrupted, too."""
 THREADS_MAX = 32
 
+_SCHEDSTAT = Path("/proc/thread-self/schedstat")
 _T = TypeVar("_T")
 _Args = TypeVarTuple("_Args")
 
@@ -70,6 +72,7 @@ class Restartable:
 class _Thread(threading.local):
     work: Restartable | None = None
     faults = 0
+    run_delay_s = 0.0
 
 
 _thread = _Thread()
@@ -164,11 +167,17 @@ class Prefetcher:
         return end
 
     def after(self, began: float) -> None:
-        """Note how long a read took. One without a page fault has only waited for a CPU."""
+        """Turn cold if the recent page faults were slow on average, not counting waits for a CPU.
+
+        The counters are too costly for every read, so they cover the time since the last slow one.
+        A slow disk may therefore show only at its second fault.
+        """
         global _cold_until
         if (now := monotonic()) - began >= SLOW_S and self._is_used:
             faults, _thread.faults = _thread.faults, thread_faults()
-            if _thread.faults > faults:
+            delay_s, _thread.run_delay_s = _thread.run_delay_s, thread_run_delay_s()
+            disk_s = now - began - (_thread.run_delay_s - delay_s)
+            if _thread.faults > faults and disk_s >= SLOW_S * (_thread.faults - faults):
                 _cold_until, self._cached_reads = now + COLD_S, 0
 
     def close(self) -> None:
@@ -185,6 +194,14 @@ class Prefetcher:
 def thread_faults() -> int:
     """Return how many page faults of the calling thread have needed a disk."""
     return resource.getrusage(resource.RUSAGE_THREAD).ru_majflt
+
+
+def thread_run_delay_s() -> float:
+    """Return how long the calling thread has waited for a CPU, or 0 if the kernel does not say."""
+    try:
+        return int(_SCHEDSTAT.read_bytes().split()[1]) / 1e9
+    except OSError:
+        return 0.0
 
 
 async def _finished(future: Future[None]) -> None:

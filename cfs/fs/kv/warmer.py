@@ -21,7 +21,7 @@ from pathlib import Path
 
 import trio
 
-from cfs.fs.kv.prefetch import SLOW_S, expect_faults, thread_faults
+from cfs.fs.kv.prefetch import SLOW_S, expect_faults, thread_faults, thread_run_delay_s
 from cfs.net.log import LOG
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import Threads
@@ -84,10 +84,10 @@ class Warmer:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
             size, blocks = os.fstat(file.fileno()).st_size, _blocks_read()
             for _ in range(SAMPLED_PAGES):
-                began = time.monotonic()
+                delay_s, began = thread_run_delay_s(), time.monotonic()
                 os.pread(file.fileno(), 1, secrets.randbelow(size + 1))
                 if _blocks_read() > blocks:
-                    return time.monotonic() - began >= SLOW_S
+                    return time.monotonic() - began - (thread_run_delay_s() - delay_s) >= SLOW_S
         return False
 
     def _read(self, offset: int) -> None:
