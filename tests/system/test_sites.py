@@ -35,8 +35,6 @@ OTHER = ("--storage", *full((6, "--profile", "4+2"), (2, "--profile", "1+1")))
 FILES = full(2000, 60)
 LATE = full(20_000, 200)
 MANY = full(100_000, 100)
-FAILBACK_S = 900
-"""The limit for a failback that hangs. One of 120,000 files takes about 100 s on two idle cores."""
 LARGE = ("late", "many")
 """Large test directories that are compared between sites by listing, not by file contents."""
 
@@ -367,7 +365,7 @@ def test_a_forced_failover_loses_no_more_than_it_reports(sites):
 
     a.up(*SMALL)
     until(lambda: site_status(a)["role"] == "aside", seconds=30, what="site-a becomes read-only")
-    cfs_json("failback", "--dir", a.state / "admin", timeout=FAILBACK_S)
+    cfs_json("failback", "--dir", a.state / "admin", timeout=100)
     assert site_status(a)["role"] == "writes"
     for load in loads:  # nothing that was acknowledged is missing
         load.check_prefix(a.mount, time.time())
@@ -425,7 +423,7 @@ def test_failback_after_both_sites_wrote_during_a_partition(sites):
     with pytest.raises(OSError, match="Read-only"):
         (a.mount / "more").touch()
 
-    cfs_json("failback", "--dir", b.state / "admin", timeout=FAILBACK_S)
+    cfs_json("failback", "--dir", b.state / "admin", timeout=100)
     assert (a.mount / "both").read_text() == "changed by b"
     assert (a.mount / "gone").read_text() == "changed by b"
     assert (a.mount / "sealed").read_bytes() == bytes(range(255)) * 400
@@ -538,14 +536,14 @@ def test_sqlite_git_and_revoked_keys_come_through_failback(sites):
 
     diverge(a, b, work)
     snapshots = set((b.mount / ".snapshots").iterdir())
-    plan = cfs("failback", "--dry-run", *at_a, timeout=FAILBACK_S).stdout
+    plan = cfs("failback", "--dry-run", *at_a).stdout
     assert re.search(r"merge +added +/home/ann/notes", plan)
     assert re.search(r"set aside +modified +/app\.db-wal", plan)
     assert f"{revoked} stays revoked" in plan
     assert set((b.mount / ".snapshots").iterdir()) == snapshots
     assert not (b.mount / "home/ann/notes").exists()
 
-    result = cfs_json("failback", *at_a, timeout=FAILBACK_S).stdout.splitlines()[-1]
+    result = cfs_json("failback", *at_a, timeout=200).stdout.splitlines()[-1]
     assert rows(a.mount / "app.db") == {"common": 50, "b": 50}
     git(a.mount / "repo", "fsck", "--strict")
     assert git(a.mount / "repo", "log", "--format=%s").split() == ["b", "common"]
@@ -606,7 +604,7 @@ def test_postgresql_comes_through_a_failback_that_is_killed_halfway(sites, tmp_p
     b.kill_all()
     up = ("up", "--state", b.state, "--mount", b.mount, "--no-trial", *OTHER, *SMALL)
     until(lambda: not cfs(*up, check=False, timeout=300).returncode, seconds=300, what="b is down")
-    cfs_json("failback", "--dir", b.state / "admin", timeout=FAILBACK_S)
+    cfs_json("failback", "--dir", b.state / "admin", timeout=900)
     counts = "select who, count(*) from t group by who"
     postgres("pg_checksums", "-D", a.mount / "pg", "--check")
     assert query(a, counts) == "b|99"
