@@ -35,6 +35,8 @@ OTHER = ("--storage", *full((6, "--profile", "4+2"), (2, "--profile", "1+1")))
 FILES = full(2000, 60)
 LATE = full(20_000, 200)
 MANY = full(100_000, 100)
+FAILBACK_S = full(300, 100)
+"""A failback compares and copies all metadata: about 1 ms for each file, on a core of 2 GHz."""
 LARGE = ("late", "many")
 """Large test directories that are compared between sites by listing, not by file contents."""
 
@@ -365,7 +367,7 @@ def test_a_forced_failover_loses_no_more_than_it_reports(sites):
 
     a.up(*SMALL)
     until(lambda: site_status(a)["role"] == "aside", seconds=30, what="site-a becomes read-only")
-    cfs_json("failback", "--dir", a.state / "admin", timeout=100)
+    cfs_json("failback", "--dir", a.state / "admin", timeout=FAILBACK_S)
     assert site_status(a)["role"] == "writes"
     for load in loads:  # nothing that was acknowledged is missing
         load.check_prefix(a.mount, time.time())
@@ -423,7 +425,7 @@ def test_failback_after_both_sites_wrote_during_a_partition(sites):
     with pytest.raises(OSError, match="Read-only"):
         (a.mount / "more").touch()
 
-    cfs_json("failback", "--dir", b.state / "admin", timeout=100)
+    cfs_json("failback", "--dir", b.state / "admin", timeout=FAILBACK_S)
     assert (a.mount / "both").read_text() == "changed by b"
     assert (a.mount / "gone").read_text() == "changed by b"
     assert (a.mount / "sealed").read_bytes() == bytes(range(255)) * 400
@@ -543,7 +545,7 @@ def test_sqlite_git_and_revoked_keys_come_through_failback(sites):
     assert set((b.mount / ".snapshots").iterdir()) == snapshots
     assert not (b.mount / "home/ann/notes").exists()
 
-    result = cfs_json("failback", *at_a, timeout=200).stdout.splitlines()[-1]
+    result = cfs_json("failback", *at_a, timeout=FAILBACK_S + 100).stdout.splitlines()[-1]
     assert rows(a.mount / "app.db") == {"common": 50, "b": 50}
     git(a.mount / "repo", "fsck", "--strict")
     assert git(a.mount / "repo", "log", "--format=%s").split() == ["b", "common"]
