@@ -77,6 +77,42 @@ def test_threads_take_the_page_faults(tmp_path, monkeypatch, prefetches):
     assert faults < 10 if prefetches else faults > READS
 
 
+@pytest.mark.parametrize(
+    "preloads", [True, pytest.param(False, marks=pytest.mark.acceptance, id="control")]
+)
+def test_a_long_read_does_not_restart_for_every_page(tmp_path, monkeypatch, preloads):
+    monkeypatch.setattr(prefetch, "_cold_until", 0.0)
+    monkeypatch.setattr(host_cluster, "Counter", Scattered)
+    monkeypatch.setattr(host_cluster, "LmdbStore", lambda p: LmdbStore(p, prefetches=True))
+    if not preloads:
+        monkeypatch.setattr(prefetch, "RESTARTS_MAX", 0)
+    image, log = new_image(tmp_path / "disk.img", 1 << 28), MemoryDirectory()
+    keys, reads = random.Random(1).sample(KEYS, 1024), []
+
+    def query(kv):
+        for key in keys:
+            reads.append(key)
+            assert kv.get(key) == VALUE
+        return listing(kv)
+
+    async def fill(path):
+        async with host_cluster.running(path, count=1, disk=lambda _: log) as (cluster, _):
+            await cluster.propose(b"fill")
+
+    async def main(path):
+        async with host_cluster.running(path, count=1, disk=lambda _: log) as (cluster, _):
+            state, faults = (await cluster.leader()).state, prefetch.thread_faults()
+            assert await prefetch.restarting(state.query, query) == 10 * READS
+            assert prefetch.thread_faults() - faults < 10
+
+    with mounted(image, tmp_path / "build") as path:
+        trio.run(fill, path)
+    with HardDisks([image]) as disks:
+        trio.run(main, disks.paths[0])
+    print(f"reads of each key: {len(reads) / len(keys):.1f}")
+    assert (len(reads) < 100 * len(keys)) == preloads
+
+
 def test_an_eviction_is_noticed_before_the_first_fault(tmp_path, monkeypatch):
     monkeypatch.setattr(prefetch, "_cold_until", 0.0)
     monkeypatch.setattr(prefetch, "COLD_S", 600)

@@ -37,6 +37,8 @@ TIMEOUT_S = 0.001
 RUN_S = 0.02
 """The sum of such waits after which a run is interrupted, too."""
 THREADS_MAX = 32
+RESTARTS_MAX = 8
+"""The interruptions after which a thread loads all pages of a long read; see `preloading`."""
 
 _SCHEDSTAT = Path("/proc/thread-self/schedstat")
 _T = TypeVar("_T")
@@ -46,18 +48,22 @@ _Args = TypeVarTuple("_Args")
 class NotCached(Exception):
     """A read needs the disk. Await `wait()`, then start again."""
 
-    def __init__(self, wait: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, wait: Callable[[], Awaitable[None]], prefetcher: Prefetcher | None = None
+    ) -> None:
         super().__init__()
         self.wait = wait
+        self.prefetcher = prefetcher
 
 
 class Restartable:
     """The runs of one piece of work. No read interrupts it twice, so it ends."""
 
-    __slots__ = ("fetched", "waited_s")
+    __slots__ = ("fetched", "restarts", "waited_s")
 
     def __init__(self) -> None:
         self.fetched: set[Hashable] = set()
+        self.restarts = 0
         self.waited_s = 0.0
 
     def run(self, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
@@ -126,6 +132,21 @@ async def rehearse_each(function: Callable[[_T], object], items: Iterable[_T]) -
             await rehearse(function, item)
 
 
+def preloading(read: Callable[[], _T], preload: Callable[[], object]) -> _T:
+    """Call a long `read`, for which a restart at every missing page would take quadratic time.
+
+    After a few restarts it waits once for `preload`, which reads the same pages in a thread.
+    """
+    try:
+        return read()
+    except NotCached as miss:
+        if (work := _thread.work) and miss.prefetcher:
+            work.restarts += 1
+            if work.restarts == RESTARTS_MAX:
+                miss.wait = partial(miss.prefetcher.preload, preload)
+        raise
+
+
 def if_cached(default: _T, function: Callable[[*_Args], _T], *args: *_Args) -> _T:
     """Call a function, or return `default` if it needs the disk. A thread then loads that page."""
     if not is_cold():
@@ -142,6 +163,8 @@ class Prefetcher:
     def __init__(self, *, is_used: bool) -> None:
         self._is_used = is_used
         self._threads = ThreadPoolExecutor(THREADS_MAX, "prefetch")
+        self._preloaders = ThreadPoolExecutor(THREADS_MAX, "preload")
+        """Long reads have their own threads, so that log entries never wait behind them."""
         self._unfinished: set[Future[None]] = set()
         self._cached_reads = 0
 
@@ -159,7 +182,7 @@ class Prefetcher:
         try:
             future.result(0 if is_hopeless else TIMEOUT_S)
         except TimeoutError:
-            raise NotCached(partial(_finished, future)) from None
+            raise NotCached(partial(_finished, future), self) from None
         work.waited_s += (end := monotonic()) - now
         self._cached_reads += is_alone
         if self._cached_reads >= WARM_READS:
@@ -180,8 +203,17 @@ class Prefetcher:
             if _thread.faults > faults and disk_s >= SLOW_S * (_thread.faults - faults):
                 _cold_until, self._cached_reads = now + COLD_S, 0
 
+    async def preload(self, read: Callable[[], object]) -> None:
+        """Wait for a long read in a thread. It must fail once the store is closed."""
+        future = self._preloaders.submit(read)  # the real reader meets its errors
+        try:
+            await _finished(future)
+        finally:
+            future.cancel()
+
     def close(self) -> None:
-        """End the threads, and wait for their reads."""
+        """End the threads, and wait for their single reads."""
+        self._preloaders.shutdown(wait=False, cancel_futures=True)
         self._threads.shutdown(cancel_futures=True)
 
     def _load(self, read: Callable[[], object]) -> None:
@@ -204,10 +236,10 @@ def thread_run_delay_s() -> float:
         return 0.0
 
 
-async def _finished(future: Future[None]) -> None:
+async def _finished(future: Future[_T]) -> None:
     done, token = trio.Event(), trio.lowlevel.current_trio_token()
 
-    def wake(_future: Future[None]) -> None:
+    def wake(_future: Future[_T]) -> None:
         with suppress(trio.RunFinishedError):
             token.run_sync_soon(done.set)
 

@@ -611,7 +611,7 @@ class MetaService:
         def now() -> ChangedEntries:
             if not request.later:
                 leader.check_readable(request.session, (request.ino,))
-            return changed_inodes.compare_entries(leader.group.state, request)
+            return leader.group.state.query(lambda kv: changed_inodes.compare_entries(kv, request))
 
         return leader.serve_read(now)
 
@@ -640,7 +640,7 @@ class MetaService:
     async def _read_settled(self, shard: int, query: Callable[[Reader], _T]) -> _T:
         """Read a shard's current state, once no recovery point is partly applied."""
         leader = self.shard_leader(shard)
-        await rehearse(query, leader.group.state)
+        await rehearse(leader.group.state.query, query)
         await leader.group.read_barrier()
         await leader.barrier.wait(leader)
         return query(leader.group.state)
@@ -761,7 +761,7 @@ async def _answer(group: Group, query: bytes) -> bytes:
     while True:
         await group.read_barrier()
         try:
-            return work.run(queries.answer, group.state, query)
+            return work.run(group.state.query, lambda kv: queries.answer(kv, query))
         except NotCached as miss:
             await miss.wait()
 

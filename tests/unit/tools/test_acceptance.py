@@ -75,7 +75,9 @@ def test_every_module_is_in_exactly_one_part():
 
 
 @pytest.mark.slow
-def test_the_targets_of_the_feature_levels_select_every_test_once():
+def test_the_targets_of_the_feature_levels_select_every_test_once(monkeypatch):
+    monkeypatch.delenv("CFS_TEST_RESULTS", raising=False)
+
     def collected(target):
         command = sys.executable, "-m", "pytest", "--collect-only", "-m", "", *selection(target)
         output = subprocess.check_output(command, cwd=TOP, text=True, timeout=300)

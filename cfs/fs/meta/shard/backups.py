@@ -14,7 +14,7 @@ from cfs.fs.meta.shard.read_barrier import NO_SESSION
 
 async def read_records(leader: ShardLeader, request: ReadRecords) -> RecordPage:
     """Return the next records of a local snapshot."""
-    await rehearse(snapshot_records.read_page, leader.group.state, request)
+    await rehearse(leader.group.state.query, lambda kv: snapshot_records.read_page(kv, request))
     await leader.group.read_barrier()
     return snapshot_records.read_page(leader.group.state, request)
 

@@ -89,7 +89,9 @@ def _following(
     leader: ShardLeader, request: meta.Lookup, entry: meta.DirectoryEntry, *, plain: bool
 ) -> tuple[meta.DirectoryEntry, ...]:
     limit = min(request.following, snapshot_view.ENTRIES_MAX)
-    return read.listing(leader.group.state, request.parent, entry.cookie, limit, plain=plain)[0]
+    return leader.group.state.query(
+        lambda kv: read.listing(kv, request.parent, entry.cookie, limit, plain=plain)[0]
+    )
 
 
 def _leased(
@@ -122,7 +124,9 @@ def listing(
     limit = min(request.limit, snapshot_view.ENTRIES_MAX)
     try:
         leader.check_readable(request.session, (request.ino,))
-        entries, end = read.listing(state, request.ino, request.cookie, limit, plain=request.plain)
+        entries, end = state.query(
+            lambda kv: read.listing(kv, request.ino, request.cookie, limit, plain=request.plain)
+        )
         if request.ino == ROOT_INO:
             entries = tuple(visibility.seen(entry, volume) for entry in entries)
         leader.check_readable(request.session, (e.ino for e in entries if e.attr is not None))

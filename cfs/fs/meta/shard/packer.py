@@ -20,7 +20,7 @@ from cfs.core.errors import NoSpace
 from cfs.core.ids import ChunkId
 from cfs.core.meta import commands, read, results
 from cfs.core.times import is_future
-from cfs.fs.kv.prefetch import rehearse, restarting
+from cfs.fs.kv.prefetch import rehearse_each, restarting
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.net.periodic import run_periodically
 from cfs.net.ports import WallClock
@@ -91,9 +91,9 @@ class Packer:
         horizon = stamp_ns if is_ahead else now_ns - self._after_ns
         state = leader.group.state
         candidates = await restarting(
-            read.inline_candidates, state, horizon, BATCH_CHUNKS, first_id
+            state.query, lambda kv: read.inline_candidates(kv, horizon, BATCH_CHUNKS, first_id)
         )
-        await rehearse(lambda: [read.inode(state, candidate.ino) for candidate in candidates])
+        await rehearse_each(lambda candidate: read.inode(state, candidate.ino), candidates)
         batch: list[read.InlineCandidate] = []
         size = 0
         for candidate in candidates:

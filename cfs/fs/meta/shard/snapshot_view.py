@@ -46,9 +46,12 @@ def unleased(group: Group, state: Reader, ino: int) -> meta.GetAttrReply:
 
 def listing(group: Group, request: meta.ReadDir, volume: int | None) -> meta.ReadDirReply:
     """List a directory in a snapshot."""
-    state = history.snapshot_view(group.state, request.snapshot)
     limit = min(request.limit, ENTRIES_MAX)
-    entries, end = read.listing(state, request.ino, request.cookie, limit)
+    entries, end = group.state.query(
+        lambda kv: read.listing(
+            history.snapshot_view(kv, request.snapshot), request.ino, request.cookie, limit
+        )
+    )
     entries = tuple(visibility.seen(entry, volume) for entry in entries)
     return meta.ReadDirReply(
         at=group.applied, entries=entries, end=end, lease=0, leased=(0,) * len(entries)

@@ -52,8 +52,7 @@ def page(leader: ShardLeader, request: ListTrash) -> Any:
     limit = min(max(1, request.limit), PAGE_MAX)
     after = keys.trashed(request.stamp, request.ino) if request.stamp else b""
 
-    def now() -> ListTrashReply:
-        state = leader.group.state
+    def read_page(state: Reader) -> ListTrashReply:
         rows: list[TrashRow] = []
         scanned = limit + 1 + SKIPPED_MAX
         for count, row in enumerate(listing(state, after, scanned, reverse=request.newest_first)):
@@ -66,15 +65,14 @@ def page(leader: ShardLeader, request: ListTrash) -> Any:
                 return ListTrashReply(entries=_entries(state, rows), end=False, stamp=stamp)
         return ListTrashReply(entries=_entries(state, rows), end=True)
 
-    return leader.serve_read(now)
+    return leader.serve_read(lambda: leader.group.state.query(read_page))
 
 
 def find(leader: ShardLeader, request: FindTrash, *, tells_total: bool) -> Any:
     """Return one page of a search of the trash index."""
     limit = min(max(1, request.limit), PAGE_MAX)
 
-    def now() -> FindTrashReply:
-        state = leader.group.state
+    def search(state: Reader) -> FindTrashReply:
         inos, indexed = [request.ino], trash_index.is_complete(state)
         if not request.ino:
             inos, is_whole = _owned(state, request, limit)
@@ -89,7 +87,7 @@ def find(leader: ShardLeader, request: FindTrash, *, tells_total: bool) -> Any:
             total=size(state) if tells_total else int(not indexed),
         )
 
-    return leader.serve_read(now)
+    return leader.serve_read(lambda: leader.group.state.query(search))
 
 
 def _owned(state: Reader, request: FindTrash, limit: int) -> tuple[list[int], bool]:

@@ -3,6 +3,7 @@
 state           LMDB behind an in-memory overlay
 overlay         in-memory changes on top of a sorted store
 resident        keeps the root group's records in memory
+flushed         a view of the flushed records, for a thread that loads pages
 flush_delay     postpones flushes while a large directory is changing
 group_record    a group's header record in LMDB, key layout and record hashes
 transaction     one command's changes, applied atomically

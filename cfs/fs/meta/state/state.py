@@ -33,14 +33,18 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import TypeVar
 
 import lmdb
 
 from cfs.core import levels
 from cfs.core.errors import Corrupt, Unavailable
-from cfs.core.kv import ViewableStore, prefix_end
+from cfs.core.kv import Reader, ViewableStore, prefix_end
 from cfs.core.raft.message import Config, SnapshotMeta
+from cfs.fs.kv.prefetch import preloading
 from cfs.fs.meta.state.change_log import ChangeLog
+from cfs.fs.meta.state.flushed import Flushed
 from cfs.fs.meta.state.group_record import (
     KEY_BYTES_USER_MAX,
     META_PREFIX,
@@ -72,6 +76,7 @@ An LMDB read releases the GIL, and reacquiring it took up to 20 us in a profile.
 _RECORD_OVERHEAD_BYTES = 128
 RECENT_MAX = 256
 """The number of recent state digests kept for comparing replicas: 25 KB per Raft group."""
+_T = TypeVar("_T")
 _DIGEST_MASK = (1 << 128) - 1
 
 
@@ -258,6 +263,18 @@ class GroupState:
         if self._flushing is not None:
             layers.append(self._flushing)
         return merged(layers, self._below(start, end, reverse), start, end, reverse=reverse)
+
+    def query(self, function: Callable[[Reader], _T]) -> _T:
+        """Call a function that reads many records.
+
+        It must use only its reader and change nothing, because a thread may run it as well.
+        """
+
+        def preload() -> None:
+            with closing(Flushed(self._state.store, self._prefix)) as flushed:
+                function(flushed)
+
+        return preloading(lambda: function(self), preload)
 
     def transaction(self) -> Transaction:
         """Start a key-value transaction in which to apply one Raft command."""

@@ -56,6 +56,9 @@ class Clock:
 class State(MemoryStore):
     applied = 0
 
+    def query(self, function):
+        return function(self)
+
 
 class SharedGroup:
     """The state of one shard that Raft would replicate."""

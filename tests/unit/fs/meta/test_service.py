@@ -14,12 +14,12 @@ from cfs.core.api.meta import Held, Lease
 from cfs.core.api.volumes import DEFAULT_SCOPE
 from cfs.core.errors import FsError, SessionExpired, Unavailable, from_wire
 from cfs.core.ids import ROOT_INO, Ino, group_of, shard_of
-from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands
 from cfs.core.meta.shard import Shard
 from cfs.fs.meta.service import MetaService
 from cfs.fs.meta.transactions.leaders import Leaders
 from cfs.net.handlers import Context
+from tests.unit.fs.client.world import State
 
 SHARDS = 4
 
@@ -33,7 +33,7 @@ class Group:
     def __init__(self, shard):
         self.group = group_of(shard)
         self.machine = Shard(0, shard)
-        self.state = MemoryStore()
+        self.state = State()
         self.is_leader = self.ready = True
         self.leader, self.term, self.applied = 1, 1, 0
         self.others_over_s = trio.current_time()
