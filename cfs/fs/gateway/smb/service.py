@@ -131,13 +131,16 @@ class SmbService:
         """Return the listen address, the connected clients and Samba's last error."""
         host, port = self._configuration.host, self._configuration.port
         peers = self._peers([host, *self._addresses] if host else None)
+        domain = self._samba.winbind.report
+        if self._samba_epoch is None:  # a join waits for the controller, and smbd starts later
+            domain = replace(domain, controller="")
         return ServiceReport(
             protocol="smb",
             listen=listen_address(host, port),
             clients=tuple(sorted({address for address, _ in peers})),
             error=self._worker.last_error or self._start_error or self._forwarder.error,
             missing=self._paths.missing,
-            domain=self._samba.winbind.report if self._table.domain else None,
+            domain=domain if self._table.domain else None,
         )
 
     async def address_gained(self, address: str) -> None:
