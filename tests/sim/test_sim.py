@@ -77,6 +77,11 @@ def test_no_metadata_node_waits_for_its_disk_on_the_event_loop(mode):
     assert "1 runs" in require_success("--cold", *mode, "--seed", "1")
 
 
+@pytest.mark.acceptance
+def test_no_transaction_waits_for_the_disk_after_its_names_changed():
+    require_success("--cold", "--seed", "5")
+
+
 def test_a_wait_for_the_disk_on_the_event_loop_is_reported():
     program = """if True:
         from cfs.fs.meta.state import resident

@@ -42,20 +42,28 @@ def listing(state):
     return sum(len(list(state.scan(key, b"%08d" % (int(key) + 20)))) for key in starts)
 
 
+def filled_node(tmp_path, monkeypatch, *, prefetches):
+    """Return the disk image and the log of a stopped node that has stored all keys."""
+    monkeypatch.setattr(prefetch, "_cold_until", 0.0)
+    monkeypatch.setattr(host_cluster, "Counter", Scattered)
+    monkeypatch.setattr(host_cluster, "LmdbStore", lambda p: LmdbStore(p, prefetches=prefetches))
+    image, log = new_image(tmp_path / "disk.img", 1 << 28), MemoryDirectory()
+
+    async def fill(path):
+        async with host_cluster.running(path, count=1, disk=lambda _: log) as (cluster, _):
+            await cluster.propose(b"fill")
+
+    with mounted(image, tmp_path / "build") as path:
+        trio.run(fill, path)
+    return image, log
+
+
 @pytest.mark.parametrize(
     "prefetches", [True, pytest.param(False, marks=pytest.mark.acceptance, id="control")]
 )
 def test_threads_take_the_page_faults(tmp_path, monkeypatch, prefetches):
     """It counts the faults of the loop's thread, because times depend on the machine's load."""
-    monkeypatch.setattr(prefetch, "_cold_until", 0.0)
-    monkeypatch.setattr(host_cluster, "Counter", Scattered)
-    monkeypatch.setattr(host_cluster, "LmdbStore", lambda p: LmdbStore(p, prefetches=prefetches))
-    image = new_image(tmp_path / "disk.img", 1 << 28)
-    log = MemoryDirectory()
-
-    async def fill(path):
-        async with host_cluster.running(path, count=1, disk=lambda _: log) as (cluster, _):
-            await cluster.propose(b"fill")
+    image, log = filled_node(tmp_path, monkeypatch, prefetches=prefetches)
 
     async def main(path):
         async with host_cluster.running(path, count=1, disk=lambda _: log) as (cluster, nursery):
@@ -69,8 +77,6 @@ def test_threads_take_the_page_faults(tmp_path, monkeypatch, prefetches):
             print(f"longest wait of the loop: {1000 * max(gaps):.0f} ms")
             return prefetch.thread_faults() - faults
 
-    with mounted(image, tmp_path / "build") as path:
-        trio.run(fill, path)
     with HardDisks([image]) as disks:
         faults = trio.run(main, disks.paths[0])
         assert disks.seeks[0] > READS // 2
@@ -81,12 +87,9 @@ def test_threads_take_the_page_faults(tmp_path, monkeypatch, prefetches):
     "preloads", [True, pytest.param(False, marks=pytest.mark.acceptance, id="control")]
 )
 def test_a_long_read_does_not_restart_for_every_page(tmp_path, monkeypatch, preloads):
-    monkeypatch.setattr(prefetch, "_cold_until", 0.0)
-    monkeypatch.setattr(host_cluster, "Counter", Scattered)
-    monkeypatch.setattr(host_cluster, "LmdbStore", lambda p: LmdbStore(p, prefetches=True))
     if not preloads:
         monkeypatch.setattr(prefetch, "RESTARTS_MAX", 0)
-    image, log = new_image(tmp_path / "disk.img", 1 << 28), MemoryDirectory()
+    image, log = filled_node(tmp_path, monkeypatch, prefetches=True)
     keys, reads = random.Random(1).sample(KEYS, 1024), []
 
     def query(kv):
@@ -95,18 +98,12 @@ def test_a_long_read_does_not_restart_for_every_page(tmp_path, monkeypatch, prel
             assert kv.get(key) == VALUE
         return listing(kv)
 
-    async def fill(path):
-        async with host_cluster.running(path, count=1, disk=lambda _: log) as (cluster, _):
-            await cluster.propose(b"fill")
-
     async def main(path):
         async with host_cluster.running(path, count=1, disk=lambda _: log) as (cluster, _):
             state, faults = (await cluster.leader()).state, prefetch.thread_faults()
             assert await prefetch.restarting(state.query, query) == 10 * READS
             assert prefetch.thread_faults() - faults < 10
 
-    with mounted(image, tmp_path / "build") as path:
-        trio.run(fill, path)
     with HardDisks([image]) as disks:
         trio.run(main, disks.paths[0])
     print(f"reads of each key: {len(reads) / len(keys):.1f}")

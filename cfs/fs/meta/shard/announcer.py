@@ -17,7 +17,7 @@ from cfs.core.api import meta
 from cfs.core.api.methods import CLIENT_RECALL
 from cfs.core.errors import CfsError
 from cfs.core.meta import announcing, commands, places, read, tree_walks
-from cfs.fs.kv.prefetch import rehearse, restarting
+from cfs.fs.kv.prefetch import rehearse_each, restarting
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.fs.meta.transactions.coordinator import Transactions
@@ -127,7 +127,7 @@ async def _next_commit(leader: ShardLeader) -> None:
 async def _ask(leader: ShardLeader, session: int, inos: list[int]) -> meta.RecallReply:
     """Find out which of some files a session still writes. A silent one may write them all."""
     state = leader.group.state
-    await rehearse(lambda: [(places.read(state, ino), read.inode(state, ino)) for ino in inos])
+    await rehearse_each(lambda ino: (places.read(state, ino), read.inode(state, ino)), inos)
     record, entry = read.session(state, session), leader.table.sessions.get(session)
     if record is None or not record.open:
         # The clients of a gateway may go on through another one.

@@ -30,7 +30,7 @@ from cfs.core.meta import commands, mirror, read, results, visibility
 from cfs.core.meta.conflict import touched
 from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.xattrs import VALUE_BYTES_MAX
-from cfs.fs.kv.prefetch import rehearse_each
+from cfs.fs.kv.prefetch import rehearse, rehearse_each
 from cfs.fs.meta.leases.latch import Key, ino_key, name_key
 from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group
@@ -178,6 +178,8 @@ class Mutations:
         for attempt in range(ATTEMPTS_MAX):
             await leader.latches.take(names)
             try:
+                # After a wait, or an earlier operation of the batch, a name may have another inode.
+                await rehearse(self._read_for_checks, leader, session, request, start)
                 answer = read.answer(leader.group.state, session.session, seq)
                 if answer is not None:
                     return leader.group.applied, answer
