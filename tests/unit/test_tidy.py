@@ -86,6 +86,29 @@ def check_imports(layer, tree):
             assert words[0] not in IMPURE, f"core imports {name}"
 
 
+def conditions_in(tree):
+    for node in ast.walk(tree):
+        match node:
+            case ast.If() | ast.IfExp() | ast.While() | ast.Assert():
+                yield node.test
+            case ast.UnaryOp(op=ast.Not()):
+                yield node.operand
+            case ast.BoolOp(values=values) | ast.comprehension(ifs=values):
+                yield from values
+
+
+def test_optional_events_are_compared_with_none():
+    """The truth test of a trio event raises an error, which the type checker does not report."""
+    texts = {path: path.read_text() for path in MODULES}
+    declaration = re.compile(r"self\.(\w+): trio\.Event \| None")
+    public = {n for text in texts.values() for n in declaration.findall(text) if n[0] != "_"}
+    assert public
+    for path, text in texts.items():
+        if names := {n for n in (*public, *declaration.findall(text)) if f".{n}" in text}:
+            for node in conditions_in(ast.parse(text)):
+                assert getattr(node, "attr", "") not in names, f"{ids(path)}:{node.lineno}"
+
+
 def name_of(path: Path) -> str:
     return ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
 

@@ -254,7 +254,9 @@ class Names:
         if attr is None or not client.has_compounds:
             return False
         inode = client.inodes[parent]
-        if inode.complete or inode.recall or not client.intents.wants_names(inode, attr.size):
+        if inode.complete or inode.recall is not None:
+            return False
+        if not client.intents.wants_names(inode, attr.size):
             return False
         with contextlib.suppress(FsError):  # the lookup reports it
             await client.delegations.reader.list(inode, client.deadline(), plain=True)

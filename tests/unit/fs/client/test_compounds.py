@@ -363,3 +363,14 @@ def test_an_interrupted_rename_still_updates_the_cache() -> None:
         assert not a.client.inodes[ino].refs
 
     run(scenario)
+
+
+def test_a_lookup_succeeds_while_its_directory_is_recalled() -> None:
+    async def scenario(world: World) -> None:
+        a, b, top = await pair(world)
+        made = await a.mknod(top, b"file", 0o644)
+        await b.getattr(top)
+        async with b.client.leases.recalled(top, writes=False):
+            assert (await b.lookup(top, b"file")).ino == made.ino
+
+    run(scenario)
