@@ -1,6 +1,6 @@
 """The native data path of CFS."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TypeAlias, TypedDict, final
 
 _Buffer: TypeAlias = bytes | bytearray | memoryview
@@ -58,7 +58,7 @@ class Reader:
         placement: Sequence[Sequence[int]],
         classes: Sequence[int] = (),
     ) -> None:
-        """Set the serving nodes as (id, host, port, member URI), the groups and the class numbers."""
+        """Set the serving nodes as (id, host, port, member URI), the groups and class numbers."""
     def set_keys(self, keys: Sequence[tuple[int, VolumeKey]]) -> None: ...
     def set_pace(self, requests_per_s: float, bytes_per_s: float) -> None:
         """Delay fetches from storage nodes to these rates; 0 is unlimited."""

@@ -9,7 +9,7 @@ import pytest
 from tools.shell import TOP
 
 BIN = Path(sys.executable).parent
-SOURCES = ("cfs", "tests", "bench", "tools")
+SOURCES = ("cfs", "tests", "bench", "tools", "deploy", "engine", "examples")
 CHECKS = {
     "formatting": (BIN / "ruff", "format", "--check", *SOURCES),
     "lint": (BIN / "ruff", "check", *SOURCES),
