@@ -176,6 +176,7 @@ def share_folder(gateway, client):
     for line in re.findall(r"^ {4,}# (?!apt-get)(.*)$", text, re.MULTILINE):
         done = gateway.run(line.replace("user add", "user add --password-stdin"), stdin=PASSWORD)
         assert "!" not in done.stderr
+    assert gateway.output("find /var/lib/cfs/gateway ! -user root") == ""
     type_example(gateway, examples_in("nfs.md")[0], "192.0.2.0/24", f"{client.address}/32")
     smb(client, "ann", "put /photos/1 own; put /photos/1 team/plan")
     smb(client, "bob", "put /photos/2 team/plan")

@@ -24,8 +24,8 @@
     state: stopped
   when: "'gateway' in cfs_machine.joined"
 
-# The SMB gateway runs as root, so the user cfs must not be able to change its files. In the other
-# direction, cfs-gateway transfers the directory itself.
+# The SMB gateway runs as root, so the user cfs must not be able to change its files. From release
+# 1.2.0 on, its unit transfers the directory too.
 - name: Transfer the gateway's directory to root
   ansible.builtin.command:
     argv: [chown, --recursive, "root:", /var/lib/cfs/gateway]
