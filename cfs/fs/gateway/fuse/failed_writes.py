@@ -6,7 +6,8 @@ looks like an ftruncate(2), but it is the handle's next one, because the kernel 
 locked in between. That truncation therefore succeeds only if the file already has the size.
 
 If the write was not to extend the file, the next truncation is the program's own. A size below the
-kernel's identifies it, and it is carried out. Any other fails once, with EIO.
+kernel's identifies it, and it is carried out. Any other fails once, with EIO. An fsync needs
+the inode's lock too, so it shows that no clean-up is outstanding on any handle of the file.
 """
 
 from __future__ import annotations
@@ -28,26 +29,34 @@ class FailedWrites:
 
     def __init__(self, files: Files) -> None:
         self._files = files
-        self._expected: dict[int, tuple[int, float]] = {}
-        """By handle, oldest first: a lower bound of the kernel's size, and when the entry ends."""
+        self._expected: dict[int, tuple[int, int, float]] = {}
+        """By handle, oldest first: the inode, a lower bound of the kernel's size, and an expiry."""
 
-    def note(self, fh: int, size_min: int = 0) -> None:
+    def note(self, ino: int, fh: int, size_min: int = 0) -> None:
         """Record that a direct write has failed, and that the kernel knows at least this size."""
         expected, now = self._expected, trio.current_time()
         expected.pop(fh, None)
-        expected[fh] = size_min, now + CLEAN_UP_S
-        while expected[oldest := next(iter(expected))][1] <= now:
+        expected[fh] = ino, size_min, now + CLEAN_UP_S
+        while expected[oldest := next(iter(expected))][2] <= now:
             del expected[oldest]
+
+    def fsync_requested(self, ino: int) -> None:
+        """Stop expecting a clean-up of a file. Call this before the fsync is answered."""
+        if self._expected:
+            now = trio.current_time()
+            self._expected = {
+                fh: e for fh, e in self._expected.items() if e[0] != ino and e[2] > now
+            }
 
     async def intercept(self, fh: int, size: int) -> Attr | None:
         """Answer a truncation that may be a clean-up with the file's attributes, or with EIO.
 
         Returns None if the truncation is certainly a program's.
         """
-        size_min, until = self._expected.pop(fh, (0, 0.0))
+        ino, size_min, until = self._expected.pop(fh, (0, 0, 0.0))
         if size < size_min or until <= trio.current_time():
             return None
-        attr = await self._files.getattr(self._files.handle(fh).file.ino)
+        attr = await self._files.getattr(ino)
         if attr.size != size:
             raise FsError(
                 errno.EIO,

@@ -204,7 +204,7 @@ class Contents(Handlers):
             if not is_direct:
                 self.invalidator.taint(ino)
             elif not self.inodes.writes_back:  # an exclusive mount's kernel knows the size
-                self.replies.failed_writes.note(fh)
+                self.replies.failed_writes.note(ino, fh)
                 if isinstance(error, CfsError):
                     await self._tell_size(ino, fh)
             raise
@@ -213,7 +213,7 @@ class Contents(Handlers):
         """Raise the kernel's size of a file, so that a program's truncation is recognised."""
         with trio.move_on_after(SIZE_S), contextlib.suppress(CfsError):
             size = await self.replies.raise_size(await self.files.getattr(ino))
-            self.replies.failed_writes.note(fh, size)
+            self.replies.failed_writes.note(ino, fh, size)
 
     def _write_back(self, request: Request) -> HandlerResult:
         """Handle the write-back of dirty pages.
@@ -420,6 +420,7 @@ class Contents(Handlers):
     def fsync(self, request: Request) -> HandlerResult:
         """Handle the FUSE FSYNC request."""
         fh, flags, _ = request.fields
+        self.replies.failed_writes.fsync_requested(request.node)
         if self.files.try_fsync(fh):
             return DONE
         return done(self.files.fsync(fh, datasync=bool(flags & FSYNC_DATA)))

@@ -80,7 +80,7 @@ class Operations:
             for file in state.files.files:
                 may_have_failed = file.ino in lost or not state.agreed & Init.HAS_RESEND
                 if file.fh == state.interrupted or (may_have_failed and file.flags & os.O_DIRECT):
-                    self.replies.failed_writes.note(file.fh)
+                    self.replies.failed_writes.note(file.ino, file.fh)
 
     def agreed(self, flags: int) -> None:
         """Configure the handlers for the flags negotiated in FUSE INIT."""

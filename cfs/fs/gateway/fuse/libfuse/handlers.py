@@ -489,7 +489,7 @@ class FuseHandlers(pyfuse3.Operations):
                 written = await races.write(ino, off, buf, 0, apply)
         except CfsError:
             if handle.flags & os.O_DIRECT:
-                self._failed_writes.note(fh)
+                self._failed_writes.note(ino, fh)
             raise
         finally:
             self.invalidator.write_ends(ino)
@@ -516,6 +516,7 @@ class FuseHandlers(pyfuse3.Operations):
 
     @translate_errors
     async def fsync(self, fh: int, datasync: bool) -> None:  # noqa: FBT001
+        self._failed_writes.fsync_requested(self.files.handle(fh).file.ino)
         await self.files.fsync(fh, datasync=datasync)
 
     @translate_errors

@@ -13,6 +13,7 @@ import pytest
 
 from cfs.core.api.locking import LockKind
 from cfs.core.errors import DeadlineExceeded, FsError
+from cfs.core.ids import ROOT_INO
 from cfs.fs.client import recovery
 from cfs.fs.client.recovery_log import Event, Record
 from cfs.fs.gateway.fuse.kernel import revival
@@ -105,6 +106,20 @@ def test_the_clean_up_leaves_the_data_of_another_client(fail):
         assert (await mount.other.read_file("/f"))[100:] == b"theirs"
         assert not await truncate(mount, 0)
         assert await mount.other.read_file("/f") == b""
+
+    run(scenario, DIRECT)
+
+
+@pytest.mark.parametrize("fail", FAILURES)
+@pytest.mark.parametrize(("synced", "error"), [(b"f", 0), (b"other", errno.EIO)])
+def test_only_an_fsync_of_the_file_rules_the_clean_up_out(fail, synced, error):
+    async def scenario(mount):
+        await mount.files.write_file("/other", b"")
+        await fail(mount)
+        ino = (await mount.files.lookup(ROOT_INO, synced)).ino
+        body = Struct("=QII").pack(await mount.files.open(ino, os.O_RDONLY), 0, 0)
+        await mount.kernel.answer(mount.kernel.send(Opcode.FSYNC, body, node=ino))
+        assert await truncate(mount, 10) == error
 
     run(scenario, DIRECT)
 
