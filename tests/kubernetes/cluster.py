@@ -201,7 +201,9 @@ class Kubernetes:
 
     def _start_controllers(self):
         shared = (f"--kubeconfig={self.base / 'admin.json'}", "--leader-elect=false")
-        self.control.start("kube-scheduler", "kube-scheduler", *shared, "--secure-port=0")
+        # The scheduler can miss that a claim is bound, and by default looks again after 5 minutes.
+        rescan = "--pod-max-in-unschedulable-pods-duration=30s"
+        self.control.start("kube-scheduler", "kube-scheduler", *shared, "--secure-port=0", rescan)
         self.control.start(
             "kube-controller-manager",
             "kube-controller-manager",
