@@ -130,6 +130,7 @@ def test_a_rolling_upgrade_and_growth_keep_everything(clusters, level, previous,
             what=f"{command} succeeds",
         )
     await_conversion(cluster)
+    was["settings"]["silent_session_s"] = "86400"  # one of the new commands
     assert not differences(was, pictures(cluster, mounts[1]))
     assert_whole(cluster)
     assert "upgrade" in previous.cfs("status", *admin(cluster), check=False).stderr
