@@ -13,6 +13,7 @@ the inode's lock too, so it shows that no clean-up is outstanding on any handle 
 from __future__ import annotations
 
 import errno
+from typing import NamedTuple
 
 import trio
 
@@ -24,20 +25,27 @@ CLEAN_UP_S = 300.0
 """The time for which a clean-up is expected: the kernel first waits for all parts of the write."""
 
 
+class _CleanUp(NamedTuple):
+    ino: int
+    size_min: int
+    """A lower bound of the kernel's size."""
+    until: float
+
+
 class FailedWrites:
     """The handles of a mount whose next truncation may be the kernel's."""
 
     def __init__(self, files: Files) -> None:
         self._files = files
-        self._expected: dict[int, tuple[int, int, float]] = {}
-        """By handle, oldest first: the inode, a lower bound of the kernel's size, and an expiry."""
+        self._expected: dict[int, _CleanUp] = {}
+        """By handle, oldest first."""
 
     def note(self, ino: int, fh: int, size_min: int = 0) -> None:
         """Record that a direct write has failed, and that the kernel knows at least this size."""
         expected, now = self._expected, trio.current_time()
         expected.pop(fh, None)
-        expected[fh] = ino, size_min, now + CLEAN_UP_S
-        while expected[oldest := next(iter(expected))][2] <= now:
+        expected[fh] = _CleanUp(ino, size_min, now + CLEAN_UP_S)
+        while expected[oldest := next(iter(expected))].until <= now:
             del expected[oldest]
 
     def fsync_requested(self, ino: int) -> None:
@@ -45,7 +53,7 @@ class FailedWrites:
         if self._expected:
             now = trio.current_time()
             self._expected = {
-                fh: e for fh, e in self._expected.items() if e[0] != ino and e[2] > now
+                fh: e for fh, e in self._expected.items() if e.ino != ino and e.until > now
             }
 
     async def intercept(self, fh: int, size: int) -> Attr | None:
@@ -53,7 +61,7 @@ class FailedWrites:
 
         Returns None if the truncation is certainly a program's.
         """
-        ino, size_min, until = self._expected.pop(fh, (0, 0, 0.0))
+        ino, size_min, until = self._expected.pop(fh, _CleanUp(0, 0, 0.0))
         if size < size_min or until <= trio.current_time():
             return None
         attr = await self._files.getattr(ino)

@@ -35,6 +35,7 @@ class SyncingSession(SharedSession):
     def allow_bursts(self, operations: Operations) -> None:
         """Offer the engine each FSYNC and synchronous WRITE of a file that is synced often."""
         self._invalidator = operations.replies.invalidator
+        self._failed_writes = operations.replies.failed_writes
         self._finish_write = operations.finish_write
         self._bursts = self._files.bursts(self._native)
         self._was_busy = False
@@ -53,6 +54,7 @@ class SyncingSession(SharedSession):
     def _fsync_or_burst(self, request: Request) -> HandlerResult:
         handle = self._files.handle(request.fields[0])
         if handle.writes and handle.file.dirty and self._burst(request):
+            self._failed_writes.fsync_requested(request.node)
             return None
         return self._in_python[request.opcode](request)
 
