@@ -232,7 +232,8 @@ def test_users_reach_only_what_their_keys_reach(cluster, api, ann, bob):
 
 def test_files_stream_and_stay_data(api, ann):
     api.post("/buckets", name="data", user=str(ANN))
-    bucket, large = Bucket(ann, "data"), random.Random(2).randbytes(full(300 << 20, 3 << 20))
+    bucket = Bucket(ann, "data")
+    large = b"".join(map(random.Random(2).randbytes, [1 << 20] * full(300, 3)))
     assert bucket.put("large", large) == {"etag": hashlib.md5(large).hexdigest()}
     assert "exists" in bucket.put("large", expect=409)["error"]
     assert bucket.read("large") == large
