@@ -18,6 +18,7 @@ control_service   executes those requests within their caller's view of the moun
 page_reads     reads data for the page cache under a lease
 page_writes    receives the kernel's dirty pages, also for a sync
 read_log       remembers what was read into the page cache
+unread_requests  waits for the requests that the kernel has queued
 write_races    keeps a page that was read during a write from hiding it
 ending         ends a mount, also on a signal
 permissions    decides which requests are checked again after the kernel's check

@@ -23,6 +23,7 @@ import contextlib
 import functools
 import math
 import mmap
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
@@ -40,6 +41,7 @@ ARRIVAL_PAUSES_S = (0.0, 0.001, 0.002, 0.004, 0.008, 0.016, 0.0)
 """The pause after each notification that misses an inode which the kernel should have."""
 STOP_S = 1.0
 """How long in-flight notifications may take at shutdown before the connection is aborted."""
+_SLEEP = re.compile(rb"\nState:\s+D.*\nvoluntary_ctxt_switches:\s+(\d+)", re.DOTALL)
 
 Notify = Callable[[int, bool], None]
 """Callback that invalidates an inode in the kernel; True means attributes only."""
@@ -99,12 +101,16 @@ class RangeDrop:
         self._has_begun = True
         notify()
 
-    def is_sleeping(self) -> bool:
-        """Return whether the thread waits for a page, or may do so if /proc cannot tell."""
+    def current_sleep(self) -> int | None:
+        """Return a number that identifies the thread's wait for a page, or None if it is running.
+
+        If /proc cannot tell, the whole invalidation counts as one wait.
+        """
         with contextlib.suppress(OSError):
             if self._thread is not None:
-                return (self._thread / "stat").read_bytes().rpartition(b") ")[2].startswith(b"D")
-        return self._has_begun
+                found = _SLEEP.search((self._thread / "status").read_bytes())
+                return int(found[1]) if found else None
+        return 0 if self._has_begun else None
 
 
 class Invalidator:
@@ -120,8 +126,6 @@ class Invalidator:
         has_names: Callable[[int], bool] = lambda _: True,
         notify_range: NotifyRange | None = None,
     ) -> None:
-        self.drops_ranges = notify_range is not None
-        """If False, `drop_range` invalidates the whole file."""
         self._notify_range = notify_range or (lambda ino, _offset, _length: notify(ino, False))
         self._inodes = inodes
         self._notify = notify

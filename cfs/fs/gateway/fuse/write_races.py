@@ -11,16 +11,18 @@ have changed another part of an old page.
 
 The invalidation must not wait for the write itself. Linux keeps the last page locked if it was
 written partly and not cached before, and kernels before 5.13 keep all pages locked. Such a page
-cannot be old. So the write is answered if the invalidation sleeps, and no other request locks a
-page in its way.
+cannot be old. So the write is answered if the invalidation stays in one sleep, and no other request
+locks a page in its way. The cause could still be a process that waits for a CPU, or a request that
+the kernel holds back, so the cached pages must also agree with the write.
 
-pyfuse3 invalidates only whole files, from their start, and any of its writes may be a write-back.
-There only an invalidation clears the log, and other writes can be in its way too.
+pyfuse3 cannot retrieve pages, and any of its writes of whole pages may be a write-back. Such a
+write does not show that the inode is locked, so it neither clears the log nor overlays others.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 
@@ -32,6 +34,11 @@ from cfs.fs.gateway.fuse.read_log import ReadLog
 
 POLL_S = 0.001
 """How often an invalidation that has not ended is checked for sleeping."""
+OLD_PAGE_S = 10.0
+"""The longest wait for a page that contradicts a write. A store to the same bytes looks alike."""
+
+CachedPages = Callable[[int, int, int], Awaitable[dict[int, bytes]]]
+"""Callback that returns the kernel's pages of an inode between two offsets, by offset."""
 
 
 @dataclass(eq=False, slots=True)
@@ -44,6 +51,7 @@ class _Request:
     """The data of a program's write. Without it, the request is a READ or a write-back."""
     overlays: bool = False
     is_write_back: bool = False
+    may_be_write_back: bool = False
     is_stale: bool = False
     """Whether a cached page may contradict this write."""
     ended: trio.Event = field(default_factory=trio.Event)
@@ -62,12 +70,11 @@ class WriteRaces:
     def __init__(
         self, reads: ReadLog, invalidator: Invalidator, catch_up: Callable[[], Awaitable[None]]
     ) -> None:
+        self.cached_pages: CachedPages | None = None
         self._reads = reads
         self._invalidator = invalidator
         self._catch_up = catch_up
         self._requests: dict[int, list[_Request]] = {}
-        self._whole_drops: dict[int, RangeDrop] = {}
-        """With pyfuse3, the invalidations that have cleared the log and may still be running."""
 
     def is_quiet(self, ino: int, offset: int, size: int, writer: int) -> bool:
         """Return whether a program's write can be answered at once; call `wrote` if it is."""
@@ -93,15 +100,9 @@ class WriteRaces:
         self, ino: int, offset: int, pages: bytes | SlabSlice
     ) -> Iterator[bytes | SlabSlice]:
         """Enclose the write-back of pages; yield them with the unanswered writes on top."""
-        stop = offset + len(pages)
-        for write in self._within(ino, offset, stop):
-            if write.data is not None and write.overlays:
-                start, end = max(offset, write.start), min(stop, write.stop)
-                new = _view(write.data)[start - write.start : end - write.start]
-                old = _view(pages)
-                if old[start - offset : end - offset] != new:
-                    pages = b"".join((old[: start - offset], new, old[end - offset :]))
-                    write.is_stale = True
+        for write in self._within(ino, offset, offset + len(pages)):
+            if write.overlays and (changed := _overlaid(pages, offset, write)) is not None:
+                pages, write.is_stale = changed, True
         with self._track(ino, _Request(offset, len(pages), is_write_back=True)):
             yield pages
 
@@ -114,63 +115,61 @@ class WriteRaces:
         apply: Callable[[], Awaitable[int]],
         *,
         appends: bool = False,
+        may_be_write_back: bool = False,
     ) -> int:
         """Apply a program's write, and return its count once no cached page contradicts it.
 
         A write that `appends` may land at another offset, so it overlays nothing.
         """
         start, stop = _pages(offset, len(data))
-        write = _Request(offset, len(data), data, overlays=not appends)
+        overlays = not (appends or may_be_write_back)
+        write = _Request(offset, len(data), data, overlays, may_be_write_back=may_be_write_back)
         with self._track(ino, write):
             for earlier in self._within(ino, start, stop):
                 if earlier.is_write_back:
                     await earlier.ended.wait()
             written = await apply()
             write.is_stale |= self._reads.was_read(ino, start, stop, writer)
-            if write.is_stale or self._invalidator.drops_ranges:
+            if not may_be_write_back:
                 self._reads.clear(ino)
-            elif (drop := self._whole_drops.get(ino)) is not None:
-                await self._wait(drop, ino, write)
             while write.is_stale:
                 write.is_stale = False
-                await self._wait(self._begin_drop(ino, start, stop), ino, write)
+                await self._wait(self._invalidator.drop_range(ino, start, stop - start), ino, write)
         return written
-
-    def _begin_drop(self, ino: int, start: int, stop: int) -> RangeDrop:
-        drop = self._invalidator.drop_range(ino, start, stop - start)
-        if not self._invalidator.drops_ranges:
-            running = {
-                i: other for i, other in self._whole_drops.items() if not other.done.is_set()
-            }
-            self._whole_drops = running | {ino: drop}
-        return drop
 
     async def _wait(self, drop: RangeDrop, ino: int, write: _Request) -> None:
         """Wait until an invalidation has ended, or has come to a page that the write locks."""
-        was_sleeping = False
+        earlier_sleep, give_up_at = None, math.inf
         while True:
             with trio.move_on_after(POLL_S):
                 await drop.done.wait()
                 return
-            if not drop.is_sleeping() or self._is_another_in_the_way(ino, write):
-                was_sleeping = False
-            elif was_sleeping:
-                return
-            else:
-                was_sleeping = True
+            sleep = drop.current_sleep()
+            if sleep is None or self._is_another_in_the_way(ino, write):
+                earlier_sleep = None
+            elif sleep != earlier_sleep:
+                earlier_sleep, give_up_at = sleep, trio.current_time() + OLD_PAGE_S
                 await self._catch_up()
+            elif trio.current_time() >= give_up_at or not await self._is_contradicted(ino, write):
+                return
+
+    async def _is_contradicted(self, ino: int, write: _Request) -> bool:
+        """Return whether the kernel shows a cached page with other data than the write's."""
+        if self.cached_pages is None:
+            return False
+        pages = await self.cached_pages(ino, *_pages(write.start, write.size))
+        return any(_overlaid(page, at, write) is not None for at, page in pages.items())
 
     def _is_another_in_the_way(self, ino: int, write: _Request) -> bool:
-        """Return whether another request may lock a page that an invalidation must pass."""
-        start, stop = _pages(write.start, write.size)
-        if self._invalidator.drops_ranges:
-            return any(request.data is None for request in self._within(ino, start, stop))
-        requests = self._requests[ino]
-        later = requests[requests.index(write) + 1 :]
-        return any(
-            other.stop <= start or (other.start < stop and (other.data is None or other in later))
-            for other in requests
-            if other is not write
+        """Return whether another request may lock a page that an invalidation must pass.
+
+        Of two writes that may both be write-backs, the later is answered first: Linux sends a
+        program's write only after the write-back of its pages.
+        """
+        requests = self._within(ino, *_pages(write.start, write.size))
+        first = requests.index(write) + 1 if write.may_be_write_back else 0
+        return any(other.data is None for other in requests) or any(
+            other.may_be_write_back for other in requests[first:]
         )
 
     def _within(self, ino: int, start: int, stop: int) -> list[_Request]:
@@ -193,6 +192,17 @@ class WriteRaces:
 def _pages(offset: int, size: int) -> tuple[int, int]:
     """Return the range of the pages that a write touches."""
     return offset - offset % PAGE, -(-(offset + size) // PAGE) * PAGE
+
+
+def _overlaid(pages: bytes | SlabSlice, offset: int, write: _Request) -> bytes | None:
+    """Return the pages at an offset with a write on top, or None if that changes nothing."""
+    start, stop = max(offset, write.start), min(offset + len(pages), write.stop)
+    if write.data is None or start >= stop:
+        return None
+    old, new = _view(pages), _view(write.data)[start - write.start : stop - write.start]
+    if old[start - offset : stop - offset] == new:
+        return None
+    return b"".join((old[: start - offset], new, old[stop - offset :]))
 
 
 def _view(data: bytes | SlabSlice) -> memoryview:

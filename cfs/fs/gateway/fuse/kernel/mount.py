@@ -196,6 +196,7 @@ def build(
     )
     files.handles.finish_closes = functools.partial(operations.finish_closes, session.catch_up)
     operations.replies.page_writes.catch_up = session.catch_up
+    operations.replies.page_writes.races.cached_pages = session.cached_pages
     if isinstance(session, StreamingSession) and native is not None:
         session.share(operations.replies, native, meter)
         if adapter is None:  # the engine would bypass it

@@ -3,14 +3,15 @@
     INVAL_INODE  u64 ino, i64 offset (negative: attributes only), i64 length (0: to the end)
     INVAL_ENTRY  u64 parent, u32 name length, u32 flags; name, NUL
     STORE        u64 ino, u64 offset, u32 size, u32 -; bytes
+    RETRIEVE     u64 unique, u64 ino, u64 offset, u32 size, u32 -: queues a NOTIFY_REPLY
     DELETE       u64 parent, u64 child, u32 name length, u32 -; name, NUL
     RESEND       no body: requeues the requests that were read but not answered (since 7.40)
     INC_EPOCH    no body: expires all cached directory entries (since 7.44)
     PRUNE        u32 count, 12 bytes -; u64 ino each: evicts unused inodes (since 7.45)
 
-All but RESEND and INC_EPOCH may block on a page or directory that an unanswered request locks.
-They must therefore be sent from a worker thread, never from the event loop that answers requests.
-The exception is INVAL_INODE for attributes only, which takes neither lock.
+Most may block on a page or directory that an unanswered request locks. They must therefore be sent
+from a worker thread, never from the event loop that answers requests. RETRIEVE, RESEND, INC_EPOCH
+and INVAL_INODE for attributes only take neither lock.
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ from struct import Struct, pack
 from cfs.fs.disk.descriptor import Descriptor
 from cfs.fs.gateway.fuse.kernel.message import OUT
 
-INVAL_INODE, INVAL_ENTRY, STORE, DELETE, RESEND, INC_EPOCH, PRUNE = 2, 3, 4, 6, 7, 8, 9
+INVAL_INODE, INVAL_ENTRY, STORE, RETRIEVE, DELETE, RESEND, INC_EPOCH, PRUNE = range(2, 10)
 EXPIRE_ONLY = 1
 """INVAL_ENTRY flag (since 7.38): force revalidation without dropping the entry."""
 _INODE = Struct("=Qqq")
 _ENTRY = Struct("=QII")
 _STORE = Struct("=QQII")
+_RETRIEVE = Struct("=QQQII")
+_NO_REQUEST = 1 << 62
+"""A `unique` that the kernel's counter never reaches."""
 _DELETE = Struct("=QQII")
 
 
@@ -47,6 +51,11 @@ def invalidate_entry(parent: int, name: bytes, flags: int = 0) -> bytes:
 def store(ino: int, offset: int, size: int) -> bytes:
     """Encode the header of a notification that inserts data into the page cache."""
     return _framed(STORE, _STORE.pack(ino, offset, size, 0), size)
+
+
+def retrieve(ino: int, offset: int, size: int) -> bytes:
+    """Encode a notification that asks for cached data, up to the first page that is missing."""
+    return _framed(RETRIEVE, _RETRIEVE.pack(_NO_REQUEST, ino, offset, size, 0))
 
 
 def delete(parent: int, child: int, name: bytes) -> bytes:

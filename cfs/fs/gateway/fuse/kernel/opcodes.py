@@ -22,6 +22,7 @@ Structures and their fields in order:
     ACCESS       mask, -                              INTERRUPT  unique
     BMAP         block, block size, -                 POLL  fh, kh, flags, events
     IOCTL        fh, flags, command, argument, size in, size out
+    NOTIFY_REPLY -, offset, size, 20 bytes -
     BATCH_FORGET count, -; then `count` of (inode, nlookup)
     FALLOCATE    fh, offset, length, mode, -          LSEEK  fh, offset, whence, -
     COPY_FILE_RANGE, _64  fh, offset, inode out, fh out, offset out, length, flags
@@ -147,6 +148,7 @@ LAYOUTS: dict[int, Layout] = {
     Opcode.DESTROY: Layout(),
     Opcode.IOCTL: Layout(Struct("=QIIQII")),
     Opcode.POLL: Layout(Struct("=QQII")),
+    Opcode.NOTIFY_REPLY: Layout(Struct("=8xQI20x")),
     Opcode.BATCH_FORGET: Layout(_PAIR),
     Opcode.FALLOCATE: Layout(Struct("=QQQII")),
     Opcode.READDIRPLUS: Layout(SPAN),

@@ -26,7 +26,8 @@ import trio
 from cfs.core.errors import CfsError, DeadlineExceeded, Malformed
 from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.gateway.errnos import LOGGED_ERRNOS, errno_of
-from cfs.fs.gateway.fuse.kernel import message
+from cfs.fs.gateway.fuse import unread_requests
+from cfs.fs.gateway.fuse.kernel import message, notify
 from cfs.fs.gateway.fuse.kernel.flags import Init
 from cfs.fs.gateway.fuse.kernel.message import HEAD_BYTES, WRITE_BYTES_MAX, Request, decode
 from cfs.fs.gateway.fuse.kernel.opcodes import UNANSWERED, Opcode
@@ -57,9 +58,6 @@ JOINED_BYTES_MAX = 1 << 14
 """Replies up to this size are copied after their header, which is cheaper than writev."""
 REQUESTS_MAX = 4096
 """Maximum number of blocked requests, one per caller; the rest queue in the kernel."""
-CATCH_UP_POLL_S = 0.001
-CATCH_UP_POLLS = 100
-"""Ends the wait for a queue that is never empty. The loop serves a burst between two polls."""
 INTERRUPT_S = 2.0
 """Interval for checking whether an interrupted request's caller is being killed."""
 
@@ -158,8 +156,10 @@ class Session:
             **handlers,
             Opcode.INIT: self._init,
             Opcode.INTERRUPT: self._interrupt,
+            Opcode.NOTIFY_REPLY: self._notify_reply,
             Opcode.DESTROY: self._destroy,
         }
+        self._retrieved: dict[int, dict[int, bytes]] = {}
         self._head = memoryview(bytearray(HEAD_BYTES))
         self._waiting: dict[int, tuple[Request, trio.CancelScope]] = {}
         self._slot_freed = trio.Event()
@@ -190,15 +190,21 @@ class Session:
 
     async def catch_up(self) -> None:
         """Wait until the requests that the kernel has queued so far have been dispatched."""
-        for _ in range(CATCH_UP_POLLS):
-            if not self._has_unread():
-                return
-            await trio.sleep(CATCH_UP_POLL_S)
+        await unread_requests.wait(self._has_unread)
 
     def _has_unread(self) -> bool:
-        poll = select.poll()
-        poll.register(self._device, select.POLLIN)
-        return bool(poll.poll(0))
+        return unread_requests.are_queued(self._device)
+
+    async def cached_pages(self, ino: int, start: int, stop: int) -> dict[int, bytes]:
+        """Return the kernel's pages of a file in a range, by offset, without waiting for a lock."""
+        pages = self._retrieved[ino] = {}
+        try:
+            for offset in range(start, stop, mmap.PAGESIZE):
+                self._write(notify.retrieve(ino, offset, mmap.PAGESIZE))
+            await self.catch_up()
+        finally:
+            self._retrieved.pop(ino, None)
+        return pages
 
     async def settle(self, deadline: float) -> None:
         """Wait for in-flight requests, then cancel lock waits without answering them.
@@ -376,6 +382,11 @@ class Session:
                 self._write(message.error_reply(request.unique, errno.EINTR))
                 return
             waiting[1].cancel()
+
+    def _notify_reply(self, request: Request) -> HandlerResult:
+        if request.data and (pages := self._retrieved.get(request.node)) is not None:
+            pages[request.fields[0]] = bytes(request.data)
+        return None
 
     @staticmethod
     def _destroy(request: Request) -> HandlerResult:

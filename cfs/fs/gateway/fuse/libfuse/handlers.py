@@ -43,6 +43,7 @@ from cfs.fs.gateway.fuse.failed_writes import FailedWrites
 from cfs.fs.gateway.fuse.invalidate import PAGE, Invalidator
 from cfs.fs.gateway.fuse.kernel import whiteout
 from cfs.fs.gateway.fuse.known_inodes import Inodes
+from cfs.fs.gateway.fuse.libfuse.device import Device
 from cfs.fs.gateway.fuse.libfuse.listing import Listing
 from cfs.fs.gateway.fuse.page_reads import read_pages
 from cfs.fs.gateway.fuse.page_writes import PageWrites
@@ -119,7 +120,10 @@ class FuseHandlers(pyfuse3.Operations):
         self.inodes.report_to(files.client)
         self.permissions = Permissions(files, self.inodes, Callers(squash=squash))
         self._caller, self._creator = self.permissions.caller, self.permissions.creator
-        self.invalidator = Invalidator(self.inodes, with_root_node(root, self._invalidate))
+        self._device: Device
+        self.invalidator = Invalidator(
+            self.inodes, with_root_node(root, self._invalidate), notify_range=self._invalidate_range
+        )
         self.page_writes = PageWrites(files, self.inodes, self.invalidator)
         self.is_ending = False
         """Whether a signal has started the last write-back."""
@@ -132,10 +136,18 @@ class FuseHandlers(pyfuse3.Operations):
         """The kernel's inodes whose names are those of a database's mapped file."""
         self.replaced = ReplacedFiles(files, self._directories.__contains__)
 
+    def attach(self, device: Device) -> None:
+        """Set the mount's connection, before the first request."""
+        self._device = device
+        self.page_writes.catch_up = device.catch_up
+
     # --- node ids
 
     def _invalidate(self, ino: int, attributes_only: bool) -> None:  # noqa: FBT001 the port's shape
         pyfuse3.invalidate_inode(self._node_of(ino), attributes_only)
+
+    def _invalidate_range(self, ino: int, offset: int, length: int) -> None:
+        self._device.notifier.drop_range(self._node_of(ino), offset, length)
 
     def _inode_of(self, node: int) -> int:
         """Map a FUSE node id to an inode. Subdirectory mounts accept only looked-up nodes."""
@@ -472,9 +484,12 @@ class FuseHandlers(pyfuse3.Operations):
         flags = handle.flags | (os.O_DSYNC if handle.flags & os.O_DIRECT else 0)
         write = functools.partial(self.files.write, fh, off, flags=flags)
         races = self.page_writes.races
+        begins_page = handle.may_be_mapped and not flags & os.O_APPEND and not off % PAGE
+        end = off + len(buf)
+        is_whole_pages = begins_page and (not end % PAGE or end >= handle.file.size)
 
         async def apply() -> int:
-            if handle.may_be_mapped and not flags & os.O_APPEND and not off % PAGE:
+            if begins_page:
                 self.page_writes.count(len(buf))
                 with races.write_back(ino, off, buf) as pages:
                     return await self._write_pages(ino, fh, functools.partial(write, pages))
@@ -486,7 +501,9 @@ class FuseHandlers(pyfuse3.Operations):
             if flags & (os.O_APPEND | os.O_DIRECT):
                 written = await apply()
             else:
-                written = await races.write(ino, off, buf, 0, apply)
+                written = await races.write(
+                    ino, off, buf, 0, apply, may_be_write_back=is_whole_pages
+                )
         except CfsError:
             if handle.flags & os.O_DIRECT:
                 self._failed_writes.note(ino, fh)

@@ -7,6 +7,7 @@ users of the same `Files` make.
 
 from __future__ import annotations
 
+import contextlib
 import math
 
 import pyfuse3
@@ -24,6 +25,7 @@ from cfs.fs.gateway.fuse.bound_files import BoundFiles
 from cfs.fs.gateway.fuse.ending import end_on_signal, invalidating
 from cfs.fs.gateway.fuse.inode_limit import InodeLimit
 from cfs.fs.gateway.fuse.libfuse.control_requests import ControlHandlers
+from cfs.fs.gateway.fuse.libfuse.device import Device
 from cfs.fs.gateway.fuse.libfuse.read_only import ReadOnlyHandlers
 
 __all__ = ["MountOptions", "serve_mount"]
@@ -69,7 +71,9 @@ async def serve_mount(
             nursery.cancel_scope.cancel()
             raise
 
+    closing = contextlib.ExitStack()
     try:
+        operations.attach(closing.enter_context(contextlib.closing(Device())))
         async with (
             trio.open_nursery() as nursery,
             invalidating(files, operations.invalidator, device, nursery),
@@ -84,6 +88,7 @@ async def serve_mount(
             await pyfuse3.main(min_tasks=IDLE_TASKS, max_tasks=TASKS_MAX)
     finally:
         with trio.CancelScope(shield=True):
+            closing.close()
             # after a signal the dead mount stays, so that programs cannot write to the directory
             # below
             pyfuse3.close(unmount=not operations.is_ending)

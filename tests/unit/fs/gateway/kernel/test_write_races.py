@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import threading
+from itertools import count, repeat
 from struct import Struct
 from unittest.mock import patch
 
@@ -14,8 +15,9 @@ import trio
 import trio.testing
 
 from cfs.core.errors import FsError
-from cfs.fs.gateway.fuse import read_log
+from cfs.fs.gateway.fuse import read_log, write_races
 from cfs.fs.gateway.fuse.invalidate import PAGE, RangeDrop
+from cfs.fs.gateway.fuse.kernel import notify
 from cfs.fs.gateway.fuse.kernel.flags import READ_LOCKOWNER, WRITE_CACHE
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from tests.unit.fs.gateway.kernel.test_pages import SPAN, run
@@ -60,12 +62,12 @@ def held(mount, name):
 
 
 @contextlib.contextmanager
-def locked_page(mount, *, is_sleeping):
-    """Make invalidations wait; yield the event that ends that."""
+def locked_page(mount, *, sleeps):
+    """Make invalidations wait, and report these sleeps; yield the event that ends that."""
     unlocked, invalidator = threading.Event(), mount.operations.replies.invalidator
     with (
         patch.object(invalidator, "_notify_range", lambda *_: unlocked.wait(20)),
-        patch.object(RangeDrop, "is_sleeping", return_value=is_sleeping),
+        patch.object(RangeDrop, "current_sleep", side_effect=sleeps),
     ):
         try:
             yield unlocked
@@ -94,10 +96,11 @@ def test_only_a_write_that_a_read_may_have_missed_drops_its_pages(read, drops):
     run(scenario)
 
 
-def test_a_write_that_waited_is_answered_after_the_old_page_is_gone():
+@pytest.mark.parametrize("sleeps", [repeat(None), count()], ids=["running", "at other pages"])
+def test_a_write_that_waited_is_answered_after_the_old_page_is_gone(sleeps):
     async def scenario(mount):
         await mount.write(0, b"old")
-        with held(mount, "write") as go, locked_page(mount, is_sleeping=False) as unlocked:
+        with held(mount, "write") as go, locked_page(mount, sleeps=sleeps) as unlocked:
             writing = send_write(mount, 0, b"new")
             assert await mount.kernel.answer(send_read(mount)) == (0, b"old")
             go.set()
@@ -111,13 +114,129 @@ def test_a_write_that_waited_is_answered_after_the_old_page_is_gone():
 def test_a_write_waits_for_a_page_that_a_read_locks_but_not_for_its_own():
     async def scenario(mount):
         await mount.write(0, b"old")
-        with held(mount, "read_to_end") as go, locked_page(mount, is_sleeping=True):
+        with held(mount, "read_to_end") as go, locked_page(mount, sleeps=repeat(7)):
             send_read(mount)
             await trio.testing.wait_all_tasks_blocked(0.01)
             writing = send_write(mount, 0, b"new")
             assert not await is_answered(mount, writing)
             go.set()
             assert not (await mount.kernel.answer(writing))[0]
+
+    run(scenario)
+
+
+@contextlib.contextmanager
+def caching(mount, pages):
+    """Answer each RETRIEVE at once, as the kernel does, from pages by offset."""
+    encode = notify.retrieve
+
+    def retrieve(ino, offset, size):
+        page = pages.get(offset, b"")[:size]
+        head = Struct("=QQIIQQ").pack(0, offset, len(page), 0, 0, 0)
+        mount.kernel.send(Opcode.NOTIFY_REPLY, head + page, node=ino)
+        return encode(ino, offset, size)
+
+    with patch.object(notify, "retrieve", retrieve):
+        yield
+
+
+@pytest.mark.parametrize("end", ["dropped", "read again", "patience"])
+def test_a_write_waits_for_an_old_page_that_an_unknown_process_locks(end):
+    async def scenario(mount):
+        await mount.write(0, b"o" * 2 * PAGE)
+        await mount.kernel.answer(send_read(mount, page=1))
+        pages = {PAGE: b"o" * PAGE}
+        with (
+            locked_page(mount, sleeps=repeat(7)),
+            caching(mount, pages),
+            patch.object(write_races, "OLD_PAGE_S", 0.5 if end == "patience" else 60),
+        ):
+            began, writing = trio.current_time(), send_write(mount, PAGE - 3, b"newnew")
+            if end != "patience":
+                assert not await is_answered(mount, writing)
+                pages[PAGE] = b"" if end == "dropped" else b"new".ljust(PAGE, b"m")
+            assert not (await mount.kernel.answer(writing))[0]
+            assert end != "patience" or trio.current_time() - began >= 0.5
+
+    run(scenario)
+
+
+def test_the_sleep_of_a_thread_is_read_from_its_status(tmp_path):
+    drop, status = RangeDrop(), "Name:\tD\nState:\t{}\nvoluntary_ctxt_switches:\t12\n"
+    assert drop.current_sleep() is None
+    drop.run(lambda: None)
+    assert drop.current_sleep() is None, "this thread is running"
+    drop._thread = tmp_path
+    assert drop.current_sleep() == 0, "without /proc"
+    for state, sleep in ("D (disk sleep)", 12), ("S (sleeping)", None):
+        (tmp_path / "status").write_text(status.format(state) + "nonvoluntary_ctxt_switches:\t3\n")
+        assert drop.current_sleep() == sleep
+
+
+class Unflagged:
+    """Writes as pyfuse3 delivers them: those of whole pages may be write-backs."""
+
+    def __init__(self, mount, nursery):
+        self.mount, self.nursery, self.answered = mount, nursery, []
+
+    async def send(self, offset, data):
+        self.nursery.start_soon(self._write, offset, data)
+        await trio.testing.wait_all_tasks_blocked()
+
+    async def _write(self, offset, data):
+        mount, is_page = self.mount, len(data) == PAGE
+        races = mount.operations.replies.page_writes.races
+
+        async def apply():
+            if not is_page:
+                return await mount.files.write(mount.fh, offset, data)
+            with races.write_back(mount.ino, offset, data) as pages:
+                return await mount.files.write(mount.fh, offset, pages)
+
+        await races.write(mount.ino, offset, data, 0, apply, may_be_write_back=is_page)
+        self.answered.append(data)
+
+
+@pytest.mark.parametrize("page_is_first", [False, True])
+def test_an_unflagged_write_back_of_an_old_page_does_not_undo_a_write(page_is_first):
+    async def scenario(mount):
+        await mount.write(0, b"o" * PAGE)
+        await mount.kernel.answer(send_read(mount))
+        page = (0, b"oooo, map".ljust(PAGE, b"o"))
+        with locked_page(mount, sleeps=repeat(None)) as unlocked:
+            async with trio.open_nursery() as nursery:
+                writes = Unflagged(mount, nursery)
+                for write in (page, (1, b"new")) if page_is_first else ((1, b"new"), page):
+                    await writes.send(*write)
+                    await trio.sleep(0.03)
+                assert b"new" not in writes.answered, "the write-back must not clear the log"
+                unlocked.set()
+        assert (await mount.other.read_file("/f")).startswith(b"onew, map")
+
+    run(scenario)
+
+
+def test_a_write_waits_for_an_earlier_unflagged_write_back_of_its_page():
+    async def scenario(mount):
+        await mount.write(0, b"o" * PAGE)
+        await mount.kernel.answer(send_read(mount))
+        drops, is_page_done = {}, False
+
+        def current_sleep(drop):
+            return 7 if drops.setdefault(drop, len(drops)) or is_page_done else None
+
+        with locked_page(mount, sleeps=()), patch.object(RangeDrop, "current_sleep", current_sleep):
+            async with trio.open_nursery() as nursery:
+                writes = Unflagged(mount, nursery)
+                await writes.send(0, b"m" * PAGE)
+                with trio.fail_after(20):
+                    while not drops:  # noqa: ASYNC110 the write-back polls
+                        await trio.sleep(0.005)
+                await writes.send(1, b"new")
+                await trio.sleep(0.05)
+                assert not writes.answered
+                is_page_done = True
+        assert writes.answered == [b"m" * PAGE, b"new"]
 
     run(scenario)
 
@@ -136,7 +255,7 @@ def test_a_store_into_an_old_page_does_not_undo_a_write(page_is_first):
                 assert not await is_answered(mount, sent[1])
                 go.set()
         else:
-            with locked_page(mount, is_sleeping=False):
+            with locked_page(mount, sleeps=repeat(None)):
                 sent = [send_write(mount, 0, b"new")]
                 assert not await is_answered(mount, sent[0])
                 await mount.kernel.answer(send_write(*page))
