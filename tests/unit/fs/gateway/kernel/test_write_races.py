@@ -140,7 +140,7 @@ def caching(mount, pages):
         yield
 
 
-@pytest.mark.parametrize("end", ["dropped", "read again", "patience"])
+@pytest.mark.parametrize("end", ["dropped", "read again", "timeout"])
 def test_a_write_waits_for_an_old_page_that_an_unknown_process_locks(end):
     async def scenario(mount):
         await mount.write(0, b"o" * 2 * PAGE)
@@ -149,14 +149,14 @@ def test_a_write_waits_for_an_old_page_that_an_unknown_process_locks(end):
         with (
             locked_page(mount, sleeps=repeat(7)),
             caching(mount, pages),
-            patch.object(write_races, "OLD_PAGE_S", 0.5 if end == "patience" else 60),
+            patch.object(write_races, "OLD_PAGE_S", 0.5 if end == "timeout" else 60),
         ):
             began, writing = trio.current_time(), send_write(mount, PAGE - 3, b"newnew")
-            if end != "patience":
+            if end != "timeout":
                 assert not await is_answered(mount, writing)
                 pages[PAGE] = b"" if end == "dropped" else b"new".ljust(PAGE, b"m")
             assert not (await mount.kernel.answer(writing))[0]
-            assert end != "patience" or trio.current_time() - began >= 0.5
+            assert end != "timeout" or trio.current_time() - began >= 0.5
 
     run(scenario)
 
