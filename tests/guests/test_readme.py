@@ -80,7 +80,7 @@ def test_a_checkout_starts_stops_and_restarts_a_cluster(guest):
             print(typed(line).stdout)
     write_files(typed)
 
-    stop, restart, state, command = names_in(r"(?m)^`make down` stops .*")
+    stop, restart, state, command = names_in(r"(?m)^`make down` stops .*? The command is `[^`]+`")
     typed(f"{stop}; test -d {state}")
     assert not guest.succeeds(f"mountpoint /home/{USER}/cfs/mnt")
     typed(restart)
