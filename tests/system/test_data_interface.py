@@ -11,7 +11,7 @@ import struct
 import subprocess
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager, suppress
 
 import lmdb
@@ -20,13 +20,14 @@ import pytest
 from cfs.fs.gateway.fuse import bound_files
 from cfs.fs.meta.shard.leader import LINGER_S
 from tests.system import kernel_io
-from tests.system.cluster import full, run, until
+from tests.system.cluster import cfs, full, run, until
 from tests.system.overlay import overlay
 from tests.unit.seeds import rare
 
 SEEDS = [0, *rare(*range(1, 6))]
 STEPS = full(3000, 150)
 FAULTY_STEPS = full(2000, 600)
+SHARING_STEPS = full(1000, 40)
 RACE_S = full(60, 1.5)
 
 
@@ -124,10 +125,10 @@ def onlooker(directory):
     return look
 
 
-def check_sharers(here, there, local, seed):
+def check_sharers(here, there, local, seed, steps=SHARING_STEPS):
     def digest(directory):
         program = (sys.executable, "-m", "tests.system.sharers", directory)
-        return run(*program, "--seed", seed, "--steps", full(1000, 40), timeout=3600).stdout.strip()
+        return run(*program, "--seed", seed, "--steps", steps, timeout=3600).stdout.strip()
 
     with repeating(onlooker(there)):
         assert digest(here) == (expected := digest(local))
@@ -143,6 +144,18 @@ def test_processes_share_pages_beside_an_onlooker(views, tmp_path, seed):
 def test_processes_share_pages_through_pyfuse3(cluster, views, tmp_path):
     with cluster.mounted(cluster.mount.with_name("data3"), "--binding", "pyfuse3") as mount:
         check_sharers(mount / views[0].name, views[1], tmp_path, 0)
+
+
+@pytest.mark.acceptance
+def test_processes_share_pages_while_their_daemon_is_replaced(other, views, tmp_path):
+    handovers = 0
+    with ThreadPoolExecutor() as pool:
+        sharing = pool.submit(check_sharers, *views[::-1], tmp_path, 0, steps=400)
+        while not wait([sharing], timeout=1).done:
+            cfs("remount", other)
+            handovers += 1
+    sharing.result()
+    assert handovers
 
 
 def transactions():

@@ -145,8 +145,8 @@ class Invalidator:
         self._ranges_limiter = trio.CapacityLimiter(math.inf)  # one for each request that waits
         self._stopped = False
         self._pending: dict[int, _Pending] = {}
-        self._drops: set[trio.Event] = set()
-        """Completion events of in-flight invalidations of attributes, and of ranges."""
+        self._drops: dict[trio.Event, Sequence[int]] = {}
+        """The inodes of in-flight invalidations of attributes and ranges, by completion event."""
         self._writes: dict[int, int] = {}
         self._nursery: trio.Nursery | None = None
 
@@ -224,12 +224,12 @@ class Invalidator:
 
     async def _drop_later(self, inos: Sequence[int]) -> list[int]:
         done = trio.Event()
-        self._drops.add(done)
+        self._drops[done] = inos
         self._inodes.set_here.difference_update(inos)
         try:
             return await trio.to_thread.run_sync(self._drop, inos, limiter=self._attributes_limiter)
         finally:
-            self._drops.remove(done)
+            del self._drops[done]
             done.set()
 
     def _drop(self, inos: Sequence[int]) -> list[int]:
@@ -255,14 +255,14 @@ class Invalidator:
                 try:
                     await self._in_thread(ino, lambda: drop.run(notify), self._ranges_limiter)
                 finally:
-                    self._drops.remove(drop.done)
+                    del self._drops[drop.done]
                     drop.done.set()
 
         if self._stopped:
             drop.done.set()
         else:
             assert self._nursery is not None, "start the invalidator first"
-            self._drops.add(drop.done)
+            self._drops[drop.done] = (ino,)
             self._nursery.start_soon(run)
         return drop
 
@@ -386,6 +386,10 @@ class Invalidator:
             self._writes[ino] = left
         else:
             del self._writes[ino]
+
+    def busy_inodes(self) -> set[int]:
+        """Return the inodes with a notification in flight, which may be waiting for a request."""
+        return set(self._pending).union(self._stores, self._ends, *self._drops.values())
 
     async def stop(self, abort: Callable[[], None]) -> None:
         """Stop notifying the kernel and wait for in-flight calls; call `abort` if they hang."""

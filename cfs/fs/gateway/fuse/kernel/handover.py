@@ -71,7 +71,7 @@ class State(msgspec.Struct, frozen=True, array_like=True):
     root: int = 1
     """The inode of the mount's root directory, which may have been renamed since."""
     unanswered: tuple[bytes, ...] | None = None
-    """Blocked lock requests in wire format; None if the kernel must resend them."""
+    """Suspended requests in wire format; None if the kernel must resend them."""
     interrupted: int = 0
     """The handle of the direct write that a killed daemon was reading, if any."""
 

@@ -248,7 +248,7 @@ class MountTransfer:
     def _current(self) -> State:
         return self._state(self._files.state())
 
-    def _state(self, files: ClientState) -> State:
+    def _state(self, files: ClientState, unanswered: tuple[bytes, ...] = ()) -> State:
         replies = self._operations.replies
         return State(
             files=files,
@@ -256,7 +256,7 @@ class MountTransfer:
             counts=replies.inodes.counts(),
             tainted=replies.inodes.with_pages(),
             root=replies.root or ROOT_INO,
-            unanswered=self._session.unanswered,
+            unanswered=unanswered,
         )
 
     async def prepare(self, successor: Hello) -> State:
@@ -272,7 +272,7 @@ class MountTransfer:
                 "the new daemon's version cannot serve a mount that allows id mappings; "
                 "unmount and mount again"
             )
-        await self._session.settle(deadline)
+        await self._session.settle(deadline, operations.replies.invalidator.busy_inodes)
         unanswered = self._session.unanswered
         if unanswered and not successor.takes_requests and not operations.flags & Init.HAS_RESEND:
             raise Refused(
@@ -288,7 +288,7 @@ class MountTransfer:
         await operations.replies.entries.wait_expired()
         if self._keeper is not None:
             self._keeper.pause()
-        return self._state(handed)
+        return self._state(handed, unanswered)
 
     def abort(self) -> None:
         """Resume service after a failed mount handover.

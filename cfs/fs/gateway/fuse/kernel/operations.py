@@ -9,6 +9,7 @@ import trio
 
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
+from cfs.core.meta.files import SIZE_MAX
 from cfs.fs.client.files import Files
 from cfs.fs.gateway.fuse.attachment import device_of
 from cfs.fs.gateway.fuse.bound_files import BoundFiles
@@ -72,6 +73,8 @@ class Operations:
         self.agreed(state.agreed)
         self.replies.inodes.restore(state.counts, state.tainted)
         self.replies.moves.inherited = True
+        for file in state.files.files:  # a READ of that daemon may have overtaken a queued write
+            self.replies.page_writes.reads.note(file.ino, 0, SIZE_MAX)
         for handle, ino in state.files.directories:
             self._directories.restore_handle(handle, ino)
         if state.files.unstored is not None and not state.agreed & Init.WRITEBACK_CACHE:

@@ -23,7 +23,7 @@ from struct import Struct
 
 import trio
 
-from cfs.core.errors import CfsError, DeadlineExceeded, Malformed
+from cfs.core.errors import CfsError, Malformed
 from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.gateway.errnos import LOGGED_ERRNOS, errno_of
 from cfs.fs.gateway.fuse import unread_requests
@@ -164,7 +164,6 @@ class Session:
         self._waiting: dict[int, tuple[Request, trio.CancelScope]] = {}
         self._slot_freed = trio.Event()
         self._reading = trio.CancelScope()
-        self._settled = trio.Event()
         self._dropping = False
         self._after_request: Callable[[], Awaitable[None]] | None = None
         """While set, this runs between requests; see `turns`."""
@@ -196,35 +195,20 @@ class Session:
         return unread_requests.are_queued(self._device)
 
     async def cached_pages(self, ino: int, start: int, stop: int) -> dict[int, bytes]:
-        """Return the kernel's pages of a file in a range, by offset, without waiting for a lock."""
+        """Return the kernel's pages of a file in a range, by offset, without waiting for a lock.
+
+        A page that is not cached is empty. The replies queue behind all unread requests.
+        """
         pages = self._retrieved[ino] = {}
+        offsets = range(start, stop, mmap.PAGESIZE)
         try:
-            for offset in range(start, stop, mmap.PAGESIZE):
+            for offset in offsets:
                 self._write(notify.retrieve(ino, offset, mmap.PAGESIZE))
-            await self.catch_up()
+            while len(pages) < len(offsets) and self._has_unread():  # noqa: ASYNC110 no event
+                await trio.sleep(unread_requests.POLL_S)
         finally:
             self._retrieved.pop(ino, None)
         return pages
-
-    async def settle(self, deadline: float) -> None:
-        """Wait for in-flight requests, then cancel lock waits without answering them.
-
-        The cancelled requests must be restarted (`Relay`, `Notifier.resend`). Raises
-        DeadlineExceeded, in which case none was cancelled.
-        """
-        while any(r.opcode != Opcode.SETLKW for r, _ in self._waiting.values()):
-            self._settled = trio.Event()
-            with trio.move_on_at(deadline) as scope:
-                await self._settled.wait()
-            if scope.cancelled_caught:
-                raise DeadlineExceeded(f"{len(self._waiting)} requests wait for the cluster")
-        self._dropping = True
-        for _, waits in self._waiting.values():
-            waits.cancel()
-        while self._waiting:
-            self._settled = trio.Event()
-            await self._settled.wait()
-        self._dropping = False
 
     async def _serve(self) -> None:
         device, head, receive_buffer = self._device, self._head, self._receive_buffer
@@ -311,7 +295,6 @@ class Session:
             self._reply_error(opcode, unique, error)
         finally:
             del self._waiting[unique]
-            self._settled.set()
             if len(self._waiting) < REQUESTS_MAX:
                 self._slot_freed.set()
 
@@ -384,7 +367,7 @@ class Session:
             waiting[1].cancel()
 
     def _notify_reply(self, request: Request) -> HandlerResult:
-        if request.data and (pages := self._retrieved.get(request.node)) is not None:
+        if (pages := self._retrieved.get(request.node)) is not None:
             pages[request.fields[0]] = bytes(request.data)
         return None
 
