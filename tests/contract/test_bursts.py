@@ -42,6 +42,7 @@ GRANT = Grant(
     key_version=1,
     fh=FH,
     may_append=False,
+    may_cache=True,
     size=100,
     records_max=10,
     bytes_max=1000,
@@ -169,6 +170,12 @@ def test_each_write_follows_its_own_flags():
     assert outcome.pending["offset"] == 7
 
 
+@pytest.mark.parametrize("how", [os.O_APPEND, os.O_DIRECT])
+def test_writes_that_bypass_the_page_cache_are_served_whatever_was_read(how):
+    burst = Burst([write(0, b"a", how=how), FSYNC], may_append=True, may_cache=False)
+    assert burst.replies == [written(1), SYNCED]
+
+
 def test_the_first_record_begins_with_the_dirty_data():
     burst = Burst([FSYNC, write(0, b"c"), FSYNC], dirty=(5, b"ab", 77))
     first, second = burst.outcome.durable
@@ -211,6 +218,8 @@ def test_nothing_is_reported_durable_without_the_whole_quorum(follower, timeout_
         ([write(0, b"a", fh=FH + 1)], {}),
         ([write(0, b"a", flags=1)], {}),
         ([write(0, b"a", how=os.O_APPEND)], {}),
+        ([write(0, b"a", how=os.O_DSYNC)], {"may_cache": False}),
+        ([write(0, b"a", how=os.O_DIRECT), write(1, b"b")], {"may_cache": False}),
         ([write(0, b"ab")[:-1]], {}),
         ([write((1 << 64) - 1, b"ab")], {}),
         ([write(1099, b"a"), write(1100, b"b")], {}),

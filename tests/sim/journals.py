@@ -364,8 +364,8 @@ async def a_burst_that_ends_in_doubt_is_committed(scene: Scene) -> None:
         bursts._links = mock.Mock(idle=list)
         files.client.router.send_record = lambda *_: False
         with mock.patch("cfs_engine.serve_burst", return_value=outcome) as engine:
-            assert bursts.serve(-1, fh, b"") is outcome
-            assert bursts.serve(-1, fh, b"") is None
+            assert bursts.serve(-1, fh, b"", may_cache=True) is outcome
+            assert bursts.serve(-1, fh, b"", may_cache=True) is None
         _, _, grant, _, quorum, _ = engine.call_args.args
         assert (grant.number, grant.size, len(quorum)) == (len(PAGES) - 1, len(CONTENTS), 2)
         assert (journal.durable_count, journal.whole) == (len(PAGES), False)
@@ -388,7 +388,7 @@ async def a_burst_that_sends_nothing_leaves_the_data_dirty(scene: Scene) -> None
         files.client.router.send_record = lambda *_: False
         await files.write(fh, len(CONTENTS), b"dirty")
         with mock.patch("cfs_engine.serve_burst", return_value=outcome) as engine:
-            assert bursts.serve(-1, fh, b"") is outcome
+            assert bursts.serve(-1, fh, b"", may_cache=True) is outcome
         assert engine.call_args.args[2].dirty[:2] == (len(CONTENTS), b"dirty")
         assert (file.dirty.size, file.flushing.end) == (5, len(CONTENTS))
         await files.fsync(fh)

@@ -115,12 +115,15 @@ def test_each_path_reads_what_the_other_wrote(cluster, python_mount):
             assert file.read() == data
 
 
-@pytest.mark.parametrize("flags", [0, os.O_APPEND | os.O_SYNC])
+@pytest.mark.parametrize("flags", [0, os.O_APPEND | os.O_SYNC, os.O_DIRECT])
 def test_recalls_and_a_remount_interrupt_bursts(cluster, python_mount, flags):
     log = Log(cluster, f"recalled{flags}", flags)
     with log.running():
         for _ in range(2):
             log.verify(python_mount)
+            log.wait_for_bursts()
+        if flags:  # direct writes leave this read in the `ReadLog`
+            log.verify(cluster.mount)
             log.wait_for_bursts()
         remount_patiently(cluster)
         log.wait_for_bursts()

@@ -59,6 +59,8 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True):
     fh: int
     may_append: bool
     """Whether writes with O_APPEND are served. Those through the page cache need Python."""
+    may_cache: bool
+    """Whether other writes through the page cache are served. A page that was read may be old."""
     size: int
     dirty: tuple[int, bytes, int] | None = None
     """The offset, data and time of the earlier writes with which the first record begins."""
@@ -103,7 +105,9 @@ class Bursts:
         """Start no burst for this long."""
         self._resume_at = max(self._resume_at, trio.current_time() + seconds)
 
-    def serve(self, device: int, fh: int, first: bytes) -> cfs_engine.BurstOutcome | None:
+    def serve(
+        self, device: int, fh: int, first: bytes, *, may_cache: bool
+    ) -> cfs_engine.BurstOutcome | None:
         """Serve a FUSE FSYNC or WRITE and the requests that follow it; return None to decline.
 
         The caller must be the only reader of `device`, and must serve the `unanswered` request.
@@ -116,7 +120,7 @@ class Bursts:
             return None
         if (links := self._links.idle(journal.quorum)) is None:
             return None
-        grant = self._grant(fh, handle, journal)
+        grant = self._grant(fh, handle, journal, may_cache=may_cache)
         key = self._cipher().native[grant.key_version]
         quorum = list(zip(links, map(msgspec.msgpack.encode, journal.quorum.values()), strict=True))
         mark = self._client.recovery_log.lend(handle.file.ino)
@@ -153,7 +157,7 @@ class Bursts:
             and self._contents.may_write(file, file.size, journal.bytes_left)
         )
 
-    def _grant(self, fh: int, handle: Handle, journal: Journal) -> Grant:
+    def _grant(self, fh: int, handle: Handle, journal: Journal, *, may_cache: bool) -> Grant:
         client, file = self._client, handle.file
         now_s = boot_time_s()  # first, so that a pause between the two clocks shortens the grant
         return Grant(
@@ -164,6 +168,7 @@ class Bursts:
             key_version=self._cipher().of(file.volume).current,
             fh=fh,
             may_append=bool(handle.flags & os.O_APPEND),
+            may_cache=may_cache,
             size=file.size,
             dirty=next(((at, bytes(run), file.mtime_ns) for at, run in file.dirty.joined()), None),
             records_max=RECORDS_MAX - journal.durable_count,

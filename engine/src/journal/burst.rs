@@ -31,6 +31,7 @@ pub struct Grant {
     number: u64,
     fh: u64,
     may_append: bool,
+    may_cache: bool,
     size: u64,
     dirty: Option<(u64, PyBackedBytes, u64)>,
     records_max: usize,
@@ -126,10 +127,12 @@ impl Burst<'_> {
             return Ok(false);
         }
         match request.operation {
-            Operation::Write { offset, data, appends, synced } => {
+            Operation::Write { offset, data, appends, direct, synced } => {
                 let offset = if appends { self.size } else { offset };
+                let permitted =
+                    if appends { self.grant.may_append } else { direct || self.grant.may_cache };
                 self.set_mark(|mark| mark.dirty)?;
-                if (appends && !self.grant.may_append) || !self.buffer(offset, data) {
+                if !permitted || !self.buffer(offset, data) {
                     return Ok(false);
                 }
                 if synced {

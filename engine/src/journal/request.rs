@@ -17,7 +17,7 @@ pub struct Request<'a> {
 }
 
 pub enum Operation<'a> {
-    Write { offset: u64, data: &'a [u8], appends: bool, synced: bool },
+    Write { offset: u64, data: &'a [u8], appends: bool, direct: bool, synced: bool },
     Fsync,
 }
 
@@ -35,8 +35,9 @@ impl<'a> Request<'a> {
                 // The flags of this call: F_SETFL and RWF_DSYNC make them differ from the open's.
                 let flags = OFlags::from_bits_retain(u32_at(72)?);
                 let appends = flags.contains(OFlags::APPEND);
+                let direct = flags.contains(OFlags::DIRECT);
                 let synced = flags.intersects(OFlags::SYNC); // which includes the bit of O_DSYNC
-                Operation::Write { offset: u64_at(48)?, data, appends, synced }
+                Operation::Write { offset: u64_at(48)?, data, appends, direct, synced }
             }
             _ => return None,
         };

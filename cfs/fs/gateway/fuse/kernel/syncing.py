@@ -63,8 +63,9 @@ class SyncingSession(SharedSession):
         fh = request.fields[0]
         if not self._bursts.is_due(self._files.handle(fh).file) or not self._may_burst(request):
             return False
-        length = HEADER.unpack_from(self._head)[0]
-        outcome = self._bursts.serve(self._device, fh, bytes(self._head[:length]) + request.data)
+        first = bytes(self._head[: HEADER.unpack_from(self._head)[0]]) + request.data
+        may_cache = not self._reads.was_read(request.node, writer=request.pid)
+        outcome = self._bursts.serve(self._device, fh, first, may_cache=may_cache)
         if outcome is None:
             return False
         if self._meter is not None:
@@ -82,7 +83,6 @@ class SyncingSession(SharedSession):
             and len(request.data) <= self._files.client.limits.inline_awaited
             and not may_have_privileges(self._files, request.node, ids=True)
             and not self._invalidator.padding_hides(request.node, SIZE_MAX)
-            and not self._reads.was_read(request.node, writer=request.pid)
         )
 
     def _take_back(self, outcome: cfs_engine.BurstOutcome) -> None:
