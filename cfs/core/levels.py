@@ -47,6 +47,7 @@ TABLE = {
     9: "large disks, few machines, silent clients, and more in docs/upgrade-reference.md",
     10: "temporary keys, notifications, and more in docs/upgrade-reference.md",
     11: "fewer commits for synced changes and for files that pass between clients",
+    12: "the protections for one machine and slow links in docs/upgrade-reference.md",
 }
 NATIVE_JOURNALS = 11
 """From this level, the native engine of a metadata node stores journal records."""

@@ -21,7 +21,7 @@ from tools.dist.artifacts import declared_version
 
 pytestmark = pytest.mark.acceptance
 
-LEVELS = {"1.0.0": 7, "1.1.0": 8}
+LEVELS = {"1.0.0": 7, "1.1.0": 8, "1.2.0": 11}
 NEW = declared_version(TOP)
 
 

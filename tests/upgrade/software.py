@@ -29,9 +29,10 @@ PREVIOUS = {
     8: "7c296790",
     9: "90f0599c",
     10: "76352f68",
+    11: "3d61758f",
 }
 """The last commit at each later feature level, beside whose nodes this version must run."""
-RELEASED = 8
+RELEASED = 11
 """The feature level of the last release. Later levels belong to the coming one."""
 ROOT = Path(__file__).parents[2]
 
