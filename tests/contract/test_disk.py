@@ -14,9 +14,10 @@ import pytest
 
 from cfs.core.errors import Refused
 from cfs.core.raft.message import EntryKind, LogEntry
-from cfs.fs.disk.memory import BLOCK, MemoryDirectory
+from cfs.fs.disk.memory import BLOCK, MemoryDirectory, MemoryStateFile
 from cfs.fs.disk.port import Directory, File
 from cfs.fs.disk.real import IOV_MAX, RealDirectory, RealFile
+from cfs.fs.disk.whole import RealStateFile, StateFile
 from cfs.fs.meta.log.wal import LogFailed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
 
@@ -93,6 +94,19 @@ def test_write_whole_replaces(directory):
     directory.write_whole("id", b"number two")
     assert directory.names() == ["id"]
     assert directory.open("id").pread(0, 99) == b"number two"
+
+
+@pytest.mark.parametrize("kind", ["real", "memory"])
+def test_a_state_file_is_missing_until_written_and_then_replaced_whole(kind: str, tmp_path: Path):
+    file: StateFile = (
+        RealStateFile(tmp_path / "id")
+        if kind == "real"
+        else MemoryStateFile(MemoryDirectory(), "id")
+    )
+    assert file.read() is None
+    for data in (b"a long one", b"short", b""):
+        file.write(data)
+        assert file.read() == data
 
 
 def test_truncate_cuts_and_appends_follow(directory):
@@ -453,3 +467,40 @@ def test_flip_damages_one_bit_permanently():
     directory.flip("id", 1, 0x80)
     directory.crash()
     assert directory.open("id").pread(0, 2) == b"\0\x80"
+
+
+def test_revert_restores_the_durable_files_of_an_image_any_number_of_times():
+    directory = MemoryDirectory()
+    directory.write_whole("log", b"safe")
+    file = directory.open("log")
+    file.append([b"unsynced"])
+    directory.open("nameless", create=True)
+    image = directory.image()
+    assert file.pread(0, 99) == b"safeunsynced"
+    for disk in (directory, directory, MemoryDirectory()):
+        disk.write_whole("later", b"x")
+        disk.revert(image)
+        assert disk.names() == ["log"]
+        reverted = disk.open("log")
+        assert reverted.pread(0, 99) == b"safe"
+        reverted.append([b"more"])
+        reverted.sync()
+    with pytest.raises(OSError):
+        file.size()
+
+
+def test_a_vanished_disk_fails_every_call_and_returns_with_its_synced_data():
+    directory = MemoryDirectory()
+    state = MemoryStateFile(directory, "log")
+    state.write(b"safe")
+    file = directory.open("log")
+    file.append([b"lost"])
+    directory.vanish()
+    directory.crash()
+    for call in (directory.names, directory.usage, file.sync, file.size, state.read):
+        with pytest.raises(OSError, match="Input/output"):
+            call()
+    directory.reappear()
+    assert state.read() == b"safe"
+    with pytest.raises(OSError, match="Bad file descriptor"):
+        file.size()

@@ -8,5 +8,5 @@ whole       writes small files atomically
 latency     decides whether a disk is slow or hung
 media       detects SSDs and hard disks
 advice      explains disk errors to the operator
-memory      an in-memory implementation with crashes, torn writes, errors and bit flips
+memory      an in-memory implementation with crashes, errors, bit flips, reverts and unplugging
 """

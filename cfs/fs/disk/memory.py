@@ -12,11 +12,13 @@ With `spares`, some of their pages are written anyway.
 
 Faults: `fail` makes the nth next call raise, once or permanently. `fail_sync` fails the next sync
 of a dirty file. `capacity` limits the blocks (a write that does not fit is partial, then raises
-ENOSPC). `flip` corrupts a stored bit.
+ENOSPC). `flip` corrupts a stored bit. `revert` takes the disk back to an earlier `image`. `vanish`
+unplugs the disk until `reappear`.
 """
 
 from __future__ import annotations
 
+import copy
 import errno
 import os
 from collections.abc import Callable, Sequence
@@ -102,6 +104,12 @@ class _Content:
         self.holes = set(self.durable_holes)
 
 
+class DiskImage(NamedTuple):
+    """The durable files of a simulated disk at one time."""
+
+    files: dict[str, _Content]
+
+
 class MemoryDirectory:
     """An in-memory directory of files with fault injection; implements `port.Directory`.
 
@@ -119,6 +127,7 @@ class MemoryDirectory:
         self._fail_errno = 0
         self._fail_for_ever = False
         self._fail_sync = False
+        self.is_missing = False
         self.spares: Chance | None = None
 
     def open(self, name: str, *, create: bool = False) -> MemoryFile:
@@ -211,6 +220,27 @@ class MemoryDirectory:
         self.generation += 1
         self.heal()
 
+    def image(self) -> DiskImage:
+        """Return the files that a power loss would leave now, like a snapshot of a block device."""
+        files = copy.deepcopy(self._durable_names)
+        for content in files.values():
+            content.crash(None)
+        return DiskImage(files)
+
+    def revert(self, image: DiskImage) -> None:
+        """Replace all files by those of an image of any disk, and then act like `crash`."""
+        self._durable_names = copy.deepcopy(image.files)
+        self.crash()
+
+    def vanish(self, chance: Chance | None = None) -> None:
+        """Unplug the disk: it loses power as in `crash`, and calls raise EIO until `reappear`."""
+        self.crash(chance)
+        self.is_missing = True
+
+    def reappear(self) -> None:
+        """Plug the disk in again. Files that were open when it vanished must be reopened."""
+        self.is_missing = False
+
     def fail(self, nth: int, code: int, *, for_ever: bool = False) -> None:
         """Inject a disk error: make the nth call from now (1 is the next) fail with errno `code`.
 
@@ -253,6 +283,8 @@ class MemoryDirectory:
     def touch(self) -> None:
         """Count a call to the simulated disk, and raise an injected error if one is due."""
         self.calls += 1
+        if self.is_missing:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
         if self._fail_at and (
             self.calls == self._fail_at or (self._fail_for_ever and self.calls > self._fail_at)
         ):
@@ -373,7 +405,28 @@ class MemoryFile:
 
     def _require_open(self) -> None:
         if self._closed or self._generation != self._directory.generation:
-            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+            code = errno.EIO if self._directory.is_missing and not self._closed else errno.EBADF
+            raise OSError(code, os.strerror(code))
+
+
+class MemoryStateFile:
+    """A small file on a simulated disk, subject to its faults; implements `whole.StateFile`."""
+
+    def __init__(self, directory: MemoryDirectory, name: str) -> None:
+        self._directory = directory
+        self._name = name
+
+    def read(self) -> bytes | None:
+        """Return the file's contents, or None if it does not exist."""
+        try:
+            file = self._directory.open(self._name)
+        except FileNotFoundError:
+            return None
+        return file.pread(0, file.size())
+
+    def write(self, data: bytes) -> None:
+        """Replace the file atomically and durably."""
+        self._directory.write_whole(self._name, data)
 
 
 def _change(data: bytearray, holes: set[int], operation: _Write | _RangeOp) -> None:
