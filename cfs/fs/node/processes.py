@@ -65,8 +65,10 @@ def running(directory: Path) -> int | None:
         pid, started = int(words[0]), words[1]
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, IndexError):
-        return _by_command_line(directory)  # the disk failed, or the pid file is truncated
+    except OSError:  # the disk has failed
+        return _by_command_line(directory, in_doubt=True)
+    except (ValueError, IndexError):  # most likely a power failure, which ended the process too
+        return _by_command_line(directory, in_doubt=False)
     return pid if start_time(pid) == started else None
 
 
@@ -76,12 +78,22 @@ def require_stopped(directory: Path, name: str) -> None:
         raise Refused(f"{name} is running (process {pid}): stop it first")
 
 
-def _by_command_line(directory: Path) -> int | None:
-    """Find a process that was started with `--dir DIRECTORY`, looking at every process."""
-    wanted = os.fsencode(directory.absolute())
+def _by_command_line(directory: Path, *, in_doubt: bool) -> int | None:
+    """Find a process that was started with `--dir DIRECTORY`, looking at every process.
+
+    In a container, the same path names another directory. `in_doubt` says whether a process counts
+    if its view of the path cannot be examined.
+    """
+    path = directory.absolute()
+    option = b"\0--dir\0%s\0" % os.fsencode(path)
     for pid, words in command_lines():
-        if pid != os.getpid() and b"--dir" in words and words[words.index(b"--dir") + 1] == wanted:
-            return pid
+        if pid != os.getpid() and option in b"\0".join(words):
+            try:
+                is_here = path.samefile(f"/proc/{pid}/root{path}")
+            except OSError as error:
+                is_here = in_doubt and not isinstance(error, FileNotFoundError)
+            if is_here:
+                return pid
     return None
 
 

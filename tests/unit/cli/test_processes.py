@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from cfs.fs.node import processes
+from tests.system.cluster import RELEASE_MOUNTS
 
 SLEEPER = "import sys, time; time.sleep(60)"
 
@@ -46,6 +47,17 @@ def test_an_unreadable_pid_file_falls_back_to_the_command_line(tmp_path, sleeper
     (tmp_path / processes.PID_FILE).write_text("")
     assert processes.running(tmp_path) == sleeper.pid
     assert processes.stop(tmp_path, timeout_s=5)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_process_with_another_directory_at_the_same_path_is_not_the_node(tmp_path):
+    script = f'{RELEASE_MOUNTS}; mount -t tmpfs tmpfs "$2" && echo mounted && read -r _'
+    words = ["unshare", "--mount", "sh", "-c", script, "sh", "--dir", tmp_path]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
+        assert container.stdout.readline() == b"mounted\n"
+        (tmp_path / processes.PID_FILE).write_text("")
+        assert processes.running(tmp_path) is None
+        processes.claim(tmp_path)
 
 
 @pytest.mark.parametrize(("end", "tries"), [("kill -SEGV $$", 2), ("exit 1", 1)])
