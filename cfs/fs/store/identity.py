@@ -32,8 +32,8 @@ from cfs.net.ports import Entropy
 _FORMAT = Format("the identity of a disk", "the disk stays as it is, out of use")
 FORMAT = _FORMAT.version
 FILE_NAME = "cfs-disk.json"
-_NAMES = (FILE_NAME, "cfs-disk.copy.json")
-_PROBE = "probe"
+NAMES = (FILE_NAME, "cfs-disk.copy.json")
+_PROBE = "cfs-probe"
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,8 +62,8 @@ def identify(
     if identity is None:
         identity = _make(directory, name, cluster_id, node_id, entropy)
     _require_owner(identity, name=name, cluster_id=cluster_id, node_id=node_id)
-    if len(copies) < len(_NAMES) or None in copies:
-        for file_name in _NAMES:
+    if len(copies) < len(NAMES) or None in copies:
+        for file_name in NAMES:
             directory.write_whole(file_name, msgspec.json.encode(identity))
     return bytes.fromhex(identity.disk_id)
 
@@ -100,7 +100,7 @@ def read_identity(directory: Directory, name: str) -> Identity | None:
 
 def peek(path: Path) -> Identity | None:
     """Return the identity of a disk without locking it, as its node may run. Raises OSError."""
-    for name in _NAMES:
+    for name in NAMES:
         with suppress(FileNotFoundError):
             if identity := _decode((path / name).read_bytes()):
                 return identity
@@ -110,7 +110,7 @@ def peek(path: Path) -> Identity | None:
 def _find(directory: Directory, name: str) -> tuple[Identity | None, list[Identity | None]]:
     """Return the first valid disk identity, if any, and all copies. Raises Refused, Newer."""
     copies = []
-    for file_name in _NAMES:  # a full disk has too many files to list them for this
+    for file_name in NAMES:  # a full disk has too many files to list them for this
         with suppress(FileNotFoundError):
             copies.append(_read(directory, file_name))
     for identity in copies:
@@ -119,7 +119,7 @@ def _find(directory: Directory, name: str) -> tuple[Identity | None, list[Identi
     valid = next((identity for identity in copies if identity is not None), None)
     if valid is None and (copies or any(each.endswith(".volume") for each in directory.names())):
         raise Refused(
-            f"{name} has volumes but no readable {_NAMES[0]}: restore that file, or empty the"
+            f"{name} has volumes but no readable {NAMES[0]}: restore that file, or empty the"
             " directory and let the cluster repair it"
         )
     return valid, copies
@@ -152,7 +152,7 @@ def _decode(data: bytes) -> Identity | None:
 def _make(
     directory: Directory, name: str, cluster_id: bytes, node_id: int, entropy: Entropy
 ) -> Identity:
-    _probe_punching(directory, name)
+    probe_punching(directory, name)
     identity = Identity(
         format=FORMAT,
         cluster_id=cluster_id.hex(),
@@ -162,7 +162,8 @@ def _make(
     return msgspec.structs.replace(identity, check=identity.checksum())
 
 
-def _probe_punching(directory: Directory, name: str) -> None:
+def probe_punching(directory: Directory, name: str) -> None:
+    """Raise Refused if a file system cannot punch holes, and OSError if it cannot be written."""
     file = directory.open(_PROBE, create=True)
     try:
         file.append([bytes(8192)])

@@ -14,15 +14,18 @@ Its removal is the moment of conversion. All calls block.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from contextlib import suppress
 from pathlib import Path
 
-from cfs.core.errors import Unavailable
+from cfs.core.errors import Refused, Unavailable
 from cfs.core.kv import Store
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.kv.sqlite_store import SqliteStore, files_of
 
+OWN_FILES = re.compile(r"(data|lock)\.mdb|in-use|examined|(fragments|dedupe)\.db(-wal|-journal)?")
+"""The names of all files that the stores create. Other files in the directory are left alone."""
 _DEDUPE = "dedupe.db"
 
 
@@ -37,6 +40,15 @@ class IndexFiles:
         self._directory = directory
         self._index_dir = index_dir
         self._lmdb, self._sqlite = directory / "data.mdb", directory / "fragments.db"
+
+    def require_unused(self) -> None:
+        """Raise Refused if the directory has contents. Those of a new disk are not CFS's."""
+        directory = self._directory
+        if os.path.lexists(directory) and (not directory.is_dir() or any(directory.iterdir())):
+            raise Refused(
+                f"{directory} exists already, and a new disk needs that name for its index: "
+                "move it away, or choose an empty directory"
+            )
 
     def open_fragments(self, fresh: bool) -> Store:  # noqa: FBT001 - the port has one argument
         """Open the fragment index, emptying it first if `fresh` is set."""
@@ -84,7 +96,7 @@ class IndexFiles:
     def _remove_all_but(self, *prefixes: str) -> None:
         with suppress(FileNotFoundError):
             for path in sorted(self._directory.iterdir(), reverse=True):  # logs before their files
-                if path.is_file() and not path.name.startswith(prefixes):
+                if OWN_FILES.fullmatch(path.name) and not path.name.startswith(prefixes):
                     path.unlink()
 
 

@@ -2,12 +2,16 @@
 
 Decides the layout under a `--dir`: identity and volumes in the directory itself, the index in
 `index/` (`index_files`). The index may be deleted while the node is stopped: it is rebuilt.
+
+The directory may hold other files too. CFS never changes them, and knows its own by their names.
 """
 
 from __future__ import annotations
 
 import errno
+import re
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import lmdb
@@ -18,8 +22,15 @@ from cfs.core.kv import MemoryStore, Store
 from cfs.fs.disk.media import mount_point
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
+from cfs.fs.store import identity
 from cfs.fs.store.index import FragmentIndex
 from cfs.fs.store.index_files import IndexFiles
+
+INDEX = "index"
+OWN_FILES = re.compile(
+    r"[0-9]{8,}\.volume|cfs-(disk|disk\.copy|history)\.json|cfs-probe|\.cfs-tmp-.+"
+)
+"""The names of the files that a node creates directly in a disk's directory."""
 
 OpenStore = Callable[[bool], Store]
 """A function that opens a disk's fragment index database, emptying it first if passed True."""
@@ -69,7 +80,7 @@ def path_of(path: Path, index_dir: Path | None = None) -> DiskPath:
 
 def lock_disk(path: Path, *, make: bool = True, index_dir: Path | None = None) -> DiskHandle:
     """Lock a disk directory, creating it if `make` is set. Raises Refused, OSError."""
-    files = IndexFiles(path / "index", index_dir)
+    files = IndexFiles(path / INDEX, index_dir)
     return DiskHandle(
         name=str(path),
         directory=RealDirectory(path, make=make),
@@ -77,6 +88,14 @@ def lock_disk(path: Path, *, make: bool = True, index_dir: Path | None = None) -
         open_dedupe=files.open_dedupe,
         files=files,
     )
+
+
+def check_new(path: Path) -> None:
+    """Raise Refused or OSError unless a directory is a disk already, or can become one."""
+    with closing(RealDirectory(path, make=False)) as directory:
+        if identity.read_identity(directory, str(path)) is None:
+            IndexFiles(path / INDEX).require_unused()
+            identity.probe_punching(directory, str(path))
 
 
 def open_index(open_store: OpenStore, *, fresh: bool = False) -> FragmentIndex:

@@ -23,7 +23,7 @@ from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.levels import Newer
 from cfs.fs.disk.advice import plain, remedy_of
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.identity import identify, read_disk_id
+from cfs.fs.store.identity import identify, read_disk_id, read_identity
 from cfs.fs.store.layout import DiskHandle, DiskPath
 from cfs.fs.store.ledger import DiskProbe, Ledger, OwnedDisk, Verdict, check_disks
 from cfs.net.log import LOG
@@ -267,6 +267,8 @@ class DiskOpener:
         cluster_map = self._cluster_map()
         try:
             handle = handle or path.open(True)
+            if handle.files and read_identity(handle.directory, handle.name) is None:
+                handle.files.require_unused()
             disk_id = identify(
                 handle.directory,
                 name=handle.name,
