@@ -33,6 +33,8 @@ Nodes
     reinstall       continues a setup after the loss of the system disk
     authority       the steps of a CA rotation
     node_files      safe access by root to an unprivileged node's files
+    handover        transfers a node's files to its user
+    unit_disks      checks that the systemd units can use a disk
     units           starts, finds and reloads systemd units
     backup_store    opens the destination of a backup
     aws_keys        finds the key for an S3 service

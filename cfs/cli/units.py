@@ -49,6 +49,12 @@ def unit_for(role: Role) -> str:
     return SMB_UNIT if role == Role.GATEWAY and _is_enabled(SMB_UNIT) else UNITS[role]
 
 
+def may_run(role: Role, directory: Path) -> bool:
+    """Return whether systemd has a unit for the node in a directory."""
+    is_its_place = directory.absolute() == BASE_DIRECTORY / role
+    return is_its_place and property_of(UNITS[role], "LoadState") == "loaded"
+
+
 def start_command(role: Role, directory: Path) -> str:
     """Return the command with which the operator starts a stopped node."""
     if directory.absolute() == BASE_DIRECTORY / role and _is_enabled(UNITS[role]):
@@ -72,7 +78,7 @@ def start(units: list[str], *, as_json: bool = False) -> None:
     try:
         subprocess.run(words, check=True)  # noqa: S603 - uses root's PATH
     except (OSError, subprocess.CalledProcessError) as error:
-        if all(_property(unit, "LoadState") == "loaded" for unit in units):
+        if all(property_of(unit, "LoadState") == "loaded" for unit in units):
             advice = f"systemd keeps trying; see 'journalctl -u {' -u '.join(units)}'"
         else:
             advice = "install the units with cfs install-system-files"
@@ -85,16 +91,16 @@ def reloads_by_remount(unit: str, pid: int) -> bool:
     """Return whether a unit has `pid` as its main process and runs `cfs remount` to reload."""
     return (
         unit.endswith(".service")
-        and _property(unit, "MainPID") == str(pid)
-        and " remount " in _property(unit, "ExecReload")
+        and property_of(unit, "MainPID") == str(pid)
+        and " remount " in property_of(unit, "ExecReload")
     )
 
 
 def reload(unit: str) -> int:
     """Reload a service and return its main process. Raises ProcessError if that is the old one."""
-    before = _property(unit, "MainPID")
+    before = property_of(unit, "MainPID")
     done = _systemctl("reload", "--", unit)
-    after = _property(unit, "MainPID")
+    after = property_of(unit, "MainPID")
     if done.returncode or after in {before, "0", ""}:
         raise ProcessError(
             f"'systemctl reload {unit}' did not replace process {before}; "
@@ -117,15 +123,16 @@ def enter_unit_of(pid: int) -> None:
             return
 
 
-def _is_enabled(unit: str) -> bool:
-    return _property(unit, "UnitFileState") == "enabled"
-
-
-def _property(unit: str, name: str) -> str:
+def property_of(unit: str, name: str) -> str:
+    """Return a unit's property as systemd has loaded it, or "" if that is unknown."""
     try:
         return _systemctl("show", "--value", f"--property={name}", "--", unit).stdout.strip()
     except OSError:
         return ""
+
+
+def _is_enabled(unit: str) -> bool:
+    return property_of(unit, "UnitFileState") == "enabled"
 
 
 def _systemctl(*words: str) -> subprocess.CompletedProcess[str]:

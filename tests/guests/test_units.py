@@ -238,7 +238,8 @@ def test_the_user_of_the_nodes_gains_nothing_from_a_restart(guest):
     guest.run(f"""{as_node} sed -i 's|"/srv/cfs"|&, "/srv/private"|' {configuration}""")
     guest.run("systemctl restart cfs-storage")
     assert guest.output("stat -c %U /srv/private /srv/private/key").split() == ["root"] * 2
-    assert "--disk /srv/private" in guest.output("journalctl --boot -u cfs-storage")
+    advice = "/srv/private cannot be opened .*cfs node own"
+    until(lambda: guest.succeeds(f"cfs status | grep '{advice}'"), seconds=60, what="the advice")
     guest.run(f"cp /root/cfs.toml {configuration}; systemctl restart cfs-storage")
     guest.run("cfs node own --dir /var/lib/cfs/storage --disk /srv/added")
     assert guest.output("stat -c %U /srv/added") == "cfs"

@@ -15,6 +15,7 @@ from typing import Annotated
 
 import typer
 
+from cfs.cli import unit_disks, units
 from cfs.cli.commands.replace_disk import chown_new_disk, disk_at
 from cfs.cli.node_files import acting_as_owner
 from cfs.cli.output.report import Json, report
@@ -27,6 +28,8 @@ from cfs.fs.node import processes
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.ports import ADDED_DISKS, DEFAULT_DISK, SystemPorts
 from cfs.fs.node.saved_text import encoding_of
+from cfs.fs.store.index_files import IndexFiles
+from cfs.fs.store.layout import INDEX
 
 _DISKS = re.compile(
     r"""^([ \t]*disks[ \t]*=[ \t]*)\[(?:"(?:[^"\\\n]|\\.)*"|'[^'\n]*'|\#[^\n]*\n|[\s,])*\]""",
@@ -57,7 +60,10 @@ def add_disk(
         raise Refused(f"{directory} is a {member.role} node; specify a storage node with --dir")
     if disk not in present:
         _check_new(disk, present, directory, unmounted=unmounted)
-        disk_at(str(disk), member.cluster_id, member.node_id, cluster_map)
+        if units.may_run(Role.STORAGE, directory):
+            unit_disks.require_visible(disk)
+        if not disk_at(str(disk), member.cluster_id, member.node_id, cluster_map):
+            IndexFiles(disk / INDEX).require_unused()
         chown_new_disk(disk, directory.stat())
         with acting_as_owner(directory):
             note = ports.note(ADDED_DISKS)

@@ -12,7 +12,7 @@ import typer
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from cfs.cli import joining, units
+from cfs.cli import joining, unit_disks, units
 from cfs.cli.calls import call_admin, call_root
 from cfs.cli.location import OneAdministrator
 from cfs.cli.member_names import member_named
@@ -198,6 +198,10 @@ def join(
     machine = len(roles) > 1 or (start and directory.absolute() == units.BASE_DIRECTORY)
     homes = {item: directory / item if machine else directory for item in roles}
     started = units.units_of(homes) if start else []
+    storage = homes.get(Role.STORAGE)
+    if storage and units.may_run(Role.STORAGE, storage):
+        for path in disk or ():
+            unit_disks.require_visible(path)
     wanted = joining.JoinOptions(
         name=name, host=host, port=port, domain=domain, disks=tuple(disk or ()), log_file=log_file
     )

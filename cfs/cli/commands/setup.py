@@ -14,7 +14,7 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli import joining, reinstall, units, up_disks, up_key
+from cfs.cli import joining, reinstall, unit_disks, units, up_disks, up_key
 from cfs.cli.calls import call_admin
 from cfs.cli.commands import cluster, members
 from cfs.cli.commands.status import fetch, show
@@ -76,6 +76,8 @@ def setup(
     meta, admin = base / Role.META, base / Role.ADMIN
     host, is_new = parse_host(host), not NodeDirectory(meta).exists()
     paths = up_disks.checked(disks, base / Role.STORAGE)
+    if not (base / Role.STORAGE / FILE_NAME).exists():
+        unit_disks.require_usable(paths, (Role.STORAGE, Role.META))
     if is_new:
         _create(host, paths, name or "cfs", node or _machine_name(host), domain, profile)
     member = NodeDirectory(meta).membership()
@@ -93,7 +95,9 @@ def setup(
         _join(role, machine)
     _name_console(host)
     units.start([*map(units.unit_for, ROLES), CONSOLE_UNIT], as_json=as_json)
-    _report(_settled_status(admin, member.node_id), host, is_new=is_new, as_json=as_json)
+    status = _settled_status(admin, member.node_id)
+    _report(status, host, is_new=is_new, as_json=as_json)
+    _require_disks(status, paths)
 
 
 def _create(
@@ -186,6 +190,13 @@ def _settled_status(admin: Path, node_id: int) -> Status:
         if (status.health == "ok" and is_mirrored) or time.monotonic() >= deadline:
             return status
         time.sleep(0.5)
+
+
+def _require_disks(status: Status, disks: tuple[Path, ...]) -> None:
+    node_id = NodeDirectory(units.BASE_DIRECTORY / Role.STORAGE).membership().node_id
+    for node in status.nodes:
+        if node.heartbeat and node.heartbeat.node_id == node_id and node.heartbeat.store:
+            unit_disks.require_open(disks, node.heartbeat.store)
 
 
 def _report(status: Status, host: str, *, is_new: bool, as_json: bool) -> None:

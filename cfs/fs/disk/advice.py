@@ -5,6 +5,9 @@ from __future__ import annotations
 import errno
 
 _FAILING = "the disk may be failing: see 'dmesg', and replace it if the error recurs"
+_NOT_OWNED = (
+    "give it to the user that runs this node, with cfs node own --dir NODE [--disk DISK] or chown"
+)
 _REMEDIES = {
     errno.EIO: _FAILING,
     errno.ENXIO: _FAILING,
@@ -14,8 +17,8 @@ _REMEDIES = {
     errno.ENOSPC: "free some space there",
     errno.EDQUOT: "free some space there, or raise the quota of this user",
     errno.EROFS: "the file system is read-only: see 'dmesg' for why, then mount it for writing",
-    errno.EACCES: "change its owner to the user that runs this node (chown -R)",
-    errno.EPERM: "change its owner to the user that runs this node (chown -R)",
+    errno.EACCES: _NOT_OWNED,
+    errno.EPERM: _NOT_OWNED,
     errno.ENOTDIR: "a file is where a directory should be: move it away",
     errno.EEXIST: "a file is where a directory should be: move it away",
     errno.EISDIR: "a directory is where a file should be: move it away",

@@ -130,7 +130,7 @@ def test_units_start_only_nodes_in_the_standard_directories():
     ],
 )
 def test_members_are_started_by_the_units_that_are_enabled(monkeypatch, state, gateway, command):
-    monkeypatch.setattr(units, "_property", lambda *_: state)
+    monkeypatch.setattr(units, "property_of", lambda *_: state)
     assert units.units_of({"gateway": Path("/var/lib/cfs/gateway")}) == [gateway]
     assert units.start_command("storage", Path("/var/lib/cfs/storage")) == command
     assert units.start_command("storage", Path("/srv/s")) == "cfs serve storage --dir /srv/s"

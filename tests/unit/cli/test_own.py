@@ -1,11 +1,19 @@
 """`cfs node own` safely transfers a node's files from root to the service user."""
 
+import errno
 import functools
 import os
 import pwd
+import re
+import shlex
+import subprocess
+import time
+from multiprocessing.connection import Connection
+from pathlib import Path
 
 import pytest
 
+from cfs.cli import handover
 from cfs.cli.commands import debug, own
 from cfs.cli.commands.rebuild_meta import rebuild_meta
 from cfs.cli.commands.replace_disk import replace_disk
@@ -13,7 +21,10 @@ from cfs.cli.commands.restore import recover_meta
 from cfs.core.errors import Refused
 from cfs.fs.disk.whole import write_whole
 from cfs.fs.node.configuration import FILE_NAME
+from tests.unit.cli.places import create, mount, rights, tmp_path
 
+__all__ = ["mount", "tmp_path"]
+TOP = Path(__file__).parents[3]
 NOBODY = pwd.getpwnam("nobody")
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
@@ -91,10 +102,6 @@ def configure(directory, *disks):
     (directory / FILE_NAME).write_text(f"[storage]\ndisks = {[str(disk) for disk in disks]}\n")
 
 
-def rights(top):
-    return {p: (p.lstat().st_uid, p.lstat().st_mode) for p in (top, *top.rglob("*"))}
-
-
 @pytest.mark.parametrize("way", ["absolute", "relative", "link", "link above", "missing", "proc"])
 def test_the_configuration_gives_nothing_away_after_the_first_start(node, private, way):
     directory, disk = node
@@ -114,15 +121,15 @@ def test_the_configuration_gives_nothing_away_after_the_first_start(node, privat
     assert rights(private.parent) == before
 
 
-def test_a_directory_of_the_user_is_not_entered_unless_root_gave_it_as_a_disk(node, private):
+def test_a_disk_is_transferred_again_only_when_root_names_it(node):
     directory, disk = node
     own.own(directory, "nobody")
-    os.chown(private, NOBODY.pw_uid, NOBODY.pw_gid)
-    (disk / "left").write_text("by a node that root ran")
-    configure(directory, disk, private)
+    renamed = disk / "00000002.volume"
+    renamed.write_text("root's, under a name that the disk's owner can give to any file")
     own.own(directory, "nobody")
-    assert (private / "shadow").stat().st_uid == 0
-    assert (disk / "left").stat().st_uid == NOBODY.pw_uid
+    assert renamed.stat().st_uid == 0
+    own.own(directory, "nobody", disk=[disk])
+    assert renamed.stat().st_uid == NOBODY.pw_uid
 
 
 def test_a_configuration_that_others_can_write_is_not_trusted_at_the_first_start(node):
@@ -149,7 +156,7 @@ def test_an_added_disk_is_given_when_root_names_it(node, tmp_path, capsys):
     added.mkdir()
     configure(directory, disk, added)
     own.own(directory, "nobody")
-    assert f"--disk {added}" in capsys.readouterr().err
+    assert added.stat().st_uid == 0
     own.own(directory, "nobody", disk=[added])
     assert added.stat().st_uid == NOBODY.pw_uid
     assert capsys.readouterr().err == ""
@@ -203,11 +210,201 @@ def test_commands_on_a_node_run_as_its_owner(node, private):
         assert (os.geteuid(), os.getegid(), os.getgroups()) == identity
 
 
-def test_a_bare_mount_point_is_not_taken_for_an_added_disk(node, capsys):
+def test_a_bare_mount_point_is_not_taken_for_an_added_disk(node):
     directory, disk = node
     own.own(directory, "nobody")
     disk.rename(disk.with_name("unmounted"))
     disk.mkdir()
     own.own(directory, "nobody")
-    assert "has failed or is not mounted" in capsys.readouterr().err
     assert disk.stat().st_uid == 0
+
+
+# --- other contents
+
+OWN = (
+    "cfs-disk.json",
+    "cfs-disk.copy.json",
+    "cfs-history.json",
+    "cfs-probe",
+    ".cfs-tmp-cfs-disk.json",
+    "123456789.volume",
+    "index/fragments.db-wal",
+    "index/data.mdb",
+    "metadata-mirror/1-0123456789abcdef.current",
+)
+OTHERS = (
+    "backup/etc/shadow",
+    "backup/00000001.volume",
+    "backup/index/data.mdb",
+    "lost+found/#12",
+    "index/notes.txt",
+    "my.volume",
+    "probe",
+    "cfs-notes.json",
+)
+
+
+def owned_by(uid, top):
+    return {path for path in (top, *top.rglob("*")) if path.lstat().st_uid == uid}
+
+
+@pytest.mark.parametrize("former", [0, 1234])
+@pytest.mark.parametrize("place", ["apart", "in the node's directory"])
+def test_only_the_own_names_of_a_disk_change_owner(node, former, place):
+    directory, disk = node
+    if place != "apart":
+        disk = disk.rename(directory / "data")
+        configure(directory, "data")
+    create(disk, OWN)
+    wanted = owned_by(0, disk)
+    create(disk, OTHERS)
+    for path in owned_by(0, disk):
+        os.chown(path, former, former)
+    (disk / OTHERS[0]).chmod(0o4755)
+    for named in ([], [], [disk]):
+        own.own(directory, "nobody", disk=named)
+        assert owned_by(NOBODY.pw_uid, disk) == wanted
+    assert (disk / OTHERS[0]).stat().st_mode & 0o7777 == 0o4755
+
+
+def test_the_index_directory_of_an_unused_disk_is_not_taken(node):
+    directory, disk = node
+    (disk / "00000001.volume").unlink()
+    create(disk, ["index/data.mdb"])
+    own.own(directory, "nobody")
+    assert owned_by(NOBODY.pw_uid, disk) == {disk}
+
+
+def test_links_and_set_id_files_under_own_names_stay(node, private, capsys):
+    directory, disk = node
+    create(private, ["data.mdb", "program"])
+    (disk / "index").rmdir()
+    (disk / "index").symlink_to(private)
+    (disk / "metadata-mirror").symlink_to(private)
+    (disk / "00000002.volume").symlink_to(private / "shadow")
+    (disk / "00000003.volume").hardlink_to(private / "program")
+    program = create(directory, ["program"])[0]
+    program.chmod(0o4755)
+    before = rights(private), rights(program)
+    own.own(directory, "nobody")
+    assert (rights(private), rights(program)) == before
+    assert owned_by(NOBODY.pw_uid, disk) == {disk, disk / "00000001.volume"}
+    assert "00000003.volume: it has a set-id bit or another hard link" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("kind", ["file system", "bind mount"])
+def test_other_mounts_stay_as_they_are(node, private, mount, kind):
+    directory, disk = node
+    points = [disk / "metadata-mirror", disk / "index", directory / "backup"]
+    for point in (*points, directory / "wal"):
+        point.mkdir(exist_ok=True)
+        is_bound = kind == "bind mount" and point in points
+        mount(*(("--bind", private) if is_bound else ("-t", "tmpfs", "tmpfs")), point)
+        create(point, ["data.mdb"])
+    own.own(directory, "nobody")
+    assert [owned_by(NOBODY.pw_uid, point) for point in points] == [set()] * 3
+    assert owned_by(0, directory / "wal") == set()
+
+
+def test_a_private_parent_is_opened_only_if_it_protects_nothing_else(node, capsys):
+    directory, disk = node
+    disk.parent.chmod(0o700)
+    (other,) = create(disk.parent, ["payroll"])
+    own.own(directory, "nobody")
+    assert f"{disk.parent} is private" in capsys.readouterr().err
+    assert (disk.parent.stat().st_mode & 0o777, disk.stat().st_uid) == (0o700, 0)
+    other.unlink()
+    own.own(directory, "nobody", disk=[disk])
+    assert (disk.parent.stat().st_mode & 0o777, disk.stat().st_uid) == (0o701, NOBODY.pw_uid)
+
+
+def test_a_directory_of_the_system_is_not_given_away(node, monkeypatch):
+    directory, disk = node
+    monkeypatch.setattr(handover, "_SYSTEM", [str(disk)])
+    with pytest.raises(Refused, match="is a directory of the system"):
+        own.own(directory, "nobody", disk=[disk])
+    assert owned_by(NOBODY.pw_uid, disk) == set()
+
+
+def test_the_smb_unit_takes_back_only_the_files_of_the_service_user(tmp_path, private, mount):
+    unit = (TOP / "packaging/systemd/cfs-smb-gateway.service").read_text()
+    (command,) = re.findall(r"ExecStartPre=/usr/bin/(.*)", unit)
+    assert command in (TOP / "deploy/ansible/roles/cfs/tasks/units.yml").read_text()
+    gateway = tmp_path / "gateway"
+    (gateway / "other").mkdir(parents=True)
+    mount("-t", "tmpfs", "tmpfs", gateway / "other")
+    key, foreign, mounted = create(gateway, ["identity/key", "foreign", "other/file"])
+    (gateway / "link").symlink_to(private / "shadow")
+    for path in (gateway, key.parent, key, mounted, gateway / "link", private / "shadow"):
+        os.lchown(path, NOBODY.pw_uid, NOBODY.pw_gid)
+    os.chown(foreign, 1234, 1234)
+    command = command.replace("/var/lib/cfs", str(tmp_path)).replace("-user cfs", "-user nobody")
+    subprocess.run(shlex.split(command), check=True, env={"PATH": os.defpath})
+    assert owned_by(NOBODY.pw_uid, tmp_path) == {mounted, private / "shadow"}
+    assert foreign.stat().st_uid == 1234
+
+
+def test_the_documented_command_lists_the_files_that_earlier_releases_took(node, mount):
+    _, disk = node
+    create(disk, OWN)
+    of_cfs = owned_by(0, disk)
+    (disk / "other disk").mkdir()
+    mount("-t", "tmpfs", "tmpfs", disk / "other disk")
+    create(disk, [*OTHERS, "other disk/a file"])
+    taken = owned_by(0, disk)
+    for path in taken:
+        os.chown(path, NOBODY.pw_uid, NOBODY.pw_gid)
+    create(disk, ["still root's"])
+    page = (TOP / "docs/security.md").read_text()
+    (command,) = re.findall(r"^    (cd /srv/a && find (?:.*\\\n)*.*)", page, re.MULTILINE)
+    command = command.replace("/srv/a", str(disk)).replace("-user cfs", "-user nobody")
+    listed = subprocess.run(["sh", "-c", command], check=True, capture_output=True, text=True)
+    assert {disk / line for line in listed.stdout.splitlines()} == taken - of_cfs
+
+
+# --- faults of one disk
+
+
+@pytest.mark.parametrize("broken", ["one", "index", "00000001.volume"])
+@pytest.mark.parametrize("fault", ["error", "hang", "crash"])
+def test_the_fault_of_one_disk_stops_nothing_else(node, monkeypatch, capsys, broken, fault):
+    directory, disk = node
+    other = disk.with_name("two")
+    create(other, ["00000007.volume"])
+    configure(directory, disk, other)
+    real_open, test, hung = os.open, os.getpid(), disk.with_name("hung")
+
+    def faulty_open(name, *arguments, **options):
+        if name == broken:
+            assert os.getpid() != test
+            if fault == "crash":
+                os._exit(1)
+            if fault == "hang":
+                hung.mkdir()
+                time.sleep(600)
+            raise OSError(errno.EUCLEAN, os.strerror(errno.EUCLEAN))
+        return real_open(name, *arguments, **options)
+
+    def poll(receiver, _seconds):
+        """Time out at once when the child sleeps, and never for a child that is only slow."""
+        while not real_poll(receiver, 0.01):
+            if hung.exists() and not real_poll(receiver, 0):
+                hung.rmdir()
+                return False
+        return True
+
+    real_poll = Connection.poll
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", faulty_open)
+        patch.setattr(Connection, "poll", poll)
+        own.own(directory, "nobody")
+        assert f"cfs node own --dir {directory} --disk {disk}" in capsys.readouterr().err
+        assert owned_by(0, other) == owned_by(0, directory) == set()
+        if fault == "error" and broken != "one":
+            assert owned_by(0, disk) == {disk / broken}
+        own.own(directory, "nobody")
+        assert capsys.readouterr().err == ""
+        with pytest.raises(Refused, match="was not given to nobody completely"):
+            own.own(directory, "nobody", disk=[disk])
+    own.own(directory, "nobody", disk=[disk])
+    assert owned_by(0, disk) == set()

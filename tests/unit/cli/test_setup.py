@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from cfs.cli import units, up_disks
+from cfs.cli import unit_disks, units, up_disks
 from cfs.cli.commands import setup
 from cfs.core.api.cluster import Profile
 from cfs.core.errors import CfsError
@@ -42,6 +42,8 @@ def run(tmp_path, monkeypatch):
     (tmp_path / "system").mkdir()
     monkeypatch.setattr(units, "BASE_DIRECTORY", tmp_path / "system")
     monkeypatch.setattr(units, "start", start)
+    monkeypatch.setattr(units, "property_of", lambda _unit, _name: "no")
+    monkeypatch.setattr(unit_disks, "_require_transferable", lambda *_: None)
     monkeypatch.setattr(os, "geteuid", int)
     monkeypatch.setattr(setup, "device_of", lambda path: Device(path.name[0], False, 0))
     monkeypatch.setattr(media, "count_devices", lambda paths: len({p.name[0] for p in paths}))
@@ -64,6 +66,14 @@ def test_an_unsafe_layout_creates_nothing(run, tmp_path, disks, options, message
         identity.identify(disk, name="", cluster_id=bytes(16), node_id=2, entropy=SystemEntropy())
     with pytest.raises(CfsError, match=message):
         run(*disks, **options)
+    assert list(units.BASE_DIRECTORY.iterdir()) == []
+
+
+def test_a_disk_that_the_units_cannot_use_creates_nothing(run, tmp_path, monkeypatch):
+    monkeypatch.setattr(units, "property_of", lambda _unit, _name: "")
+    monkeypatch.setitem(unit_disks.SANDBOX, "PrivateTmp", ("hides", (str(tmp_path),)))
+    with pytest.raises(CfsError, match="cfs-storage cannot use the disk"):
+        run("a", "b")
     assert list(units.BASE_DIRECTORY.iterdir()) == []
 
 

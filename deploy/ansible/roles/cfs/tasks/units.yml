@@ -28,7 +28,7 @@
 # 1.2.0 on, its unit transfers the directory too.
 - name: Transfer the gateway's directory to root
   ansible.builtin.command:
-    argv: [chown, --recursive, "root:", /var/lib/cfs/gateway]
+    cmd: "find /var/lib/cfs/gateway/ -xdev -user cfs -execdir /bin/chown --no-dereference root: {} +"
   changed_when: true
   when: cfs_serves_smb and cfs_machine.gateway_uid != 0
 
