@@ -49,6 +49,8 @@ TABLE = {
     11: "fewer commits for synced changes and for files that pass between clients",
     12: "the protections for one machine and slow links in docs/upgrade-reference.md",
 }
+UNCLEAN_STOPS = 12
+"""From this level, a storage node whose disks were not closed is compared with the others."""
 NATIVE_JOURNALS = 11
 """From this level, the native engine of a metadata node stores journal records."""
 DIRECTORY_JOURNALS = 11

@@ -10,6 +10,7 @@ import random
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api.incarnations import DiskMark
 from cfs.core.place.classes import group_of_segment
 from cfs.core.root import incarnations
@@ -54,7 +55,7 @@ class Accidents(Changes):
         image, node_id = Image(machine), machine.home.membership().node_id
         await trio.sleep(length)
         with trio.move_on_after(RECORDED_S) as unchanged:
-            while not self._has_recorded_later(node_id, marks):  # noqa: ASYNC110 - a poll
+            while not self._is_noticeable(node_id, marks):  # noqa: ASYNC110 - a poll
                 await trio.sleep(0.1)
         if unchanged.cancelled_caught or machine.name not in self.cluster.machines:
             return
@@ -63,12 +64,14 @@ class Accidents(Changes):
         machine.disk.capacity = machine.capacity  # another fault may have filled it in the image
         self.counts["machines reverted"] += 1
 
-    def _has_recorded_later(self, node_id: int, marks: list[DiskMark]) -> bool:
-        """Return whether every future root leader can tell that these marks are outdated."""
+    def _is_noticeable(self, node_id: int, marks: list[DiskMark]) -> bool:
+        """Return whether every future root leader must notice a revert to these marks."""
         root = self.cluster.root()
         if root is None or any(meta.pairs.corrupted for meta in self.cluster.metas()):
             return False
         stored = incarnations.read(root.state, node_id)
+        if stored and root._view.map.level >= levels.UNCLEAN_STOPS:
+            return True
         ends = {mark.opening: mark.position for mark in marks}
         return any(ends.get(m.opening, -1) < m.position for m in (stored.disks if stored else ()))
 

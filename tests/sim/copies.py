@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from functools import partialmethod
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import trio
 
+from cfs.core.api.methods import ROOT_HEARTBEAT
 from cfs.core.api.root import GetStatus
-from cfs.core.root import events, incarnations, records, restore_hold
+from cfs.core.root import events, findings, incarnations, jobs, records, restore_hold
+from cfs.fs.membership.heartbeat import HeartbeatSender
 from cfs.fs.meta.log.wal import Wal
 from cfs.fs.meta.state.state import State
 from cfs.fs.recovery.quorum import Survivor
+from tests.sim import truth
 from tests.sim.cluster import Cluster, Shape
 from tests.sim.disks import SimStore
 from tests.sim.engine import simulate
@@ -43,8 +48,14 @@ def leader_of(cluster: Cluster) -> Machine:
     return next(m for m in cluster.metas() if m.node and m.node.root_server.replica.leads)
 
 
+def reverts(cluster: Cluster) -> list[str]:
+    """Return the names of the nodes that were seen to go back in time, once for each time."""
+    logged = events.read_events(cluster.root().state, 0, 1000)
+    return [event.arguments[0] for event in logged if event.code == "gone_back"]
+
+
 def suspicions(cluster: Cluster, name: str) -> int:
-    return record_of(cluster, name).suspected if cluster.root() else 0
+    return reverts(cluster).count(name) if cluster.root() else 0
 
 
 async def assert_repaired(scene: Scene, name: str, *, times: int) -> None:
@@ -70,7 +81,8 @@ async def restarts_are_no_reverts(scene: Scene) -> None:
         leader_of(cluster).kill()
         await trio.sleep(5.0)
         await cluster.wait_healthy(60)
-    assert not any(record.suspected for record in cluster.root().nodes())
+    assert all(record.suspected == record.precaution for record in cluster.root().nodes())
+    assert not reverts(cluster)
     assert not restore_hold.is_held(cluster.root().state)
 
 
@@ -84,8 +96,7 @@ async def storage_reverted(scene: Scene) -> None:
     async with stopped(cluster, machine):
         image.restore(machine)
     await assert_repaired(scene, "storage3", times=1)
-    logged = events.read_events(cluster.root().state, 0, 1000)
-    assert [event.arguments for event in logged if event.code == "gone_back"] == [("storage3",)]
+    assert reverts(cluster) == ["storage3"]
 
 
 async def disk_reverted_under_a_new_leader(scene: Scene) -> None:
@@ -96,6 +107,107 @@ async def disk_reverted_under_a_new_leader(scene: Scene) -> None:
     async with stopped(cluster, machine, leader_of(cluster)):
         image.restore_disk(machine)
     await assert_repaired(scene, "storage3", times=1)
+
+
+@contextlib.contextmanager
+def heartbeats_delayed(machine: Machine) -> Iterator[None]:
+    """Keep a node's heartbeats from leaving, as a busy machine does for a second or two."""
+    leader = machine.node.process.leader
+    call = leader.call
+
+    async def delayed(method: Any, *arguments: Any, **options: Any) -> Any:
+        if method.name == ROOT_HEARTBEAT.name:
+            await trio.sleep_forever()
+        return await call(method, *arguments, **options)
+
+    with mock.patch.object(leader, "call", delayed):
+        yield
+
+
+async def disk_reverted_before_a_heartbeat(scene: Scene) -> None:
+    """The root leader never learns how far the disk had got."""
+    cluster, machine = scene.cluster, scene.cluster.machines["storage3"]
+    await scene.write("/old")
+    await trio.sleep(2.0)
+    image = Image(machine)
+    with heartbeats_delayed(machine):
+        await scene.write(*(f"/new{number}" for number in range(10)))
+    assert len(truth.holdings(machine)) > 1
+    await revert_and_check(scene, machine, image)
+    assert record_of(cluster, "storage3").precaution == 1
+
+
+async def shut_down(cluster: Cluster, machine: Machine) -> None:
+    """End a node as SIGTERM does, and keep it down."""
+    cluster.held_down.add(machine.name)
+    machine.life.scope.cancel()
+    await machine.life.ended.wait()
+
+
+async def clean_stops_need_no_comparison(scene: Scene) -> None:
+    cluster, machine = scene.cluster, scene.cluster.machines["storage3"]
+    for number in range(2):
+        with heartbeats_delayed(machine):
+            await scene.write(f"/file{number}")
+        await shut_down(cluster, machine)
+        async with stopped(cluster, machine, leader_of(cluster)):
+            pass
+        await until(lambda: machine.node._heartbeat.was_answered)
+        await cluster.wait_healthy(60)
+    assert not any(record.suspected for record in cluster.root().nodes())
+
+
+async def closed_disk_reverted_before_a_heartbeat(scene: Scene) -> None:
+    """The copy is of a stopped node, and the root leader never hears of its next run."""
+    cluster, machine = scene.cluster, scene.cluster.machines["storage3"]
+    await scene.write("/old")
+    await shut_down(cluster, machine)
+    image = Image(machine)
+    with mock.patch.object(HeartbeatSender, "make", partialmethod(silence, machine)):
+        cluster.held_down.clear()
+        await until(lambda: machine.node and machine.node.service._committers)
+        await scene.write("/new1", "/new2")
+        held = set(truth.holdings(machine))
+    async with stopped(cluster, machine):
+        image.restore_disk(machine)
+    await cluster.wait_healthy(120)
+    assert set(truth.holdings(machine)) >= held
+
+
+def silence(sender: HeartbeatSender, machine: Machine, make: Any = HeartbeatSender.make) -> Any:
+    """Build a heartbeat, unless it is that of this machine."""
+    if sender._node_id == machine.home.membership().node_id:
+        raise OSError("the heartbeat is lost")
+    return make(sender)
+
+
+async def power_failure_is_no_loss(scene: Scene) -> None:
+    """Every node is compared, but not before the last one is back, and no loss is reported."""
+    cluster = scene.cluster
+    await scene.write("/file")
+    *early, late = cluster.storages()
+    async with stopped(cluster, late):
+        for machine in (*early, *cluster.metas()):
+            machine.cut_power(machine.rng)
+        await scene.until_reported("were not shut down cleanly")
+        await trio.sleep(30.0)
+        assert not [job for job in jobs.read_jobs(cluster.root().state) if job.kind == "repair"]
+        assert "data_unreadable" not in (await cluster.operator.status()).problem_kinds
+    await until(lambda: all(record_of(cluster, m.name).verified for m in cluster.storages()), 30)
+    await cluster.wait_healthy(60)
+    assert not findings.read_findings(cluster.root().state)
+
+
+async def revert_and_check(scene: Scene, machine: Machine, image: Image) -> None:
+    """Put a disk back, and check that it has all its fragments once the health is `ok`."""
+    cluster, held = scene.cluster, set(truth.holdings(machine))
+    async with stopped(cluster, machine):
+        image.restore_disk(machine)
+    await until(lambda: machine.node._heartbeat.was_answered)
+    while (status := await cluster.operator.status()).health != "ok":
+        assert status.survives == 0, status.problems
+        await trio.sleep(0.1)
+    assert set(truth.holdings(machine)) >= held
 
 
 async def metadata_reverted(scene: Scene) -> None:
@@ -253,6 +365,10 @@ SCENARIOS = {
         restarts_are_no_reverts,
         storage_reverted,
         disk_reverted_under_a_new_leader,
+        disk_reverted_before_a_heartbeat,
+        clean_stops_need_no_comparison,
+        closed_disk_reverted_before_a_heartbeat,
+        power_failure_is_no_loss,
         metadata_reverted,
         metadata_majority_reverted,
         all_metadata_reverted,

@@ -7,6 +7,9 @@ import pytest
 
 EVERYDAY = (
     "storage_reverted",
+    "disk_reverted_before_a_heartbeat",
+    "closed_disk_reverted_before_a_heartbeat",
+    "clean_stops_need_no_comparison",
     "metadata_reverted",
     "all_metadata_reverted",
     "copies_are_refused",
@@ -16,6 +19,7 @@ FURTHER = (
     "restarts_are_no_reverts",
     "disk_reverted_under_a_new_leader",
     "metadata_majority_reverted",
+    "power_failure_is_no_loss",
     "original_returns",
     "removed_nodes_learn_it_later",
 )

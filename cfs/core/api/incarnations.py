@@ -2,6 +2,7 @@
 
 An *incarnation* is one run of a node's process. An *opening* is one use of a disk by such a run.
 Both have random ids, so a copy of a machine diverges from the original as soon as either starts.
+A disk that is closed in order ends its history with the opening's *closure*.
 """
 
 from __future__ import annotations
@@ -92,4 +93,32 @@ def gone_back(known: Incarnation, report: IncarnationReport) -> list[bytes]:
         mark.disk_id
         for mark in known.disks
         if mark.disk_id in present and ends.get((mark.disk_id, mark.opening), -1) < mark.position
+    ]
+
+
+def closure_of(opening: bytes) -> bytes:
+    """Return the id of the history entry which says that an opening took no further writes."""
+    return opening + b"\0"
+
+
+def left_open(known: Incarnation, report: IncarnationReport) -> list[bytes]:
+    """Return the ids of the reported disks that were reopened without closing their known opening.
+
+    Such a disk looks the same after a crash as a copy of it that lacks the last writes.
+    """
+    new = report.incarnation
+    current = {mark.disk_id: mark.opening for mark in new.disks}
+    ends = {(mark.disk_id, mark.opening): mark.position for mark in (*report.earlier, *new.disks)}
+    reopened = [
+        (mark.disk_id, mark.opening)
+        for mark in known.disks
+        if mark.disk_id in current
+        # A running process begins its first opening when the feature level is raised.
+        and (known.process != new.process or mark.opening not in (b"", current[mark.disk_id]))
+    ]
+    return [
+        disk_id
+        for disk_id, opening in reopened
+        # A copy that was made during the shutdown can have the closure, and a shorter log.
+        if ends.get((disk_id, closure_of(opening)), -1) < ends.get((disk_id, opening), 0)
     ]

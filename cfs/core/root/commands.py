@@ -23,6 +23,7 @@ from cfs.core.levels import (
     INVENTORIES,
     SLOW_DISKS,
     STACKS,
+    UNCLEAN_STOPS,
     VOLUMES,
     Since,
 )
@@ -263,6 +264,8 @@ class MarkUnverified(Command, frozen=True, kw_only=True, tag="unverified"):
     LEVEL: ClassVar[int] = INVENTORIES
 
     node_ids: tuple[int, ...]
+    is_precaution: Annotated[bool, Since(UNCLEAN_STOPS)] = False
+    """Whether the nodes have only stopped uncleanly, so that they probably lack nothing."""
 
 
 class NoteRollback(Command, frozen=True, kw_only=True, tag="rollback"):

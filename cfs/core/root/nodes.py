@@ -210,7 +210,10 @@ def mark_unverified(kv: Writer, command: commands.MarkUnverified) -> int:
     for node_id in command.node_ids:
         record = get(kv, NodeRecord, number_key(records.NODE_PREFIX, node_id))
         if record is not None and record.node.role == Role.STORAGE:
-            records.put_node(kv, msgspec.structs.replace(record, suspected=record.suspected + 1))
+            count = record.suspected + 1
+            if command.is_precaution and not record.is_suspected:
+                record = msgspec.structs.replace(record, precaution=count)
+            records.put_node(kv, msgspec.structs.replace(record, suspected=count))
             marked += 1
     return marked
 

@@ -157,6 +157,18 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """How often the cluster has suspected that the node lacks fragments; see `MarkUnverified`."""
     verified: Annotated[int, Since(levels.INVENTORIES)] = 0
     """The value of `suspected` at the start of the node's last complete repair."""
+    precaution: Annotated[int, Since(levels.UNCLEAN_STOPS)] = 0
+    """Equals `suspected` if every suspicion since that repair is only a precaution."""
+
+    @property
+    def is_suspected(self) -> bool:
+        """Whether the cluster has evidence that the node lacks fragments."""
+        return self.verified < self.suspected != self.precaution
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether the node awaits a comparison only because it has stopped uncleanly."""
+        return self.verified < self.suspected == self.precaution
 
 
 class MoveRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -75,6 +75,9 @@ class ThisIncarnation:
         self._seen: Stamp | None = None
         self._reported: tuple[DiskMark, ...] = ()
         self._recorded: set[bytes] = set()
+        self._writable: set[bytes] = set()
+        """The openings that the root group has had at any time."""
+        self._answered = trio.Event()
         self._was_idle = False
         self._copy_at, self._copy_until = "", 0.0
         self._written = trio.Event()
@@ -108,6 +111,17 @@ class ThisIncarnation:
         self._seen = reply.stamp or self._seen
         if reply.is_recorded:
             self._recorded = {mark.opening for mark in self._reported}
+            self._writable |= self._recorded
+            self._answered.set()
+            self._answered = trio.Event()
+
+    async def until_recorded(self, opening: bytes) -> None:
+        """Wait until the root group has an opening of a disk, which must precede its first write.
+
+        Otherwise a revert to the disk's state before that opening would leave no trace.
+        """
+        while opening not in self._writable and self._view.map.level >= levels.UNCLEAN_STOPS:
+            await self._answered.wait()
 
     def note_write(self) -> None:
         """Note that a disk has synced a change."""

@@ -63,6 +63,7 @@ class StorageNode:
         )
         self._incarnation = process.incarnate(histories=self.service.histories)
         self.service.on_written = self._incarnation.note_write
+        self.service.until_recorded = self._incarnation.until_recorded
         self._loads = self.service.space.totals = process.load_reporter(self.service.space.stored)
 
         self.fragment_server = None

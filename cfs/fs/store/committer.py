@@ -50,9 +50,17 @@ class Committer:
     """The group commit queue of one storage disk, and the tasks that serve it."""
 
     def __init__(
-        self, disk: Disk, threads: Threads, on_changed: Callable[[bytes], None] = lambda _: None
+        self,
+        disk: Disk,
+        threads: Threads,
+        on_changed: Callable[[bytes], None] = lambda _: None,
+        until_recorded: Callable[[bytes], Awaitable[None]] | None = None,
     ) -> None:
-        """Create the queue; `on_changed` gets each segment that a commit writes or deletes."""
+        """Create the queue; `on_changed` gets each segment that a commit writes or deletes.
+
+        `until_recorded` delays the commits until the cluster knows the disk's current opening.
+        """
+        self._until_recorded = until_recorded
         self._on_changed = on_changed
         self.disk = disk
         self.queued_bytes = 0
@@ -144,6 +152,8 @@ class Committer:
                 if not self._queue:
                     self._arrived = trio.Event()
                     await self._arrived.wait()
+                if self._until_recorded is not None:
+                    await self._until_recorded(self.disk.history.opening)
                 await self._commit_group()
         finally:
             self._closed = True

@@ -449,10 +449,13 @@ class Disk:
                 self._rebuilding = unread
 
     def close(self) -> None:
-        """Checkpoint the fragment index and close all files."""
+        """Checkpoint the fragment index, note the closure in the history, and close all files."""
         self.dedupe.close()
         if self.usable:
             self.checkpoint()
+        if self.usable:
+            with self._write_lock, contextlib.suppress(OSError):  # it then counts as a crash
+                self.history.close(self._synced)
         self._index.close()
         self._log.close()
 

@@ -6,6 +6,9 @@
     openings   array of [id (hexadecimal), the log position at which it began], oldest first
     check      in later formats: see `formats.check_of`
 
+Closing the disk adds an entry with the id `closure_of(opening)`. To earlier releases, that is an
+opening without writes.
+
 A position alone would not do: a reverted disk can write past the position that the leader knows.
 A file that is missing, unreadable or out of date costs only one needless comparison of the node.
 """
@@ -17,7 +20,7 @@ import itertools
 import msgspec
 
 from cfs.core import levels
-from cfs.core.api.incarnations import DiskMark
+from cfs.core.api.incarnations import DiskMark, closure_of
 from cfs.core.formats import UNREADABLE, Format, read_json
 from cfs.core.segment.record import ALIGNMENT
 from cfs.fs.disk.port import Directory
@@ -25,7 +28,7 @@ from cfs.fs.disk.port import Directory
 _FORMAT = Format("the history of a disk", "it is ignored", levels=(levels.INCARNATIONS,))
 FILE_NAME = "cfs-history.json"
 OPENINGS_MAX = 32
-"""A node that starts this often without reaching the root leader is compared needlessly."""
+"""The entries kept. A node that adds more without reaching the root leader is compared in vain."""
 _EXACT = 1 << 62
 """Positions above this count blocks instead of bytes."""
 
@@ -36,7 +39,7 @@ class _File(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class History:
-    """The openings of one disk. The constructor and `begin` block."""
+    """The openings of one disk. The constructor, `begin` and `close` block."""
 
     def __init__(self, directory: Directory, disk_id: bytes) -> None:
         self._directory = directory
@@ -51,6 +54,17 @@ class History:
         content = _File(format=_FORMAT.version, openings=tuple((o.hex(), p) for o, p in openings))
         self._directory.write_whole(FILE_NAME, msgspec.json.encode(content))
         self._openings, self.has_begun = openings, True
+
+    def close(self, position: int) -> None:
+        """Durably note that this process has written its last record. Raises OSError."""
+        if self.has_begun:
+            self.begin(closure_of(self.opening), position)
+            self.has_begun = False
+
+    @property
+    def opening(self) -> bytes:
+        """The id of the current opening."""
+        return self._openings[-1][0]
 
     def marks(self, position: int) -> list[DiskMark]:
         """Return the end of each opening, oldest first; the current one is at `position`."""

@@ -162,6 +162,8 @@ class StorageService:
         """A callback for each segment that is written or deleted; set it before `run`."""
         self.on_written: Callable[[], None] = lambda: None
         """A callback for the same changes, which does not learn the segment."""
+        self.until_recorded: Callable[[bytes], Awaitable[None]] | None = None
+        """A wait that precedes each commit; see `Committer`. Set it before `run`."""
         self.on_removed: Callable[[], None] = lambda: None
         """A callback for closing the files of a disk that was removed."""
         self.just_read = SegmentQueue()
@@ -520,7 +522,10 @@ class StorageService:
     async def _open_disks(self, nursery: trio.Nursery) -> None:
         """Open all available disks and start their committers."""
         disks = await self._opener.open(nursery)
-        opened = [Committer(disk, self._disk_threads(), self._note_change) for disk in disks]
+        opened = [
+            Committer(disk, self._disk_threads(), self._note_change, self.until_recorded)
+            for disk in disks
+        ]
         await self._begin_openings(opened)
         self._committers = sorted([*self._committers, *opened], key=_order)
         for committer in opened:

@@ -7,9 +7,11 @@ process whose heartbeats it accepts, with the marks of its disks.
   If a different process answers there, the sender is a copy, and is told to end.
 * A disk whose history lacks its known mark has lost acknowledged changes. The node is marked as
   unverified before that heartbeat counts, so the status never sees it as complete.
+* The known marks lag behind the writes, so a revert to a moment after them looks like a crash. From
+  feature level 12, a disk that was not closed is therefore marked too, as a precaution.
 
-The holders are replicated a second after they change. A later leader therefore misses only a revert
-to the last moments before both the node and its leader stopped.
+The holders are replicated a second after they change. From that level, a new opening is replicated
+at once, and the disk takes no write before. So no revert of a restarted node is missed.
 """
 
 from __future__ import annotations
@@ -23,7 +25,13 @@ from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api.cluster import Node
-from cfs.core.api.incarnations import CheckNode, Incarnation, IncarnationReport, gone_back
+from cfs.core.api.incarnations import (
+    CheckNode,
+    Incarnation,
+    IncarnationReport,
+    gone_back,
+    left_open,
+)
 from cfs.core.api.methods import NODE_CHECK
 from cfs.core.errors import CfsError, Malformed
 from cfs.core.root import commands, incarnations, records
@@ -117,10 +125,12 @@ class Incarnations:
             return None
         if report.number < holder.number or gone_back(known, report):
             return None
+        if self._checks_stops and not _openings(known) >= _openings(report.incarnation):
+            return None
         return self._accept(node, holder, peer, report)
 
     async def judge(self, node: Node, peer: Peer, report: IncarnationReport) -> Verdict:
-        """Decide on a heartbeat of a new process, or of one that has gone back in time.
+        """Decide on a heartbeat with a new process or opening, or one that has gone back in time.
 
         Raises NotLeader, Unavailable.
         """
@@ -131,21 +141,30 @@ class Incarnations:
         try:
             known, new = holder.known, report.incarnation
             is_same = known is not None and known.process == new.process
+            is_repeated = is_same and report.number < holder.number
             if is_same:  # delayed, unless the machine was reverted together with its memory
-                if holder.peer is not None and not self._detector.is_silent(node.node_id):
+                if is_repeated and not self._detector.is_silent(node.node_id):
                     return Verdict(counts=False)
             elif (running := await self._process_at(node)) != new.process:
                 if running:
                     return self._refuse(node, holder, report)
                 if self._may_be_running(node, holder, new):
                     return Verdict(counts=False)
-            if known is not None and new.disks and (is_same or gone_back(known, report)):
-                with trio.move_on_after(MARK_S, shield=True):  # a heartbeat's timeout is short
-                    return await self._accept_reverted(node, holder, peer, report)
-                return Verdict(counts=False)
-            return self._accept(node, holder, peer, report)
+            with trio.move_on_after(MARK_S, shield=True):  # a heartbeat's timeout is short
+                if known is not None and new.disks:
+                    await self._check_disks(node, known, report, is_repeated=is_repeated)
+                verdict = self._accept(node, holder, peer, report)
+                if verdict.is_recorded or not self._checks_stops:
+                    return verdict
+                await self._replicate([node.node_id])
+                return dataclasses.replace(verdict, is_recorded=True)
+            return Verdict(counts=False)
         finally:
             holder.is_changing = False
+
+    @property
+    def _checks_stops(self) -> bool:
+        return self._replica.require().level >= levels.UNCLEAN_STOPS
 
     def _holder(self, node_id: int) -> _Holder:
         if self._term != (term := self._replica.require().term):
@@ -195,13 +214,18 @@ class Incarnations:
             self._events[node.node_id] = event
             self._changed.set()
 
-    async def _accept_reverted(
-        self, node: Node, holder: _Holder, peer: Peer, report: IncarnationReport
-    ) -> Verdict:
-        await self._replica.propose(commands.MarkUnverified(node_ids=(node.node_id,)))
-        LOG.warning("node_gone_back", node=node.name)
-        await self._replica.note(event_texts.GONE_BACK(node.name))
-        return self._accept(node, holder, peer, report)
+    async def _check_disks(
+        self, node: Node, known: Incarnation, report: IncarnationReport, *, is_repeated: bool
+    ) -> None:
+        """Mark a node as unverified unless its disks are known to be current."""
+        ids = (node.node_id,)
+        if is_repeated or gone_back(known, report):
+            await self._replica.propose(commands.MarkUnverified(node_ids=ids))
+            LOG.warning("node_gone_back", node=node.name)
+            await self._replica.note(event_texts.GONE_BACK(node.name))
+        elif self._checks_stops and left_open(known, report):
+            await self._replica.propose(commands.MarkUnverified(node_ids=ids, is_precaution=True))
+            LOG.info("node_stopped_uncleanly", node=node.name)
 
     def _accept(
         self, node: Node, holder: _Holder, peer: Peer, report: IncarnationReport
@@ -217,8 +241,7 @@ class Incarnations:
         if new != holder.stored:
             self._unstored.setdefault(node.node_id)
             self._changed.set()
-        stored = {mark.opening for mark in holder.stored.disks} if holder.stored else set()
-        is_recorded = stored.issuperset(mark.opening for mark in new.disks)
+        is_recorded = _openings(holder.stored) >= _openings(new)
         return Verdict(counts=True, is_recorded=is_recorded, address=address)
 
     def _with_absent_disks(self, node: Node, known: Incarnation, new: Incarnation) -> Incarnation:
@@ -245,7 +268,10 @@ class Incarnations:
         for node_id, event in list(self._events.items()):
             await self._replica.note(event)
             del self._events[node_id]
-        holders = {n: self._holder(n) for n in list(self._unstored)[:STORED_AT_ONCE]}
+        await self._replicate(list(self._unstored)[:STORED_AT_ONCE])
+
+    async def _replicate(self, node_ids: list[int]) -> None:
+        holders = {n: self._holder(n) for n in node_ids}
         batch = {n: holder.known for n, holder in holders.items() if holder.known is not None}
         if batch:
             await self._replica.propose(commands.NoteIncarnations(nodes=tuple(batch.items())))
@@ -258,3 +284,7 @@ class Incarnations:
     def _problems(self) -> Iterator[Problem]:
         since = trio.current_time() - REPORTED_S
         return (problem for at, problem in self._copies.values() if at > since)
+
+
+def _openings(incarnation: Incarnation | None) -> set[tuple[bytes, bytes]]:
+    return {(mark.disk_id, mark.opening) for mark in incarnation.disks} if incarnation else set()

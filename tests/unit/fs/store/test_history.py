@@ -5,10 +5,12 @@ import copy
 import msgspec
 import pytest
 
-from cfs.core.api.incarnations import DiskMark, Incarnation, IncarnationReport, gone_back
+from cfs.core import levels
+from cfs.core.api.incarnations import DiskMark, Incarnation, IncarnationReport, gone_back, left_open
 from cfs.core.formats import check_of
 from cfs.core.root import commands, records
 from cfs.fs.store.history import FILE_NAME, OPENINGS_MAX
+from tests.unit.core.root.test_moves import placed
 
 from .rig import DISK_ID, Rig, make_put, store
 
@@ -21,9 +23,9 @@ def start(rig, opening, *segments):
     return disk
 
 
-def report_of(disk):
+def report_of(disk, process=b"p"):
     *earlier, last = disk.marks()
-    incarnation = Incarnation(process=b"p", address=("h", 1), disks=(last,))
+    incarnation = Incarnation(process=process, address=("h", 1), disks=(last,))
     return IncarnationReport(incarnation=incarnation, number=1, earlier=tuple(earlier))
 
 
@@ -38,6 +40,63 @@ def test_golden_bytes():
     assert records.encode(known).hex() == "01" + packed
     command = commands.encode(commands.NoteIncarnations(nodes=((3, known),)))
     assert command == b"\x01\x92\xacincarnations\x91\x92\x03" + bytes.fromhex(packed)
+
+
+def test_golden_bytes_of_a_closure_and_a_precaution():
+    rig = Rig()
+    start(rig, b"\x01").close()
+    data = rig.directory.open(FILE_NAME).pread(0, 1000)
+    assert data == b'{"format":1,"openings":[["",0],["01",1099511627776],["0100",1099511627776]]}'
+    command = commands.MarkUnverified(node_ids=(3,), is_precaution=True)
+    assert commands.encode(command) == b"\x01\x93\xaaunverified\x91\x03\xc3"
+
+
+def test_only_a_closed_disk_is_known_to_be_current():
+    rig = Rig()
+    disk = start(rig, b"first", 1)
+    known, running = report_of(disk).incarnation, copy.deepcopy(rig)
+    store(disk, make_put(2, b"never reported"))
+    assert not left_open(known, report_of(disk))
+    disk.close()
+    assert not left_open(known, report_of(start(copy.deepcopy(rig), b"second"), b"q"))
+    torn = copy.deepcopy(running)  # a copy that read the log before the history
+    torn.directory.write_whole(FILE_NAME, rig.directory.open(FILE_NAME).pread(0, 1000))
+    for older in (running, torn):
+        older.crash()
+        report = report_of(start(older, b"second", 3, 4), b"q")
+        assert not gone_back(known, report)
+        assert left_open(known, report) == [DISK_ID]
+
+
+def test_a_disk_that_returns_after_a_crash_is_not_known_to_be_current():
+    rig = Rig()
+    known = report_of(start(rig, b"first", 1)).incarnation  # kept while the disk was missing
+    rig.crash()
+    assert left_open(known, report_of(start(rig, b"second"))) == [DISK_ID]
+
+
+def test_the_first_opening_of_a_running_disk_is_no_crash():
+    disk = Rig().open()
+    known = report_of(disk).incarnation
+    disk.begin_opening(b"first")
+    assert not left_open(known, report_of(disk))
+
+
+def test_a_precaution_does_not_weaken_a_suspicion():
+    root, ids = placed(3)
+
+    def after(command):
+        root.do(command)
+        key = records.number_key(records.NODE_PREFIX, ids[0])
+        record = records.get(root.kv, records.NodeRecord, key)
+        return record.is_unconfirmed, record.is_suspected
+
+    root.do(commands.SetLevel(level=levels.UNCLEAN_STOPS))
+    crash = commands.MarkUnverified(node_ids=(ids[0],), is_precaution=True)
+    assert after(crash) == after(crash) == (True, False)
+    assert after(commands.MarkUnverified(node_ids=(ids[0],))) == after(crash) == (False, True)
+    assert after(commands.SetDisks(node_id=ids[0], disks=(), verified=4)) == (False, False)
+    assert after(crash) == (True, False)
 
 
 def test_crashes_and_unreported_starts_are_no_revert():

@@ -31,6 +31,10 @@ class Census:
         absent = survival.absences(self._replica.nodes(), stores, ())
         return {*absent, *survival.unheard(self._view.map, stores)}
 
+    def unconfirmed(self) -> set[int]:
+        """Return the storage nodes that were not compared since an unclean stop."""
+        return set(survival.unconfirmed(self._replica.nodes()))
+
     def is_member(self, node_id: int) -> bool:
         """Return whether a storage node belongs to any placement group."""
         return any(node_id in members for members in self._view.map.placement)

@@ -619,6 +619,26 @@ def losses(records: Iterable[NodeRecord], nodes: Iterable[NodeStatus]) -> tuple[
     )
 
 
+def unclean_stops(
+    records: Iterable[NodeRecord], nodes: Iterable[NodeStatus]
+) -> tuple[Problem, ...]:
+    """Report the running storage nodes that were not compared since a crash or a power failure."""
+    stores = {node.node_id: stat for node, stat in _running_stores(nodes)}
+    names = [
+        r.node.name
+        for r in records
+        if r.is_unconfirmed
+        and (stats := stores.get(r.node.node_id)) is not None
+        and not lacks_fragments(r, stats)
+    ]
+    message = (
+        f"the disks of {join_names(names)} were not shut down cleanly, and do not count as "
+        "redundancy until their fragments are checked: wait for the repair (cfs admin jobs), "
+        "which first waits for missing nodes and disks"
+    )
+    return (Problem(kinds.FRAGMENTS_LOST, message),) if names else ()
+
+
 def group_name(group: int) -> str:
     """Return the display name of a Raft group."""
     return "the root group" if group == 0 else f"shard {group - 1}"

@@ -51,7 +51,7 @@ class Beat(msgspec.Struct):
 
 def lacks_fragments(record: NodeRecord, stats: StoreStat) -> bool:
     """Return whether a node may have lost fragments since its last complete repair."""
-    return record.suspected > record.verified or stats.lost_ms not in (0, record.mended_ms)
+    return record.is_suspected or stats.lost_ms not in (0, record.mended_ms)
 
 
 def disks_lacking(record: NodeRecord, stats: StoreStat) -> int:

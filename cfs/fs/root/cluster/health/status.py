@@ -149,6 +149,7 @@ class StatusBuilder:
         troubles += (
             *rebuilds.troubles(self._detector.in_maintenance),
             *conditions.losses(node_records, nodes),
+            *conditions.unclean_stops(node_records, nodes),
         )
         troubles += conditions.held_repairs(jobs)
         troubles += conditions.worker_failures(state, workers, now_ms)
@@ -216,10 +217,16 @@ class StatusBuilder:
         cluster_map = self._view.map
         if survival.unheard(cluster_map, survival.stores_of(nodes)):
             return {}, {}
-        by_group = survival.with_losses(cluster_map, data.margins.nodes, data.known)
+        by_nodes, by_disks = data.margins.nodes, data.margins.fragments
+        if doubted := survival.unconfirmed(self._replica.nodes()):
+            lost = survival.lost_positions(data.absent) | doubted
+            worst = survival.Margins(cluster_map, lost, data.known)
+            by_nodes = survival.confirmed(by_nodes, worst.nodes)
+            by_disks = survival.confirmed(by_disks, worst.fragments)
+        by_group = survival.with_losses(cluster_map, by_nodes, data.known)
         if not any(each.is_stacked for each in data.supply):
             return by_group, {}
-        return by_group, survival.with_losses(cluster_map, data.margins.fragments, data.known)
+        return by_group, survival.with_losses(cluster_map, by_disks, data.known)
 
     def _version_and_time_notes(
         self, cluster_map: ClusterMap, nodes: tuple[NodeStatus, ...]

@@ -110,7 +110,7 @@ def _affected_disks(record: NodeRecord, stats: StoreStat) -> int:
     """Count the disks that may have lost fragments. A replaced disk's loss is noted on another."""
     lacking = disks_lacking(record, stats)
     noted = sum(disk.lost_ms > record.mended_ms for disk in stats.disks)
-    if record.suspected > record.verified or (lacks_fragments(record, stats) and not noted):
+    if record.is_suspected or (lacks_fragments(record, stats) and not noted):
         return WHOLE_NODE
     return max(lacking, noted, lacking + noted - 1)
 
@@ -118,6 +118,14 @@ def _affected_disks(record: NodeRecord, stats: StoreStat) -> int:
 def lost_positions(absent: Mapping[int, Absence]) -> dict[int, int]:
     """Return the most fragments of a segment that each absent node may lack."""
     return {node_id: absence.fragments for node_id, absence in absent.items()}
+
+
+def unconfirmed(records: Iterable[NodeRecord]) -> dict[int, int]:
+    """Return, like `lost_positions`, the nodes that were not compared since an unclean stop.
+
+    They cannot stand in for another node, but are no reason to report a loss.
+    """
+    return {record.node.node_id: WHOLE_NODE for record in records if record.is_unconfirmed}
 
 
 class Margins:
@@ -173,6 +181,11 @@ class Margins:
         }
         spare -= len(members) - sum(left.values())
         return spare, stacking.nodes_survived(left, spare)
+
+
+def confirmed(margins: Mapping[int, int], if_reverted: Mapping[int, int]) -> dict[int, int]:
+    """Lower some `Margins` to those without the `unconfirmed` nodes, but not below zero."""
+    return {group: min(spare, max(0, if_reverted[group])) for group, spare in margins.items()}
 
 
 def data_survives(

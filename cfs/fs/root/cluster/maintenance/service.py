@@ -135,7 +135,8 @@ class Maintenance:
         theirs = {node_id for window in others for node_id in window.nodes}
         unreached = conditions.unreachable_ids(conditions.probe_errors(statuses))
         absent = {n.node_id for n in cluster_map.nodes if n.main_id in theirs}
-        faulty = survival.absences(self._replica.nodes(), survival.stores_of(statuses), unreached)
+        stored = self._replica.nodes()
+        faulty = survival.absences(stored, survival.stores_of(statuses), unreached)
         leaving = {n.node_id for n in cluster_map.nodes if n.main_id in mine}
         if leaving:
             check_dispensable(
@@ -144,7 +145,7 @@ class Maintenance:
                 statuses,
                 leaving=leaving,
                 absent=absent,
-                lacking=survival.lost_positions(faulty),
+                lacking=survival.lost_positions(faulty) | survival.unconfirmed(stored),
                 known=read_shortfalls(self._replica.state),
             )
 

@@ -126,10 +126,10 @@ class Inventory:
         """Return the groups in which more members are absent or unlisted than there is parity."""
         holders = {node for group in groups for node in self._view.map.holders(group)}
         unlisted = holders.difference(listed)
-        if not unlisted and holders.isdisjoint(self._census.absent()):
+        if not unlisted and holders.isdisjoint(self._census.absent() | self._census.unconfirmed()):
             return set()
         await self._census.hear_from(holders)
-        spares = self._census.spares(unlisted)
+        spares = self._census.spares(unlisted | self._census.unconfirmed())
         return {group for group in groups if spares.get(group, 0) < 0}
 
     async def _without_fragments(

@@ -229,7 +229,7 @@ class RepairScheduler:
                 await self._replica.propose(
                     commands.SetDisks(node_id=node.node_id, disks=disks, mended_ms=record.mended_ms)
                 )
-            elif lacks_fragments(record, stats):
+            elif lacks_fragments(record, stats) or self._is_comparison_due(record):
                 await self.start("repair", {"node": node.name})
             return
         since = self._missing.setdefault(node.node_id, now)
@@ -237,6 +237,22 @@ class RepairScheduler:
         overdue = overdue and node.node_id not in self._detector.in_maintenance
         if overdue or (disks and lacks_fragments(record, stats)):
             await self.start("repair", {"node": node.name})
+
+    def _is_comparison_due(self, restarted: NodeRecord) -> bool:
+        """Return whether a node has stopped uncleanly, and no member or disk is expected back.
+
+        After a power failure, a comparison would wait for them, or take their fragments for lost.
+        """
+        if not restarted.is_unconfirmed:
+            return False
+        now, grace_s = trio.current_time(), read_settings(self._replica.state).grace_s
+        return not any(
+            self.store_of(node_id) is None
+            or (self._lacks_disks(record) and now - self._missing.get(node_id, now) < grace_s)
+            for record in self._replica.nodes()
+            if (node_id := record.node.node_id) in self._placement().members
+            and record.node.state != NodeState.OUT
+        )
 
     def store_of(self, node_id: int) -> StoreStat | None:
         """Return a node's disk statistics, or None without a recent heartbeat."""
