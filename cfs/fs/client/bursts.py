@@ -129,7 +129,7 @@ class Bursts:
         except OSError as error:
             self._fail(journal, str(error))
             return None
-        self._apply(handle.file, journal, outcome)
+        self._apply(handle, journal, outcome)
         if outcome.error is not None:
             self._fail(journal, outcome.error)
         elif len(outcome.durable) > 1 or (outcome.durable and _seconds(outcome) <= SINGLE_S):
@@ -178,16 +178,18 @@ class Bursts:
             lease_until_s=now_s + client.session.trust_left_s(file.inode.shard),
         )
 
-    def _apply(self, file: File, journal: Journal, outcome: cfs_engine.BurstOutcome) -> None:
+    def _apply(self, handle: Handle, journal: Journal, outcome: cfs_engine.BurstOutcome) -> None:
         """Bring the file and its journal to the state that serving in Python would have left."""
-        client = self._client
+        client, file = self._client, handle.file
         for run in outcome.durable:
+            handle.note_write()
             client.writeback.wrote(file, file.write(run["offset"], run["data"], run["time_ns"]))
             journal.count_durable(len(run["data"]))
         if outcome.durable:  # the first record covers the data that was dirty before
             client.buffer.add(file.flush_more())
         client.writeback.native_records += len(outcome.durable)
         if rest := outcome.pending:
+            handle.note_write()
             client.writeback.wrote(file, file.write(rest["offset"], rest["data"], rest["time_ns"]))
         if outcome.in_doubt:  # some replicas may have the record, so its number is used up
             client.buffer.add(file.flush_more())

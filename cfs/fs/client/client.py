@@ -26,6 +26,7 @@ from cfs.core.api.session import LossReport
 from cfs.core.api.volumes import DEFAULT_NAME
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, Retryable, Unavailable
 from cfs.core.ids import ROOT_INO
+from cfs.core.leases.fate import Fate, State, Verdict
 from cfs.core.ledger import Entry, Ledger
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.ordering import Ordering
@@ -190,7 +191,9 @@ class Client:
             limits=self.limits,
             ordering=self.ordering,
             programs=self.programs,
+            tell_fates=self._tell_fates,
         )
+        self.ownership.locks = self.locks
         self.idle_writes = IdleWrites(
             self.session, self.leases, self.ownership, self.delegations, self.locks
         )
@@ -455,17 +458,29 @@ class Client:
         if resizes(op) and not self.inodes[op.ino].local_only:
             return FsError(errno.EIO, f"inode {op.ino}: the WRITE lease was lost while resizing")
         file = self.inodes.file(op.ino) if isinstance(op, meta.Commit) else None
-        if (isinstance(op, meta.Lock) and op.held) or (file is not None and file.forfeited):
+        # The commit of a journal carries data that an fsync has acknowledged.
+        is_forfeited = file is not None and not file.journal and file.fate.state is State.FORFEITED
+        if (isinstance(op, meta.Lock) and op.held) or is_forfeited:
             return FsError(errno.EIO, f"inode {op.ino}: its locks were lost")
         return None
 
     def _program_fenced(self, program: int) -> None:
         """Keep a fenced program's unstored changes from overtaking those of the next holder."""
-        for file in self.ownership.unclean:
-            if program in file.writers:
-                file.end_intake()
-                file.forfeited = True
+        self._tell_fates(lambda fate: fate.program_stopped(program))
         self.session.cancel_program(program)
+
+    def _tell_fates(self, event: Callable[[Fate], None]) -> None:
+        """Pass the loss of a lock to all uncommitted data.
+
+        A file whose data must be discarded stops using its lease. Its next use acquires the lease
+        again, which discards the data and reports that.
+        """
+        for file in list(self.ownership.unclean):
+            file.end_intake()
+            event(file.fate)
+            if file.verdict is Verdict.DISCARD and not file.suspect:
+                self.cache.forget(file.ino)
+                self._invalidate_kernel(file.ino)
 
     def loss_report(self) -> LossReport | None:
         """Return the summary of recently lost changes and locks."""

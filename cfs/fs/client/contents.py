@@ -478,7 +478,7 @@ class Contents:
         client = self.client
         if landing is not None:
             data = landing.keep(count) or data
-        file.written_by(handle.program)
+        handle.note_write()
         client.volume_rates.wrote(file.volume, count)
         is_resent = placed and self.pages_are_resent and self._locks.holds_locks(file.ino)
         change = file.write(offset, data, client.clock.time_ns())

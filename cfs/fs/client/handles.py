@@ -55,6 +55,16 @@ class Handle(msgspec.Struct):
         """Whether the flags of the open suit a shared, writable mapping."""
         return self.flags & os.O_ACCMODE == os.O_RDWR
 
+    def note_write(self) -> None:
+        """Record the writing program and its locks in the file's `Fate`."""
+        file = self.file
+        locks = (self.database,) if self.database else ()
+        for record in file.inode.locks.values() if file.inode.locks else ():
+            if record.covers(self.fh, self.program):
+                file.fate.write(self.program, (file.ino, *locks))
+                return
+        file.fate.write(self.program, locks)
+
     def check_fence(self) -> None:
         """Raise EIO if this handle has lost a lock."""
         self.ledger.check_fence(self.fh)
@@ -138,8 +148,8 @@ class Handles:
         file = handle.file
         self._ledger.fence(fh, pids)
         file.end_loan()
-        if handle.writes and file.suspect:
-            file.forfeited = True
+        if handle.writes:
+            file.fate.unlocked()
 
     def fence_owner(self, ino: int, fhs: Collection[int], pids: Collection[int]) -> None:
         """Fence the handles of an owner that has lost its locks on a file.

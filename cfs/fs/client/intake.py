@@ -54,7 +54,6 @@ class Intakes:
             count = count // (2 * client.limits.write) * client.limits.write
         if count < client.limits.write:
             return None
-        file.written_by(handle.program)
         client.recovery_log.dirtied(file.ino)
         now_s = boot_time_s()  # first, so that a pause between the two clocks shortens the grant
         shards = (file.inode.shard, *client.programs.lock_shards.get(handle.program, ()))
@@ -66,6 +65,7 @@ class Intakes:
         client, file, buffer = self._client, handle.file, self._client.receive_buffer
         data = buffer.keep(count) or bytes(buffer.rest[:count])
         written_ns = client.clock.time_ns() - round((boot_time_s() - last_s) * 1e9)
+        handle.note_write()
         client.writeback.wrote(file, file.write(start, data, max(written_ns, file.written_ns)))
         client.writeback.native_bytes += count
 

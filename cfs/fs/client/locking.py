@@ -32,6 +32,7 @@ from cfs.core.api.meta import Lock, LockHolder, LockKind, LockWait
 from cfs.core.api.methods import META_GETLOCK, META_LOCKWAIT
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError, from_wire
 from cfs.core.ids import Ino, shard_of
+from cfs.core.leases.fate import State
 from cfs.core.ledger import RESTART_DATABASE
 from cfs.core.meta.file_locks import set_range
 from cfs.core.meta.records import Range
@@ -315,7 +316,7 @@ class Locking:
     def synced(self, ino: int) -> None:
         """Note an fsync of a file, which makes the next change of a write lock a commit point."""
         for key, record in self.client.locks.of(ino).items():
-            if record.synced is None and any(r.kind == LockKind.WRITE for r in record.ranges):
+            if record.synced is None and record.is_exclusive:
                 record.synced = self.client.queue.lost_count
                 self.client.recovery_log.locked(ino, key, record)
 
@@ -340,12 +341,12 @@ class Locking:
         flock, _ = key
         pids = () if flock else {held.pid for held in record.ranges}
         self._handles.fence_owner(ino, record.fhs, pids)
-        if any(held.kind == LockKind.WRITE for held in record.ranges):
+        if record.is_exclusive:
             for fh in self._handles.files.keys() & record.fhs:
                 if (program := record.program or self._handles.files[fh].program) is not None:
                     self.client.programs.fence(program, fh)
         file = self.client.inodes.file(ino)
-        if file is not None and file.unclean and file.forfeited:
+        if file is not None and file.fate.state is State.FORFEITED:
             self.fence_database(ino)  # the locks on its other files may be in another shard
 
     def fence_database(self, ino: int) -> None:

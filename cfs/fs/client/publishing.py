@@ -93,7 +93,6 @@ class Publisher:
             and file.flushing is None
             and file.journal is None
             and not file.flush_lock.taken
-            and not file.forfeited
             and not self._client.locks.has_state(file.ino)
             and (bool(file.dirty) or self._releases(op, file))
             and (not file.dirty or file.size <= self._client.limits.inline_awaited)

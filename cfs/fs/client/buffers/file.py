@@ -7,8 +7,8 @@
 A read searches these layers in that order. `tiles` is valid under the lease it was fetched under
 (the inode's epoch) and is updated by this client's commits. With the WRITE lease, the local `size`
 and `mtime_ns` are authoritative and the shard's attributes lag. Without that lease there is no
-dirty data, unless the lease was lost. The file is then *suspect*, and its dirty data is committed
-only if the shard's data version is still `base_version` and no lock was lost with the lease.
+dirty data, unless the lease was lost. The file is then *suspect*. Its `Fate` decides whether the
+data may be stored.
 
 Invariant: `flushing` changes only while `flush_lock` is held.
 """
@@ -25,6 +25,7 @@ import msgspec
 
 from cfs.core.api.meta import Attr, Extent, ExtentKind, Lease
 from cfs.core.api.protection import Protection
+from cfs.core.leases.fate import Fate, Grant, Verdict
 from cfs.core.meta import extents, protection
 from cfs.fs.client.buffers.dirty import Dirty
 from cfs.fs.client.buffers.fifo_lock import FifoLock
@@ -40,8 +41,6 @@ GAP_TILES_MAX = 5_000
 """Number of extents that are guaranteed to fit into one reply to a file layout request."""
 RANDOM_READ_DIVISOR = 16
 """Divisor of the extent prefetch size for random reads of a file with too many extents to cache."""
-WRITERS_MAX = 256
-"""The most programs that are remembered for a file that never becomes clean."""
 _OFFSET = attrgetter("offset")
 _INLINE = ExtentKind.INLINE
 
@@ -86,10 +85,10 @@ class File:
         "dirty",
         "dirty_since",
         "error_count",
+        "fate",
         "flush_after",
         "flush_lock",
         "flushing",
-        "forfeited",
         "handle_count",
         "has_first_lease",
         "ino",
@@ -117,7 +116,6 @@ class File:
         "volume",
         "was_closed",
         "window",
-        "writers",
         "written_ns",
     )
 
@@ -136,8 +134,7 @@ class File:
         """
         self.dirty = Dirty()
         self.flushing: Dirty | None = None
-        self.writers: tuple[Program, ...] = ()
-        """The programs that have written the uncommitted data."""
+        self.fate = Fate()
         self.size = self.mtime_ns = self.written_ns = 0
         """`written_ns` is the time of the last local write; `mtime_ns` may have been set since."""
         self.base_version = self.base_size = 0
@@ -184,11 +181,8 @@ class File:
         self.acquiring = FifoLock()
         self.error_count = 0
         """How often changes of the file were lost."""
-        self.forfeited = self.was_closed = False
-        """Whether the dirty data was written under a lost lock.
-
-        `was_closed` means that a writer has closed the file with that data; see `ordering`.
-        """
+        self.was_closed = False
+        """Whether a writer has closed the file with its uncommitted data; see `ordering`."""
         self.tiles: list[Extent] = []
         self.tiles_start, self.tiles_end, self.tiles_epoch = 0, 0, -1
         self.next_offset = self.window = self.ahead_until = 0
@@ -217,6 +211,16 @@ class File:
         still valid.
         """
         return self.unclean and not self.inode.modes & Lease.WRITE
+
+    @property
+    def verdict(self) -> Verdict:
+        """Whether the uncommitted data may be stored now."""
+        return self.fate.verdict(is_leased=bool(self.inode.modes & Lease.WRITE))
+
+    @property
+    def writers(self) -> tuple[Program, ...]:
+        """The programs that have written the uncommitted data."""
+        return self.fate.writers
 
     @property
     def attrs_predictable(self) -> bool:
@@ -252,20 +256,27 @@ class File:
         self.local_locks_epoch = self.inode.epoch
         self.has_first_lease = True  # until a WRITE lease is granted again
 
-    def take_write(self, attr: Attr) -> bool:
-        """Record a file's new WRITE lease; return False if its older dirty data is now lost."""
-        self.has_first_lease = False
-        times, self.unanswered_times = self.unanswered_times, None
-        replayed = times == (attr.mtime_ns, attr.ctime_ns)
-        own = self.base_version <= attr.data_version <= self.base_version + replayed
+    def judge(self, attr: Attr, *, knows_locks: bool) -> Verdict:
+        """Decide on a suspect file's data, given the attributes of a new WRITE lease."""
+        is_replayed = self.unanswered_times == (attr.mtime_ns, attr.ctime_ns)
         appends = self.dirty.start >= self.base_size
-        allowed = protection.permits_write(attr.protection, appends=appends)
-        lost = self.unclean and (self.forfeited or not (own and allowed))
-        self.forfeited = False
+        grant = Grant(
+            base_version=self.base_version,
+            data_version=attr.data_version,
+            own_since=attr.data_version - is_replayed,
+            is_permitted=protection.permits_write(attr.protection, appends=appends),
+            knows_locks=knows_locks,
+        )
+        return self.fate.granted(grant)
+
+    def take_write(self, attr: Attr) -> None:
+        """Record a file's new WRITE lease, once any data that may not be stored is discarded."""
+        self.has_first_lease = False
+        self.unanswered_times = None
         self.protection = attr.protection
         self.storage_class = attr.storage_class
         self.volume = attr.volume
-        if not self.unclean or lost:
+        if not self.unclean:
             self.size = attr.size
             self.mtime_ns = attr.mtime_ns
         elif self.inode.pending is None and self.cut_to is None:
@@ -273,7 +284,6 @@ class File:
         self.base_version, self.base_size = attr.data_version, attr.size
         self.charged = attr.charged
         self.version = max(self.version, attr.version)
-        return not lost
 
     def end_intake(self) -> None:
         """Stop the native engine from acknowledging writes, and make its writes dirty data."""
@@ -291,11 +301,6 @@ class File:
     def check_write(self, *, appends: bool) -> None:
         """Raise EPERM where the file's protection forbids a write; call under the WRITE lease."""
         protection.check_write(self.ino, self.protection, appends=appends)
-
-    def written_by(self, program: Program) -> None:
-        """Count a program among the writers of the uncommitted data."""
-        if program not in self.writers:
-            self.writers = (*self.writers[-WRITERS_MAX:], program)
 
     def changed(self, attr: Attr) -> None:
         """Record a file's new attribute version after this client changed data or attributes."""
@@ -400,6 +405,7 @@ class File:
         assert self.flushing is not None
         before = self.flushing.cost + self.dirty.cost
         self.flushing.take_over(self.dirty)
+        self.fate.send()
         self.dirty = Dirty()
         return self.flushing.cost - before
 

@@ -119,20 +119,23 @@ class Ordering:
     ) -> None:
         """Wait until all that `holders` may have changed under a lock on `ino` is stored or lost.
 
+        Data that is left to a recall may afterwards be stored only under its present lease.
         `for_recall` is as in `Writeback.flush`. Raises DeadlineExceeded.
         """
         began = trio.current_time()
 
         async def store(file: File) -> None:
-            is_own = file.ino == ino or any(writer in holders for writer in file.writers)
+            is_own = _may_be_under(file, ino, holders)
             await self._store(file, began, deadline, is_own=is_own, for_recall=for_recall)
 
         files = self._under_lock(ino, holders)
-        if self._is_contended(ino):
-            files = [file for file in files if file.ino != ino or file.suspect]
-        await self._writeback.flush_each(store, files)
+        left = [f for f in files if f.ino == ino and not f.suspect and self._is_contended(ino)]
+        await self._writeback.flush_each(store, [file for file in files if file not in left])
         if self._queue.length:
             await self._queue.drained(deadline)
+        for file in files:
+            if (file in left or file.suspect) and file.fate.is_under(ino, holders):
+                file.fate.unlocked()
 
     def hasten(self, ino: int, holder: Program) -> None:
         """Start to store the changes under a lock that was released within this client.
@@ -160,11 +163,8 @@ class Ordering:
         return shared is not None and trio.current_time() < shared.wanted_at + CONTENDED_S
 
     def _under_lock(self, ino: int, holders: Collection[Program]) -> list[File]:
-        return [
-            file
-            for file in self._ownership.unclean
-            if file.ino == ino or file in self._closed or any(w in holders for w in file.writers)
-        ]
+        unclean = self._ownership.unclean
+        return [f for f in unclean if f in self._closed or _may_be_under(f, ino, holders)]
 
     async def _store(
         self,
@@ -206,3 +206,8 @@ class Ordering:
                 "check cfs status"
             )
         return None
+
+
+def _may_be_under(file: File, ino: int, holders: Collection[Program]) -> bool:
+    """Return whether a file is the locked one, or was written under its lock or by `holders`."""
+    return file.ino == ino or file.fate.is_under(ino) or any(w in holders for w in file.writers)

@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from itertools import islice
+from typing import Protocol
 
 import trio
 
@@ -19,6 +20,7 @@ from cfs.core.api import meta
 from cfs.core.api.meta import Lease
 from cfs.core.api.methods import META_GETATTR
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError
+from cfs.core.leases.fate import Fate, Verdict
 from cfs.core.ledger import Ledger
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.file import File
@@ -47,6 +49,14 @@ The shard is about to recall that grant. A request sent before the recall would 
 too, and clients that share a file could pass its lease around without ever using it.
 """
 RETURN_PAUSE_S = 0.003
+
+
+class LockLosses(Protocol):
+    """The interface of `lock_table.LockTable` for the locks of uncommitted data."""
+
+    def knows_losses(self, fate: Fate) -> bool: ...
+    async def reach_shards(self, fate: Fate, deadline: float) -> None: ...
+    async def learn_of_losses(self, fate: Fate, deadline: float) -> None: ...
 
 
 class Ownership:
@@ -91,6 +101,7 @@ class Ownership:
 
         See `Delegations.take_inode`.
         """
+        self.locks: LockLosses
         self.downgrade: Callable[[list[Inode]], None] = lambda _inodes: None
         """Callback that keeps only READ of suspended leases; see `IdleWrites`."""
 
@@ -127,7 +138,8 @@ class Ownership:
         """Record that a file has no uncommitted data."""
         self.unclean.pop(file, None)
         self.closed.pop(file, None)
-        file.writers, file.forfeited, file.was_closed = (), False, False
+        file.fate.clean()
+        file.was_closed = False
         self.losses.ledger.clean(file.ino)
         self.recovery_log.cleaned(file.ino)
 
@@ -190,8 +202,6 @@ class Ownership:
 
     async def _acquire(self, file: File, deadline: float) -> None:
         skip_batch = file.unclean
-        for program in file.writers if file.suspect else ():
-            await self._session.learn_of_losses(program, deadline)  # they forfeit the data
         inode, requests = file.inode, 0
         while not inode.writable:
             if inode.recall is not None:
@@ -200,6 +210,8 @@ class Ownership:
             if file.flushing is not None:
                 async with file.flush_lock:  # wait for a commit sent under the lost lease
                     continue
+            if file.suspect and file.verdict is Verdict.WAIT:
+                await self.locks.learn_of_losses(file.fate, deadline)
             await self._leases.wait_for_release(inode, deadline)
             async with file.acquiring:
                 if inode.writable or inode.recall is not None:
@@ -276,16 +288,22 @@ class Ownership:
             await trio.sleep(RETURN_PAUSE_S)
 
     def granted(self, file: File, attr: meta.Attr, token: int) -> None:
-        """Adopt a granted WRITE lease, unless it was recalled before the reply arrived."""
+        """Adopt a granted WRITE lease, unless it is recalled or the file's data must wait."""
         is_repeated = file.inode.modes & Lease.WRITE  # then the file's state may be newer
+        verdict = Verdict.STORE
+        if file.suspect:
+            verdict = file.judge(attr, knows_locks=self.locks.knows_losses(file.fate))
+        if verdict is Verdict.WAIT:
+            return
+        cause = "its locks were" if file.verdict is Verdict.DISCARD else "the WRITE lease was"
         if self._cache.store_attr(attr, Lease.WRITE, token) is None or is_repeated:
             return
         self._maybe_leased[file] = None
-        cause = "its locks were" if file.forfeited else "the WRITE lease was"
-        if not file.take_write(attr):
+        if verdict is Verdict.DISCARD:
             message = f"inode {file.ino}: dirty data was discarded because {cause} lost"
             self.fail(file, FsError(errno.EIO, message))
             self.discard(file)
+        file.take_write(attr)
 
 
 async def _count_abandoned_changes(file: File, deadline: float) -> None:

@@ -36,6 +36,7 @@ from cfs.core.errors import (
     NoSpace,
     Refused,
 )
+from cfs.core.leases.fate import Verdict
 from cfs.core.meta.extents import end_of
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.dirty import RUN_COST, Dirty
@@ -271,7 +272,7 @@ class Writeback:
             deadline += trio.current_time() - began  # the upload must not have been in vain
             commit = _commit(file, new, size)
             with self._replies.request() as token:
-                lane = await self._session.data_lane(file.inode.shard, deadline)
+                lane = await self._commit_lane(file, deadline)
                 # Chain with the queued operations of a new file, so they share one log entry.
                 inline = all(e.kind is not ExtentKind.CHUNK for e in new)
                 chained = inline and _has_queued_changes(file)
@@ -301,7 +302,7 @@ class Writeback:
             op = _commit(file, extents)
             latest = trio.current_time() + left_s
             with self._replies.request() as token:
-                lane = await self._session.data_lane(file.inode.shard, latest)
+                lane = await self._commit_lane(file, latest)
                 attr = (await file.await_change(lane, lane.enqueue(op), latest))[0]
                 self._cache.store_change(attr, token)
             before, size = taken.cost, taken.size
@@ -312,7 +313,8 @@ class Writeback:
             file.committed(extents, attr)
 
         stream = file.stream = Stream(file, commit, self._buffer.add, until)
-        file.flushing = stream.taken
+        file.flushing, sent_end = stream.taken, file.dirty.end
+        file.fate.send()
         file.commit_queued = False
         try:
             await stream.run(self._uploads, avoid)
@@ -322,8 +324,17 @@ class Writeback:
             raise
         finally:
             file.stream = None
+        if not stream.taken and file.dirty.start >= sent_end:
+            file.fate.stored()
         self._buffer.add(file.put_back())  # the tail
         self._cleaned(file)
+
+    async def _commit_lane(self, file: File, deadline: float) -> Lane:
+        """Return the lane for a file's commit. Raises ESTALE if its data must be discarded."""
+        lane = await self._session.data_lane(file.inode.shard, deadline)
+        if file.verdict is Verdict.DISCARD:
+            raise FsError(errno.ESTALE, f"inode {file.ino}: its locks were lost")
+        return lane
 
     def queue_commit(
         self, file: File, *, awaited: bool, on_reply: Callable[[PendingOp], None] | None = None
@@ -385,13 +396,12 @@ class Writeback:
         return waiting
 
     async def _has_kept_locks(self, file: File) -> bool:
-        """Return whether a file's dirty data was written under no lock that has been lost."""
+        """Return whether the locks of a file's dirty data allow storing it under a new lease."""
         try:
-            for program in file.writers:
-                await self._session.learn_of_lost_locks(program, math.inf)
+            await self._ownership.locks.reach_shards(file.fate, math.inf)
         except CfsError:
             return False
-        return not file.forfeited
+        return file.fate.verdict(is_leased=False) is Verdict.WAIT
 
     async def _finish_queued_commit(
         self, file: File, lane: Lane, waiting: PendingOp, token: int
@@ -422,6 +432,7 @@ class Writeback:
     def _take(self, file: File) -> Dirty:
         taken = file.flushing = file.dirty
         file.dirty = Dirty()
+        file.fate.send()
         file.commit_queued = False
         return taken
 
@@ -443,6 +454,7 @@ class Writeback:
         taken, file.flushing = file.flushing, None
         assert taken is not None
         file.committed(new, attr)
+        file.fate.stored()
         self._buffer.add(-taken.cost)
         self._space.stored(taken.size)
         self._volume_space.stored(file.volume, taken.size)
@@ -643,6 +655,7 @@ class Writeback:
             file.changes += 1
             self._buffer.add(-file.flushing.cost)
             file.flushing = Dirty()
+            file.fate.stored()
 
     # --- the timer
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cfs.core.api.meta import LockKind
 from cfs.core.meta.records import Range
 from cfs.fs.client.programs import Program
 
@@ -30,3 +31,17 @@ class OwnerLocks:
 
         This forces a full unlock on close.
         """
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether the owner holds a write lock."""
+        return any(held.kind == LockKind.WRITE for held in self.ranges)
+
+    def covers(self, fh: int, program: Program) -> bool:
+        """Return whether a program's write to the locked file may rely on these locks.
+
+        Any writer may have inherited an exclusive lock.
+        """
+        return bool(self.ranges) and (
+            fh in self.fhs or program == self.program or self.is_exclusive
+        )

@@ -36,6 +36,7 @@ from cfs.core.api.meta import Lock, LockKind
 from cfs.core.api.methods import META_GETLOCK
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.core.ids import Ino, shard_of
+from cfs.core.leases.fate import Fate
 from cfs.core.meta import file_locks
 from cfs.core.meta.file_locks import FILE_RANGES_MAX, RANGES_MAX, set_range
 from cfs.core.meta.records import Range
@@ -73,13 +74,15 @@ HOLDERS_MAX = 256
 class _Blanket:
     """A file's blanket lock, from the moment it is requested."""
 
-    __slots__ = ("holders", "requests", "used")
+    __slots__ = ("holders", "requests", "used", "writers")
 
     def __init__(self, requests: list[PendingOp]) -> None:
         self.requests = requests
         self.used = True
         self.holders: set[Program] = set()
         """The programs that have changed locks under it, whose changes must be stored first."""
+        self.writers: set[Program] = set()
+        """Those of them that have held a write lock."""
 
     @property
     def granted(self) -> bool:
@@ -99,7 +102,9 @@ class LockTable:
         limits: Limits,
         ordering: Ordering,
         programs: Programs,
+        tell_fates: Callable[[Callable[[Fate], None]], None],
     ) -> None:
+        self._tell_fates = tell_fates
         self._ordering = ordering
         self._programs = programs
         self.expiries: Counter[int] = Counter()
@@ -210,6 +215,9 @@ class LockTable:
             blanket.holders.add(record.program)
             if len(blanket.holders) > HOLDERS_MAX:
                 blanket.holders = self._ordering.still_writing(blanket.holders) | {record.program}
+                blanket.writers &= blanket.holders
+            if record.is_exclusive:
+                blanket.writers.add(record.program)
         self._session.turns.changed(ino)
 
     def blocker(self, ino: int, key: Owner, start: int, end: int, kind: int) -> Range | None:
@@ -245,8 +253,8 @@ class LockTable:
         """Unlock a byte range without contacting the metadata shard; requires `is_local`."""
         record = self.of(ino).get(key)
         if record is not None:
-            record.ranges = set_range(record.ranges, start, end, _NONE, 0)
             self._note_use(ino, record)
+            record.ranges = set_range(record.ranges, start, end, _NONE, 0)
             if not record.ranges:
                 self._ordering.hasten(ino, record.program)
             self.tidy(ino, key, record)
@@ -298,7 +306,9 @@ class LockTable:
 
         Raises DeadlineExceeded; the report then stays queued.
         """
-        await self._store_changes(ino, deadline)
+        blanket = self._blankets.get(ino)
+        if blanket is not None and blanket.holders:
+            await self._ordering.before_unlock(ino, blanket.holders, deadline, for_recall=True)
         self._hand_back(ino)
         last = self._handing_back.get(ino)
         if last is not None:
@@ -311,12 +321,6 @@ class LockTable:
         """Report all local locks to the metadata shards and wait for the replies."""
         for ino in sorted({*self.locked(), *self.blanketed()}):
             await self.settle(ino, deadline)
-
-    async def _store_changes(self, ino: int, deadline: float) -> None:
-        """Store what was changed under a file's local locks, before its blanket lock ends."""
-        blanket = self._blankets.get(ino)
-        if blanket is not None and blanket.holders:
-            await self._ordering.before_unlock(ino, blanket.holders, deadline, for_recall=True)
 
     def _hand_back(self, ino: int) -> None:
         """Queue the report of a file's local locks, and behind it the end of its blanket lock."""
@@ -456,8 +460,12 @@ class LockTable:
         while blanket.used and self._blankets.get(ino) is blanket:
             blanket.used = False
             await trio.sleep(BLANKET_IDLE_S)
-            if not blanket.used:
-                await self._store_changes(ino, math.inf)
+            if not blanket.used and blanket.holders and self._blankets.get(ino) is blanket:
+                try:
+                    await self._ordering.before_unlock(ino, blanket.holders, math.inf)
+                except CfsError as error:  # the cluster is full
+                    LOG.warning("unlock_failed", ino=ino, error=str(error))
+                    blanket.used = True
         if self._blankets.get(ino) is blanket:
             self._hand_back(ino)
 
@@ -481,6 +489,30 @@ class LockTable:
 
     # --- lost locks
 
+    def knows_losses(self, fate: Fate) -> bool:
+        """Return whether the client would know if it had lost a lock of some uncommitted data."""
+        return all(map(self._session.trusted, self._shards_of(fate)))
+
+    async def reach_shards(self, fate: Fate, deadline: float) -> None:
+        """Reach each shard with a lock of some uncommitted data. Raises DeadlineExceeded."""
+        for shard in self._shards_of(fate):
+            await self._session.ensure(shard, deadline)
+
+    async def learn_of_losses(self, fate: Fate, deadline: float) -> None:
+        """Do as `reach_shards`, and also wait for the writers' queued names, which may be locks."""
+        for program in fate.writers:
+            await self._session.learn_of_losses(program, deadline)
+        await self.reach_shards(fate, deadline)
+
+    def _shards_of(self, fate: Fate) -> list[int]:
+        blanketed = (
+            i for i, blanket in self._blankets.items() if fate.is_under(i, blanket.writers)
+        )
+        shards: set[int] = {shard_of(Ino(ino)) for ino in (*fate.locks, *blanketed)}
+        for program in fate.writers:
+            shards.update(self._programs.lock_shards.get(program, ()))
+        return sorted(shards)
+
     def expired(self, shard: int) -> None:
         """Drop the locks in a metadata shard whose session expired."""
         self.expiries[shard] += 1
@@ -500,7 +532,9 @@ class LockTable:
         """Report a file's local locks after its lease was revoked, or give them up if unsafe."""
         blanket = self._blankets.get(ino)
         if blanket is not None and blanket.granted:
-            self._hand_back(ino)
+            unclean = self._ownership.unclean
+            if not any(file.fate.is_under(ino, blanket.writers) for file in unclean):
+                self._hand_back(ino)  # otherwise `_end_when_idle` stores that data first
         elif any(record.reported != record.ranges for record in self.of(ino).values()):
             self._give_up(ino)  # they were granted below level 6
 
@@ -510,8 +544,17 @@ class LockTable:
         self._hand_back(ino)
 
     def _lose(self, ino: int) -> None:
-        """Drop a file's locks, and fence the handles that relied on them."""
-        owned = self.of(ino)
+        """Drop a file's locks, and fence the handles and the data that relied on them."""
+        owned, blanket = self.of(ino), self._blankets.get(ino)
+        writers = {record.program for record in owned.values() if record.is_exclusive}
+        writers |= blanket.writers if blanket is not None else set()
+
+        def tell(fate: Fate) -> None:
+            fate.locks_lost(ino)
+            if fate.is_under(ino, writers):
+                fate.unlocked()  # its program may have finished, and is then not stopped
+
+        self._tell_fates(tell)
         if any(record.ranges for record in owned.values()):
             LOG.error("locks_lost", ino=ino)
             self._ownership.losses.note_locks(ino)

@@ -1,0 +1,152 @@
+"""The state machine that decides the fate of one file's uncommitted data: store, wait or discard.
+
+    state      the data was written                    with its lease   after a loss of the lease
+    CLEAN      -
+    GUARDED    under no lock, or under locks that      STORE            WAIT for the next grant
+               the shards still have on record
+    UNLOCKED   under a lock that its program gave up   STORE            DISCARD
+    FORFEITED  under a lock that its program has lost  DISCARD          DISCARD
+
+No other client sees a file while its WRITE lease is on record. Data that is stored under an
+unbroken lease therefore counts as written before any later holder of a lock has looked. After a
+loss of the lease, the data is stored only if no other session has changed the file, and none can
+have taken one of its locks.
+
+The data knows its locks in two ways: by the locked files that covered the writes, and by the
+programs that wrote it, which stand for all their exclusive locks and lock files. An event has the
+same effect whether it comes before or after the loss of the lease.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection
+from typing import NamedTuple
+
+import msgspec
+
+WRITERS_MAX = 256
+"""The most programs that are remembered for a file that never becomes clean."""
+
+
+class State(enum.IntEnum):
+    """The state of a file's uncommitted data. The higher of two states applies to their union."""
+
+    CLEAN = 0
+    GUARDED = 1
+    UNLOCKED = 2
+    FORFEITED = 3
+
+
+class Verdict(enum.Enum):
+    """The action that the client must take with a file's uncommitted data."""
+
+    STORE = enum.auto()
+    WAIT = enum.auto()
+    """Reach the shards of the data's locks, and then acquire the WRITE lease again."""
+    DISCARD = enum.auto()
+
+
+class Grant(NamedTuple):
+    """The facts that a client has when it gets a lost WRITE lease back."""
+
+    base_version: int
+    """The data version on which the uncommitted data builds."""
+    data_version: int
+    own_since: int
+    """The data version since which only this session has changed the file's data."""
+    is_permitted: bool
+    """Whether the file's protection still allows the writes."""
+    knows_locks: bool
+    """Whether the client would know by now if it had lost one of the data's locks."""
+
+
+class Fate(msgspec.Struct, gc=False):
+    """The state of one file's uncommitted data. Only its own methods change it.
+
+    The *sent* data belongs to a flush, and the *unsent* data was written since that began.
+    """
+
+    sent: State = State.CLEAN
+    unsent: State = State.CLEAN
+    sent_locks: frozenset[int] = frozenset()
+    unsent_locks: frozenset[int] = frozenset()
+    writers: tuple[int | None, ...] = ()
+    """The programs that have written since the file was clean; None stands for a gateway."""
+
+    @property
+    def state(self) -> State:
+        """The state of all the data, which is committed or discarded together."""
+        return max(self.sent, self.unsent)
+
+    @property
+    def locks(self) -> frozenset[int]:
+        """The locked files that covered the writes."""
+        return self.sent_locks | self.unsent_locks
+
+    def is_under(self, ino: int, holders: Collection[int | None] = ()) -> bool:
+        """Return whether a lock on a file covered the data, or one of its `holders` wrote it."""
+        return ino in self.locks or any(w is not None and w in holders for w in self.writers)
+
+    # --- the data
+
+    def write(self, program: int | None, locks: Collection[int] = ()) -> None:
+        """Note a write under the WRITE lease, and the locked files that cover it."""
+        self.unsent = self.unsent or State.GUARDED
+        if program not in self.writers:
+            self.writers = (*self.writers[-WRITERS_MAX:], program)
+        if locks and not self.unsent_locks.issuperset(locks):
+            self.unsent_locks = self.unsent_locks.union(locks)
+
+    def send(self) -> None:
+        """Note that a flush has taken all the data. After a refusal it stays `sent`."""
+        self.sent, self.sent_locks = self.state, self.locks
+        self.unsent, self.unsent_locks = State.CLEAN, frozenset()
+
+    def stored(self) -> None:
+        """Note that the shard has the sent data."""
+        self.sent, self.sent_locks = State.CLEAN, frozenset()
+
+    def clean(self) -> None:
+        """Note that all the data is stored or discarded."""
+        self.send()
+        self.stored()
+        self.writers = ()
+
+    # --- its locks
+
+    def locks_lost(self, ino: int) -> None:
+        """Note that the client has lost its locks on a file."""
+        if ino in self.locks:
+            self._reach(State.FORFEITED)
+
+    def program_stopped(self, program: int) -> None:
+        """Note that a program has lost an exclusive lock or a name."""
+        if program in self.writers:
+            self._reach(State.FORFEITED)
+
+    def unlocked(self) -> None:
+        """Note that other clients may take a lock under which the data may have been written."""
+        self._reach(State.UNLOCKED)
+
+    def _reach(self, state: State) -> None:
+        self.sent = self.sent and max(self.sent, state)
+        self.unsent = self.unsent and max(self.unsent, state)
+
+    # --- verdicts
+
+    def verdict(self, *, is_leased: bool) -> Verdict:
+        """Decide on the data, given whether the lease under which it was written still lasts."""
+        state = self.state
+        if state is State.FORFEITED or (state is State.UNLOCKED and not is_leased):
+            return Verdict.DISCARD
+        return Verdict.STORE if is_leased else Verdict.WAIT
+
+    def granted(self, grant: Grant) -> Verdict:
+        """Decide on the data when its lost lease is granted again; WAIT leaves the grant unused."""
+        is_current = grant.own_since <= grant.base_version <= grant.data_version
+        if self.verdict(is_leased=False) is Verdict.DISCARD:
+            return Verdict.DISCARD
+        if not (is_current and grant.is_permitted):
+            return Verdict.DISCARD
+        return Verdict.STORE if grant.knows_locks else Verdict.WAIT

@@ -1,0 +1,153 @@
+"""Tests that uncommitted data never appears under another client's lock, and is otherwise kept."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from cfs.core import levels
+from cfs.core.api.locking import OFFSET_MAX
+from cfs.fs.client.files import Files
+from tests.unit.fs.client.test_losses import NONE, READ, WRITE, fails
+from tests.unit.fs.client.test_programs import BYSTANDER, JOB, running
+from tests.unit.fs.client.world import World, run
+
+OLD, NEW = b"old", b"new"
+LOCKED = pytest.mark.parametrize("locked", ["/data", "/lock"])
+
+
+class Job:
+    """A program on the first client that writes `/data` under a flock, and a second client."""
+
+    def __init__(self, world: World, a: Files, b: Files, lock: int, data: int) -> None:
+        self.world, self.a, self.b, self.lock, self.data = world, a, b, lock, data
+        self.fh = 0
+
+    @classmethod
+    async def start(cls, world: World, locked: str, *, is_local: bool, kind: int = WRITE) -> Job:
+        world.map = replace(world.map, level=levels.newest())
+        a, b = await world.client("a"), await world.client("b")
+        for path in ("/data", "/lock"):
+            await b.write_file(path, OLD, sync=True)
+        job = cls(world, a, b, (await a.walk(locked)).ino, (await a.walk("/data")).ino)
+        with running(JOB):
+            job.fh = await a.open(job.lock, os.O_RDWR)
+            for _ in range(6 if is_local else 1):
+                await job.set_lock(kind)
+        assert a.client.locks.is_local(job.lock) == is_local
+        return job
+
+    async def set_lock(self, kind: int) -> None:
+        await self.a.setlk(self.lock, 1, 0, OFFSET_MAX, kind, 1, wait=True, flock=True, fh=self.fh)
+
+    async def write(self, program: int, fh: int = 0) -> None:
+        with running(program):
+            own = fh or await self.a.open(self.data, os.O_RDWR)
+            await self.a.write(own, 0, NEW)
+            if not fh:
+                await self.a.release(own)
+
+    async def stall(self, *, locks: bool = True, reads: bool = True) -> bytes:
+        """Cut the first client off while the second works; return the data after its return."""
+        self.world.cut.add("a")
+        if locks:
+            await self.b.setlk(self.lock, 2, 0, OFFSET_MAX, WRITE, 2, wait=True, flock=True)
+        if reads:
+            assert await self.b.read_file("/data") == OLD
+        self.world.cut.clear()
+        await trio.sleep(10)
+        return await self.b.read_file("/data")
+
+    async def check_reported(self) -> None:
+        await fails(self.a.fsync(await self.a.open(self.data, os.O_RDONLY)), "locks were lost")
+
+
+@pytest.mark.parametrize(("kind", "inherits"), [(WRITE, True), (WRITE, False), (READ, True)])
+def test_any_process_that_wrote_under_a_lost_lock_loses_its_data(
+    kind: int, *, inherits: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        job = await Job.start(world, "/data", is_local=False, kind=kind)
+        await job.write(BYSTANDER, job.fh if inherits else 0)
+        assert await job.stall() == OLD
+        await job.check_reported()
+
+    run(scenario, seeds=1)
+
+
+def test_data_under_a_lost_lock_is_discarded_even_if_its_lease_is_kept() -> None:
+    async def scenario(world: World) -> None:
+        job = await Job.start(world, "/lock", is_local=False)
+        await job.write(JOB)
+        assert await job.stall(reads=False) == OLD
+        await job.check_reported()
+
+    run(scenario, seeds=1)
+
+
+@LOCKED
+@pytest.mark.parametrize("is_local", [False, True])
+def test_the_data_of_a_finished_job_does_not_appear_under_the_next_lock(
+    locked: str, *, is_local: bool
+) -> None:
+    async def scenario(world: World) -> None:
+        job = await Job.start(world, locked, is_local=is_local)
+        await job.write(JOB)
+        world.cut.add("a")
+        world.nursery.start_soon(job.a.release, job.fh)
+        assert await job.stall() == OLD
+        await job.check_reported()
+
+    run(scenario, seeds=1)
+
+
+def test_data_that_an_unlock_left_to_the_recall_needs_its_lease() -> None:
+    async def scenario(world: World) -> None:
+        job = await Job.start(world, "/data", is_local=False)
+        await job.write(JOB, job.fh)
+        job.a.client.turns.share(job.data)
+        job.a.client.turns.shared[job.data].wanted_at = trio.current_time()
+        await job.set_lock(NONE)
+        assert job.a.handle(job.fh).file.unclean
+        assert await job.stall() == OLD
+        await job.check_reported()
+
+    run(scenario, seeds=1)
+
+
+@LOCKED
+@pytest.mark.parametrize(("is_local", "unlocks"), [(False, False), (True, False), (True, True)])
+def test_a_reader_costs_a_job_no_data(locked: str, *, is_local: bool, unlocks: bool) -> None:
+    async def scenario(world: World) -> None:
+        job = await Job.start(world, locked, is_local=is_local)
+        await job.write(JOB)
+        if unlocks:
+            await job.set_lock(NONE)
+        assert await job.stall(locks=False) == NEW
+        await job.a.sync()
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize(("locked", "kind"), [("/lock", WRITE), ("/lock", READ)])
+def test_a_lost_lock_costs_another_program_no_data(locked: str, kind: int) -> None:
+    async def scenario(world: World) -> None:
+        job = await Job.start(world, locked, is_local=False, kind=kind)
+        await job.write(BYSTANDER)
+        assert await job.stall() == NEW
+
+    run(scenario, seeds=1)
+
+
+def test_a_finished_job_keeps_the_data_that_no_other_client_has_asked_for() -> None:
+    async def scenario(world: World) -> None:
+        job = await Job.start(world, "/lock", is_local=True)
+        await job.write(JOB)
+        await job.set_lock(NONE)
+        assert await job.stall(reads=False) == NEW
+        await job.a.sync()
+
+    run(scenario, seeds=1)
