@@ -22,12 +22,15 @@ from tests.contract import offers
 from tests.system.warm import Warm
 
 FULL = bool(os.environ.get("CFS_FULL_SIZE"))
+"""Whether inputs have their full size, as in `make rotation`."""
+ALL_CASES = FULL or bool(os.environ.get("CFS_ALL_CASES"))
+"""Whether tests take their rare steps too, as in `make acceptance`."""
 LENIENT = 1 if FULL else 5
-"""The factor for time limits: `make test` runs modules in parallel, and `make acceptance` not."""
+"""The factor for time limits: only `make rotation` runs one module at a time."""
 
 
 def full(size, cut):
-    """Return a test's full size under `make acceptance`, and the reduced one in CI."""
+    """Return a test's full size under `make rotation`, and otherwise the reduced one."""
     return size if FULL else cut
 
 

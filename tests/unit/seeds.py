@@ -25,6 +25,11 @@ def rare(*values: Any) -> list[Any]:
     return [pytest.param(value, marks=pytest.mark.acceptance) for value in values]
 
 
+def rotating(*values: Any) -> list[Any]:
+    """Return parameters that only `make rotation` runs."""
+    return [pytest.param(value, marks=pytest.mark.rotation) for value in values]
+
+
 def seeds(count: int) -> list[Any]:
     """Return `count` seeds to parametrize a test with."""
     return [*range(FAST), *rare(*range(FAST, count))]

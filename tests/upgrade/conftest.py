@@ -6,7 +6,7 @@ import pytest
 
 from tests.system.cluster import FULL, Cluster, full
 from tests.system.conftest import REASON, memory  # noqa: F401 - a fixture
-from tests.unit.seeds import rare
+from tests.unit.seeds import rotating
 from tests.upgrade.contents import fill, nameless, pictures
 from tests.upgrade.fleet import Fleet
 from tests.upgrade.software import OLDEST, PREVIOUS, RELEASED, Missing, Software, earlier
@@ -24,7 +24,9 @@ def old(tmp_path_factory):
     return _extract(OLDEST, tmp_path_factory)
 
 
-@pytest.fixture(scope="session", params=[*rare(*sorted(PREVIOUS.keys() - {RELEASED})), RELEASED])
+@pytest.fixture(
+    scope="session", params=[*rotating(*sorted(PREVIOUS.keys() - {RELEASED})), RELEASED]
+)
 def level(request):
     """The feature level of the earlier release."""
     return request.param
@@ -33,7 +35,7 @@ def level(request):
 @pytest.fixture(scope="session")
 def previous(level, tmp_path_factory):
     """The last release at an earlier feature level. It runs without the native engine."""
-    return _extract(PREVIOUS[level], tmp_path_factory)
+    return _extract(PREVIOUS.get(level, OLDEST), tmp_path_factory)
 
 
 def _extract(commit, tmp_path_factory):
@@ -45,11 +47,27 @@ def _extract(commit, tmp_path_factory):
         pytest.skip(str(reason))
 
 
+@pytest.fixture
+def clusters(tmp_path):
+    """A function that starts a cluster in a named directory, with given software and options."""
+    started = []
+
+    def start(name, software, *options):
+        started.append(Cluster(tmp_path / name / "state", tmp_path / name / "mnt", software.cfs))
+        started[-1].up(*options)
+        return started[-1]
+
+    yield start
+    for cluster in started:
+        cluster.down()
+    shutil.rmtree(tmp_path, ignore_errors=True)
+
+
 @pytest.fixture(scope="module")
 def fleet(old, tmp_path_factory):
     """An old-release cluster with test data: 3 metadata nodes, 3 storage nodes and 2 mounts.
 
-    With `make acceptance` also a storage node that was drained, and a reader's mount.
+    At full size, it also has a storage node that was drained, and a reader's mount.
     """
     base = tmp_path_factory.mktemp("cluster")
     cluster = Cluster(base / "state", base / "mnt", old.cfs)

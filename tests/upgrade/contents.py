@@ -158,10 +158,10 @@ def _change(top):
 
 def pictures(cluster, mount):
     """Describe all of the upgrade test's data, as the mount and the commands report it."""
-    state = {name: _picture(mount / name) for name in TREES}
+    state = {name: picture(mount / name) for name in TREES}
     snapshot = mount / ".snapshots" / "all"
-    state |= {f"all/{name}": _picture(snapshot / name) for name in TREES if name != "twin"}
-    state["tree in its snapshot"] = _picture(mount / "tree" / ".snapshots" / "tree")
+    state |= {f"all/{name}": picture(snapshot / name) for name in TREES if name != "twin"}
+    state["tree in its snapshot"] = picture(mount / "tree" / ".snapshots" / "tree")
     state["trash"] = _json_output(cluster, "trash", "list", "--json", mount / "tree")
     admin = ("--dir", cluster.state / "admin")
     state["quotas"] = _json_output(cluster, "quota", "list", "--json", *admin)
@@ -201,7 +201,7 @@ def _json_output(cluster, *args):
     return json.loads(cluster.cfs(*args, timeout=600).stdout)
 
 
-def _picture(top):
+def picture(top):
     """Describe a tree, including device numbers and holes."""
     with contextlib.chdir(top):  # each path through `.snapshots` would cost a request
         seen = describe_tree(Path())

@@ -2,22 +2,22 @@
 
 import json
 import random
-import shutil
 
 import pytest
 
 from cfs.cli.commands.up import free_port
 from cfs.core import levels
 from cfs.core.releases import is_older
-from tests.system.cluster import FULL, Cluster, until
+from tests.system.cluster import ALL_CASES, until
 from tests.system.console import Api, sign_in_link
 from tests.system.redundancy import Load
 from tests.system.test_site_resume import SMALLEST, catch_up, write
 from tests.system.test_snapshots import admin
+from tests.unit.seeds import rotating
 from tests.upgrade.contents import differences, fill, pictures
 from tests.upgrade.fleet import Fleet
 from tests.upgrade.software import PREVIOUS, RELEASED
-from tests.upgrade.test_upgrade import assert_whole, await_conversion
+from tests.upgrade.test_upgrade import assert_whole, await_conversion, holding
 
 FIRST, REST = ("meta1", "storage1", "mnt"), ("meta2", "meta3", "storage2", "storage3", "mnt2")
 NEW_COMMANDS = {
@@ -37,22 +37,6 @@ GROWTH = (
     ("gateway", "domains", "example.com"),
     ("node", "processes", "meta1", 1),
 )
-
-
-@pytest.fixture
-def clusters(tmp_path):
-    """A function that starts a named cluster with the given software and options."""
-    started = []
-
-    def start(name, software, *options):
-        started.append(Cluster(tmp_path / name / "state", tmp_path / name / "mnt", software.cfs))
-        started[-1].up("--name", name, *options)
-        return started[-1]
-
-    yield start
-    for cluster in started:
-        cluster.down()
-    shutil.rmtree(tmp_path, ignore_errors=True)
 
 
 def upgrade_status(cluster):
@@ -107,11 +91,12 @@ def test_a_rolling_upgrade_and_growth_keep_everything(clusters, level, previous,
     fleet = Fleet(cluster, mounts, None)
     fill(cluster, *mounts)
     was = pictures(cluster, cluster.mount)
-    rollback = [(previous, REST), (previous, FIRST), (new, REST), (new, FIRST)] * FULL
-    for number, (software, names) in enumerate([(new, FIRST), (new, REST), *rollback]):
-        replace_under_load(fleet, software, names, number)
-        assert not differences(was, pictures(cluster, cluster.mount))  # with the older command
-        assert_whole(cluster)
+    rollback = [(previous, REST), (previous, FIRST), (new, REST), (new, FIRST)] * ALL_CASES
+    with holding(cluster.mount / "held"):
+        for number, (software, names) in enumerate([(new, FIRST), (new, REST), *rollback]):
+            replace_under_load(fleet, software, names, number)
+            assert not differences(was, pictures(cluster, cluster.mount))  # with the older command
+            assert_whole(cluster)
 
     cluster.cfs = new.cfs
     link = sign_in_link(cluster, "ann", "viewer")  # the console is still the older one
@@ -137,10 +122,10 @@ def test_a_rolling_upgrade_and_growth_keep_everything(clusters, level, previous,
 
 
 @pytest.mark.acceptance
-@pytest.mark.parametrize("level", [level for level in PREVIOUS if level >= 4], indirect=True)
+@pytest.mark.parametrize("level", [*rotating(*range(4, RELEASED)), RELEASED], indirect=True)
 def test_sites_and_backups_work_across_the_levels(clusters, level, previous, new, tmp_path):
     """Releases below level 4 have no full backups."""
-    a = clusters("a", previous, "--newest-level", "--shards", 1, *SMALLEST)
+    a = clusters("a", previous, "--name", "a", "--newest-level", "--shards", 1, *SMALLEST)
     data = random.Random(1).randbytes(3 << 20)
     (a.mount / "data").write_bytes(data)
     a.cfs("trash", "keep", "7d", *admin(a))
@@ -148,7 +133,7 @@ def test_sites_and_backups_work_across_the_levels(clusters, level, previous, new
     a.cfs("backup", "create", tmp_path / "backup", *admin(a))
     invitation = json.loads(a.cfs("site", "invite", "b", "--json", *admin(a)).stdout)
     (tmp_path / "invitation").write_text(invitation["invitation"])
-    b = clusters("b", new, "--follow", tmp_path / "invitation", *SMALLEST)
+    b = clusters("b", new, "--name", "b", "--follow", tmp_path / "invitation", *SMALLEST)
     b.cfs("admin", "set", "site_period_s", 1, *admin(b))
     catch_up(a, b)
     assert upgrade_status(b)["level"] == level

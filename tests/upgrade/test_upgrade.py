@@ -6,6 +6,7 @@ with open files and locks notice nothing; that fsck and scrub find nothing; and 
 software gets a clear error.
 """
 
+import contextlib
 import json
 import os
 import shutil
@@ -24,6 +25,8 @@ from tests.system.test_scrub import findings, scrub
 from tests.system.test_snapshots import admin
 from tests.upgrade.contents import NAMELESS, differences, missing_kinds, pictures
 
+pytestmark = pytest.mark.rotation
+
 METAS = (("meta1",), ("meta2",), ("meta3",))
 STORAGES = (("storage1",), ("storage2",), ("storage3",), ("storage4",))
 MOUNTS = (("mnt",), ("mnt2",), ("reader",))
@@ -37,11 +40,13 @@ ORDERS = {
 
 @pytest.fixture
 def holder(fleet, request):
-    """A process that holds locks, open files and a partly read directory across an upgrade.
+    with holding(fleet.cluster.mount / f"held by {request.node.name}"):
+        yield
 
-    They are verified at the end of the test.
-    """
-    directory = fleet.cluster.mount / f"held by {request.node.name}"
+
+@contextlib.contextmanager
+def holding(directory):
+    """Let a process hold locks, open files and a partly read directory, and then verify them."""
     directory.mkdir()
     held = subprocess.Popen(
         [sys.executable, "-c", HOLDER, directory, str(full(3000, 100)), "0.2"],
@@ -51,7 +56,7 @@ def holder(fleet, request):
     )
     try:
         assert held.stdout.readline() == "ready\n"
-        yield held
+        yield
         output, _ = held.communicate("go on\n", timeout=60)
         assert (held.returncode, output) == (0, "done\n")
     finally:
@@ -142,7 +147,6 @@ def test_a_backup_by_the_old_software_can_be_restored(fleet, was, backups, old, 
     assert not differences(was, pictures(cluster, cluster.mount))
 
 
-@pytest.mark.acceptance
 def test_old_software_is_refused_once_the_upgrade_is_finished(fleet, was, old, new, tmp_path):
     cluster = fleet.cluster
     cluster.cfs = new.cfs
