@@ -84,13 +84,20 @@ test-packages:
 	@sh packaging/packages.sh check
 	@sh packaging/packages.sh test
 
-# Every test at full size, including those that `make test` leaves out: hours.
-# It resumes after an interruption. Select parts with: make acceptance PARTS="upgrade sites"
-acceptance: release-tools seaweedfs minio firefox sso suites old-glibc actionlint $(VENV)/clients/.installed
+.PHONY: acceptance-tools rotation
+acceptance-tools: release-tools seaweedfs minio firefox sso suites old-glibc actionlint $(VENV)/clients/.installed
 	@sh packaging/packages.sh test
 	@sh packaging/packages.sh guests
+
+# The release gate: every case at a small size, including those that `make test` leaves out.
+# It resumes after an interruption. Select parts with: make acceptance PARTS="upgrade sites"
+acceptance: acceptance-tools
+	$(BIN)/python -m tools.acceptance.gate $(PARTS)
+
+# Full sizes, fresh seeds and slow environments, least recently run first: make rotation MINUTES=120
+rotation: acceptance-tools
 	@$(if $(filter kubernetes,$(or $(PARTS),kubernetes)),sh tests/kubernetes/install.sh)
-	$(BIN)/python -m tools.acceptance $(PARTS)
+	$(BIN)/python -m tools.acceptance.rotation --minutes $(MINUTES) $(PARTS)
 
 # The systemd units, fstab and upgrades under real systemd, in containers: see tests/README.md.
 guests: setup

@@ -1,4 +1,4 @@
-"""One queue of test modules for all workers of `pytest -n`, which `make test` uses.
+"""One queue of test modules for all workers of `pytest -n`, for `make test` and `make acceptance`.
 
 Tests of real clusters mostly wait, and miss their deadlines if too many of them compete for a core.
 All other tests only compute. So there are two workers for each core. Half of them take from the
@@ -13,10 +13,12 @@ from xdist.scheduler import LoadScopeScheduling
 
 from tests.system.sharing import position
 
-CLUSTER_TESTS = ("tests/system/", "tests/upgrade/")
+CLUSTER_TESTS = ("tests/system/", "tests/upgrade/", "tests/guests/")
 LONG_COMPUTATIONS = ("tests/static/", "tests/sim/", "tests/crash/", "tests/model/")
 SHARED_CLUSTER = "tests/system/*"
 """The unit of the modules that share a cluster."""
+GUESTS = "tests/guests/*"
+"""The unit of the guests, which share the packages that their worker builds."""
 CORES_MAX = 8
 """More workers would only wait for the longest module."""
 NICENESS = 15
@@ -35,6 +37,8 @@ def set_priority(test):
 def unit_of(test):
     """Return the name of the tests that must run in order on one worker, together with `test`."""
     module = test.partition("::")[0]
+    if module.startswith("tests/guests/"):
+        return GUESTS
     return SHARED_CLUSTER if position(module) >= 0 else module
 
 
@@ -43,7 +47,7 @@ def ordered(sizes):
 
     def key(unit):
         if unit.startswith(CLUSTER_TESTS):
-            return 0, unit != SHARED_CLUSTER, -sizes[unit]
+            return 0, unit not in (SHARED_CLUSTER, GUESTS), -sizes[unit]
         long = [-rank for rank, path in enumerate(LONG_COMPUTATIONS) if unit.startswith(path)]
         return (2, long[0], sizes[unit]) if long else (1, 0, sizes[unit])
 

@@ -64,9 +64,9 @@ lintian:
 	@sh packaging/packages.sh lintian
 	lintian --allow-root --fail-on error,warning dist/*.deb
 
-# Fails unless every acceptance test has passed on this tree.
+# Fails unless every test of the gate has passed on this tree.
 accepted: setup
-	$(BIN)/python -m tools.acceptance --report
+	$(BIN)/python -m tools.acceptance.gate --report
 
 release: accepted release-tools
 	$(BIN)/python -m tools.release --key "$(KEY)" --architectures $(ARCHITECTURES)

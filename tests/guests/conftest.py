@@ -4,13 +4,13 @@ import pytest
 
 from tests.guests import emulated
 from tests.guests.software import build_dist
-from tests.system.cluster import FULL
+from tests.system.cluster import ALL_CASES
 from tests.system.conftest import REASON
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _can_boot_guests():
-    if not FULL:
+    if not ALL_CASES:
         pytest.skip("runs in 'make guests'")
     if REASON:
         pytest.skip(REASON)

@@ -15,6 +15,7 @@ from tests.guests import test_canary as canary
 from tests.guests.guest import guests
 from tests.guests.software import TOP, build_package, released_package
 from tests.guests.test_canary import RELEASES, UPGRADE_S, assert_serving, upgrade
+from tests.unit.seeds import rotating
 from tests.unit.signing import new_key, sign_directory
 from tests.upgrade.software import PREVIOUS
 from tools.dist.artifacts import declared_version
@@ -22,10 +23,11 @@ from tools.dist.artifacts import declared_version
 pytestmark = pytest.mark.acceptance
 
 LEVELS = {"1.0.0": 7, "1.1.0": 8, "1.2.0": 11}
+*OLDER, LATEST = LEVELS
 NEW = declared_version(TOP)
 
 
-@pytest.fixture(scope="module", params=LEVELS)
+@pytest.fixture(scope="module", params=[*rotating(*OLDER), LATEST])
 def old(request):
     """The version of the release that creates the cluster."""
     return request.param

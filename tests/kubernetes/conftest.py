@@ -28,7 +28,7 @@ def host_state():
 def kubernetes(tmp_path_factory):
     """Two nodes with the driver, installed as docs/kubernetes.md says."""
     if not FULL or not (PROGRAMS / "go_modules.done").exists():
-        pytest.skip("runs in 'make acceptance'")
+        pytest.skip("runs in 'make rotation'")
     if REASON or not (CGROUPS / "freezer").is_dir():
         pytest.skip(REASON or "the sandbox needs cgroup v1")
     base, before = tmp_path_factory.mktemp("kubernetes"), host_state()

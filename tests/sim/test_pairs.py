@@ -59,6 +59,11 @@ def test_every_deleter_under_every_doubt():
 
 
 @pytest.mark.acceptance
+def test_fixed_seeds():
+    require_success("--pairs", "--seeds", "101..140")
+
+
+@pytest.mark.rotation
 def test_fresh_seeds_cover_every_pair():
     first = commit_seed()
     output = require_success("--pairs", "--seeds", f"{first}..{first + 499}")

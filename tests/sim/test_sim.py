@@ -44,18 +44,24 @@ def test_regression_seeds():
 
 
 @pytest.mark.acceptance
+@pytest.mark.parametrize("mode", [(), ("--tiny",)])
+def test_fixed_seeds(mode):
+    require_success(*mode, "--seeds", "101..106")
+
+
+@pytest.mark.rotation
 def test_fresh_seeds():
     first = commit_seed()
     require_success("--seeds", f"{first}..{first + 10_000}", "--minutes", str(MINUTES))
 
 
-@pytest.mark.acceptance
+@pytest.mark.rotation
 def test_fresh_seeds_with_tiny_limits():
     first = commit_seed()
     require_success("--tiny", "--seeds", f"{first}..{first + 10_000}", "--minutes", str(MINUTES))
 
 
-@pytest.mark.acceptance
+@pytest.mark.rotation
 def test_fresh_seeds_with_two_sites():
     first = commit_seed() % 1_000_000
     require_success("--sites", "--seeds", f"{first}..{first + 3}")

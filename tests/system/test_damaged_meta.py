@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.system.cluster import LENIENT, cfs, cfs_json, full, run, until
+from tests.system.cluster import ALL_CASES, LENIENT, cfs, cfs_json, full, run, until
 from tests.system.nodes import assert_same, flip, remount, runs, stop, write_tree
 from tests.system.test_scrub import findings, scrub
 
@@ -35,7 +35,7 @@ def check_repaired(cluster, tree):
     scrub(cluster, "--deep")
     assert findings(cluster) == []
     others = [name for name in cluster.nodes("meta") if name != VICTIM]
-    for name in others[: full(2, 1)]:
+    for name in others if ALL_CASES else others[:1]:
         stop(cluster, name)
         remount_without(cluster)
         assert_same(tree, cluster.mount / "tree")

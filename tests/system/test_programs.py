@@ -14,7 +14,7 @@ import sys
 
 import pytest
 
-from tests.system.cluster import FULL, full, make_accessible, run
+from tests.system.cluster import full, make_accessible, run
 from tests.system.committers import postgres_programs
 
 SQLITE_WRITER = """
@@ -94,8 +94,8 @@ def test_dbench(cluster):
 @pytest.mark.acceptance
 def test_postgresql(cluster, tmp_path):
     programs = postgres_programs()
-    if programs is None or not FULL:
-        pytest.skip("at full size, where postgresql is installed")
+    if programs is None:
+        pytest.skip("postgresql is not installed")
     user = pwd.getpwnam("postgres")
     base = cluster.mount / "postgres"
     base.mkdir()
@@ -155,8 +155,8 @@ def failing_stressors(directory):
 
 @pytest.mark.acceptance
 def test_stress_finds_no_error_that_a_local_file_system_does_not_show(cluster, tmp_path):
-    if not shutil.which("stress-ng") or not FULL:
-        pytest.skip("at full size, where stress-ng is installed")
+    if not shutil.which("stress-ng"):
+        pytest.skip("stress-ng is not installed")
     local = failing_stressors(tmp_path / "stress")
     mounted = failing_stressors(cluster.mount / "stress")
     assert {name: line for name, line in mounted.items() if name not in local} == {}

@@ -1,7 +1,10 @@
-"""`make acceptance`: runs every test at full size, and keeps the record that a release requires.
+"""`make acceptance` and `make rotation`: the tests beyond `make test`, and their records.
 
-parts    the named parts, and their test modules
-tree     identifies the tested code
-runner   runs one module
-record   the attempts, and their summary
+gate      every case at a small size, on one commit; a release requires it
+rotation  full sizes, fresh seeds and slow environments, least recently run first
+parts     the named parts, and their test modules
+tree      identifies the tested code
+runner    starts pytest
+recorder  the pytest plugin that records each result
+record    the attempts, and their summary
 """

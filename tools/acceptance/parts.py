@@ -1,7 +1,9 @@
-"""The named parts of the acceptance run."""
+"""The named parts of the tests, and their division between the gate and the rotation."""
 
 from __future__ import annotations
 
+import argparse
+from collections.abc import Sequence
 from pathlib import Path
 
 from cfs.core import levels
@@ -35,12 +37,53 @@ PARTS = {
     "guests": "guests/*",
 }
 """The directories or modules of each part. A module belongs to the first part that matches it."""
+ROTATION_ONLY = ("tests/kubernetes/", "tests/guests/", "tests/upgrade/test_upgrade.py")
+"""The gate leaves out these modules, and single tests that are marked `rotation`."""
+GATE_GUESTS = ("canary_from_release", "kernel_mounts", "one_machine", "packages", "readme", "units")
+"""The modules of `tests/guests` that the gate runs nevertheless."""
 BY_LEVEL = "tests/upgrade/test_previous_release.py"
-"""This module takes hours, so it has a target for each earlier feature level, such as `PATH[8]`."""
+"""At full size this module takes hours, so it has a target for each level, such as `PATH[8]`."""
 
 
-def targets(top: Path) -> dict[str, list[str]]:
-    """Return the targets of each part, which get one pytest process each."""
+def of_gate(top: Path) -> dict[str, list[str]]:
+    """Return the gate's targets in each part, which are single modules."""
+    guests = [f"tests/guests/test_{name}.py" for name in GATE_GUESTS]
+    parts = {
+        part: [
+            module
+            for path in paths
+            for module in _modules(top, path)
+            if module in guests or not module.startswith(ROTATION_ONLY)
+        ]
+        for part, paths in _paths(top).items()
+    }
+    return {part: modules for part, modules in parts.items() if modules}
+
+
+def of_rotation(top: Path) -> dict[str, list[str]]:
+    """Return the rotation's targets in each part, which get one pytest process each."""
+    parts = _paths(top).items()
+    return {part: [t for path in paths for t in _split(path)] for part, paths in parts if paths}
+
+
+def parse(
+    parser: argparse.ArgumentParser, arguments: Sequence[str] | None, parts: dict[str, list[str]]
+) -> tuple[argparse.Namespace, list[str]]:
+    """Parse a command line that may name parts, and return its options and their targets."""
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"of: {', '.join(parts)}")
+    options = parser.parse_args(arguments)
+    if unknown := [part for part in options.parts if part not in parts]:
+        parser.error(f"there is no part '{unknown[0]}'; choose from: {', '.join(parts)}")
+    return options, [t for part in dict.fromkeys(options.parts or parts) for t in parts[part]]
+
+
+def selection(target: str) -> tuple[str, ...]:
+    """Return the pytest arguments that select the tests of a target."""
+    path, bracket, level = target.partition("[")
+    return (path, "-k", bracket + level) if bracket else (path,)
+
+
+def _paths(top: Path) -> dict[str, list[str]]:
     parts: dict[str, list[str]] = {}
     for part, patterns in PARTS.items():
         found = []
@@ -50,13 +93,11 @@ def targets(top: Path) -> dict[str, list[str]]:
             found += sorted(str(path.relative_to(top)) for path in top.glob(glob))
         taken = {path for paths in parts.values() for path in paths}
         parts[part] = [path for path in dict.fromkeys(found) if path not in taken]
-    return {part: [t for path in paths for t in _split(path)] for part, paths in parts.items()}
+    return parts
 
 
-def selection(target: str) -> tuple[str, ...]:
-    """Return the pytest arguments that select the tests of a target."""
-    path, bracket, level = target.partition("[")
-    return (path, "-k", bracket + level) if bracket else (path,)
+def _modules(top: Path, path: str) -> list[str]:
+    return sorted(str(p.relative_to(top)) for p in (top / path).rglob("test_*.py")) or [path]
 
 
 def _split(path: str) -> list[str]:

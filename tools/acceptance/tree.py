@@ -1,6 +1,6 @@
-"""Identifies the tested code: all committed files, except for Markdown and the record itself.
+"""Identifies the tested code: all committed files, except for Markdown and the records of results.
 
-A correction of the manual, a reworded commit or the commit of the record thus keeps all results.
+A correction of the manual, a reworded commit or the commit of a record thus keeps all results.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from pathlib import Path
 from tools.shell import BuildError, git
 
 RECORD = Path("tests/acceptance-record.jsonl")
+ROTATION_RECORD = Path("tests/rotation-record.jsonl")
 _DIGITS = 16
 
 
@@ -33,5 +34,13 @@ def clean_id(top: Path) -> str:
     return committed_id(top)
 
 
+def is_unchanged(top: Path, tree_id: str) -> bool:
+    """Return whether the working tree still has this id."""
+    try:
+        return clean_id(top) == tree_id
+    except BuildError:
+        return False
+
+
 def _is_tested(path: str) -> bool:
-    return bool(path) and not path.endswith(".md") and Path(path) != RECORD
+    return bool(path) and not path.endswith(".md") and Path(path) not in (RECORD, ROTATION_RECORD)

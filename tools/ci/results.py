@@ -21,16 +21,16 @@ class Result(NamedTuple):
     phase: str
     outcome: str
     duration_s: float
-    full_size: str
-    """The test's value of the environment variable CFS_FULL_SIZE, which a rerun needs."""
+    variables: dict[str, str]
+    """The environment variables that chose the test's size and cases, which a rerun needs."""
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     """Append a test's result to the log; pytest-xdist's controller does so for its workers."""
     path = os.environ.get(VARIABLE)
     if path and "PYTEST_XDIST_WORKER" not in os.environ:
-        full_size = os.environ.get("CFS_FULL_SIZE", "")
-        result = Result(report.nodeid, str(report.when), report.outcome, report.duration, full_size)
+        variables = {name: os.environ.get(name, "") for name in ("CFS_ALL_CASES", "CFS_FULL_SIZE")}
+        result = Result(report.nodeid, str(report.when), report.outcome, report.duration, variables)
         with Path(path).open("a") as log:
             log.write(json.dumps(result) + "\n")
 

@@ -84,7 +84,7 @@ def _artifacts() -> set[tuple[Path, int]]:
 
 def _passes_now(failure: results.Result) -> bool:
     command = ["timeout", str(REPEAT_TIMEOUT_S), ".venv/bin/pytest", failure.test]
-    exit_code, tests = _run_logged(command, CFS_FULL_SIZE=failure.full_size)
+    exit_code, tests = _run_logged(command, **failure.variables)
     return exit_code == 0 and any((t.phase, t.outcome) == ("call", "passed") for t in tests)
 
 
