@@ -51,6 +51,10 @@ TABLE = {
 }
 UNCLEAN_STOPS = 12
 """From this level, a storage node whose disks were not closed is compared with the others."""
+DISK_BALANCE = 12
+"""The feature level for `store.balance_disks`, and for the job that calls it."""
+SINGLE_COPIES = 12
+"""From this level, a machine with a mirrored pair of disks takes writes while only one works."""
 NATIVE_JOURNALS = 11
 """From this level, the native engine of a metadata node stores journal records."""
 DIRECTORY_JOURNALS = 11
