@@ -98,6 +98,8 @@ class Quotas:
         self._charged: dict[File, _Reservation] = {}
         self._refused: dict[tuple[Domain, ...], float] = {}
         """When a space reservation first failed, by combination of user, group and tree quota."""
+        self._retrying: dict[int, float] = {}
+        """When the reservation of each inode first failed. The retries may outlast its lease."""
         self._timeout_s = 60.0
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -181,21 +183,22 @@ class Quotas:
         await self.fetch_limits(file.inode.shard, deadline)
         attr = file.inode.attr
         owners = quota.domains(attr) if attr is not None else ()
-        first_refusal = math.inf
         while True:
             try:
                 async with file.acquiring:  # serialize charges: the last one wins
                     if self.admits(file, end) or await self._charge(file, end, ahead, deadline):
                         self._refused.pop(owners, None)
+                        self._retrying.pop(file.ino, None)
                     return
             except FsError as error:
                 if error.errno != errno.EDQUOT:
                     raise
                 now = trio.current_time()
                 refused_s = now - self._refused.get(owners, -math.inf)
-                # Another file's success clears `_refused`, so each call also has its own limit.
-                first_refusal = min(first_refusal, now)
+                # Another file's success clears `_refused`, so each file also has its own limit.
+                first_refusal = self._retrying.setdefault(file.ino, now)
                 if RETRY_FOR_S <= refused_s < FULL_S or now - first_refusal >= 2 * RETRY_FOR_S:
+                    del self._retrying[file.ino]
                     raise
             await self._trim(file)
             if refused_s >= RETRY_FOR_S:
@@ -236,6 +239,8 @@ class Quotas:
 
     async def _run(self) -> None:
         async def step() -> None:
+            horizon = trio.current_time() - FULL_S  # older retries belong to cancelled writes
+            self._retrying = {ino: at for ino, at in self._retrying.items() if at > horizon}
             async with open_tasks() as nursery:
                 for file, reservation in list(self._charged.items()):
                     if self._has_ended(reservation):
