@@ -113,9 +113,16 @@ class TreeLeases:
             _remember(self._covered_at, inode.ino, self._removed_at)
         wanted = [i for i in dict.fromkeys(chain(needed, ahead)) if i.shard == directory.shard]
         async with open_tasks() as nursery:  # the two operations share a request
-            nursery.start_soon(self._leases.resume, wanted, deadline)
+            nursery.start_soon(self._resume, wanted, needed, deadline)
             nursery.start_soon(self._acquire, wanted, deadline)
         self._removed_at, self._removals = trio.current_time(), 0
+
+    async def _resume(self, wanted: list[Inode], needed: list[Inode], deadline: float) -> None:
+        batch = [i for i in wanted if i in needed or self._retaken.get(i.ino) != _version(i)]
+        for inode in batch:
+            if inode.lease.is_resumable:
+                _remember(self._retaken, inode.ino, _version(inode))
+        await self._leases.resume(batch, deadline)
 
     async def _acquire(self, wanted: list[Inode], deadline: float) -> None:
         batch = [inode for inode in wanted if self._is_idle(inode)]
@@ -124,7 +131,7 @@ class TreeLeases:
         first, *more = batch
         for inode in batch:
             del self._idle[inode.ino]
-            _remember(self._retaken, inode.ino, inode.attr.version if inode.attr else 0)
+            _remember(self._retaken, inode.ino, _version(inode))
         try:
             inos = tuple(inode.ino for inode in more)
             await self._ownership.request_write(first, self._adopt, deadline, inos)
@@ -163,6 +170,10 @@ class TreeLeases:
                     if inode is not None and 0 < len(inode.entries) <= SEARCH_ENTRIES_MAX:
                         stack.append(entry.ino for entry in self._cache.listing(ino) or ())
             top = self._inodes.get(top.attr.parent) if top.attr is not None else None
+
+
+def _version(inode: Inode) -> int:
+    return inode.attr.version if inode.attr else 0
 
 
 def _remember(table: OrderedDict[int, float], ino: int, value: float) -> None:
