@@ -75,20 +75,20 @@ def test_speculative_recalls_do_not_wait_for_an_unresponsive_client() -> None:
         top = await create_files(a)
         names = await names_in(b, top)
         held = {n for number, n in enumerate(names) if number % 8 == 7}
-        for name in names:
-            if name not in held:  # reading recalls a's WRITE lease
-                await b.read(await b.open((await b.lookup(top, name)).ino, os.O_RDONLY), 0, 10)
-        for name in held:
-            handle = await a.open((await a.lookup(top, name)).ino, os.O_WRONLY)
-            await a.write(handle, 10, b"more")
+        inos = [(await a.lookup(top, name)).ino for name in sorted(held)]
+        await a.close()
+        writer = await world.client("writer", delegate=False)  # takes no lease ahead
+        for ino in inos:
+            await writer.write(await writer.open(ino, os.O_WRONLY), 10, b"more")
         world.hold_recall = trio.Event()
         began = trio.current_time()
         for name in names:
             if name not in held:
                 await b.setattr((await b.lookup(top, name)).ino, mode=0o640)
         assert trio.current_time() - began < 10
+        assert world.calls("client.recall", "writer")
         world.hold_recall.set()
-        await a.sync()
+        await writer.sync()
         for name in held:
             assert (await b.lookup(top, name)).size == 14
 

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import meta
@@ -21,15 +20,13 @@ from cfs.core.meta import read
 from cfs.core.meta.operations import OPERATIONS
 from cfs.fs.client.files import Files
 from tests.unit.fs.client.test_batched_recalls import names_in
-from tests.unit.fs.client.test_stalls import no_journals  # noqa: F401 - a fixture
 from tests.unit.fs.client.world import World, run
 
 DATA = b"0123456789"
 
 
-async def pair(world: World, level: int = levels.COMPOUNDS) -> tuple[Files, Files, int]:
+async def pair(world: World) -> tuple[Files, Files, int]:
     """Return two clients and a directory that is delegated to neither."""
-    world.map = replace(world.map, level=level)
     a, b = [await world.client(name, delegate=False) for name in "ab"]
     top = (await a.mkdir(ROOT_INO, b"top", 0o755)).ino
     await b.getattr(top)  # the reply that opens a session is not cached
@@ -107,18 +104,18 @@ def is_compound(method: str, request: object) -> bool:
     [
         (6, {"lookup": 3, "getattr": 1, "layout": 1, "mutate": 3, "recall": 2, "commits": 4}),
         (7, {"lookup": 1, "getattr": 1, "mutate": 2, "recall": 1, "commits": 2}),
-        (8, {"lookup": 1, "getattr": 1, "mutate": 2, "commits": 2}),
+        (levels.newest(), {"lookup": 1, "getattr": 1, "mutate": 2, "commits": 2}),
     ],
 )
 def test_the_cost_of_a_handoff(level: int, expected: dict[str, int]) -> None:
     async def scenario(world: World) -> None:
-        a, b, top = await pair(world, level)
+        a, b, top = await pair(world)
         await hand_off(a, b, top, range(8))
         with costs(world) as counts:
             await hand_off(a, b, top, range(8, 28))
         assert counts == {name: 20 * count for name, count in expected.items()}
 
-    run(scenario)
+    run(scenario, level=level)
 
 
 def test_a_data_set_is_read_with_one_request_for_each_file() -> None:

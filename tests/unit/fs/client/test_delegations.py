@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import trio
 
+from cfs.core import levels
 from cfs.core.api.meta import Mutate
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
@@ -468,6 +469,7 @@ def test_contended_delegation_does_not_ping_pong() -> None:
     run(scenario, seeds=1)
 
 
+@pytest.mark.old_level
 def test_a_session_that_expired_replays_its_queue() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
@@ -486,10 +488,13 @@ def test_a_session_that_expired_replays_its_queue() -> None:
         assert {e.name for e in await b.list_directory("/d")} == names
         assert {e.name for e in await a.list_directory("/d")} == names
 
-    run(scenario)
+    run(scenario, level=levels.STALLS - 1)
 
 
-def test_conflicting_replay_fails_all_later_operations() -> None:
+@pytest.mark.parametrize(
+    ("level", "kept"), [(levels.STALLS - 1, {b"one"}), (levels.newest(), set())]
+)
+def test_conflicting_replay_fails_all_later_operations(level: int, kept: set[bytes]) -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         await a.getattr(1)
@@ -507,13 +512,13 @@ def test_conflicting_replay_fails_all_later_operations() -> None:
         with pytest.raises(FsError) as caught:
             await a.fsyncdir(handle)
         assert caught.value.errno == 5
-        names = {b"one", b"x", b"y"}
+        names = {b"x", b"y", *kept}
         assert {e.name for e in await b.list_directory("/d")} == names
         assert {e.name for e in await a.list_directory("/d")} == names
         await a.mknod(d, b"three", 0o644)
         assert (await b.walk("/d/three")).nlink == 1
 
-    run(scenario)
+    run(scenario, level=level)
 
 
 def test_data_is_readable_between_commit_and_rename_replies() -> None:

@@ -56,7 +56,8 @@ def test_speculative_listing_recalls_no_leases() -> None:
         first = (await b.list_directory("/top"))[0]
         await b.list_directory("/top/" + first.name.decode())
         await trio.sleep(1)
-        lost = [d for d, ino in files.items() if not a.client.delegations.owned(ino)]
-        assert lost == [first.ino]
+        recalls = [request for method, _, request in world.log if method == "client.recall"]
+        recalled = {held.ino for recall in recalls for held in recall.leases}
+        assert [d for d, ino in files.items() if ino in recalled] == [first.ino]
 
     run(scenario, seeds=1)

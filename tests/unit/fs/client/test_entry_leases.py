@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from cfs.core import levels
-from cfs.core.api.meta import Acquire, Mutate, Release, SuspendLeases
+from cfs.core.api.meta import Acquire, Mutate, Release, ResumeLeases, SuspendLeases
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
@@ -248,9 +247,8 @@ def test_batched_lease_allows_writes() -> None:
     run(scenario)
 
 
-async def idle_tree(world: World, level: int) -> tuple[Files, int]:
+async def idle_tree(world: World) -> tuple[Files, int]:
     """Return a client whose leases on a new tree, and on a file beside it, have become idle."""
-    world.map = replace(world.map, level=level)
     files = await world.client("a")
     top = await make_tree(files)
     await files.write_file("/beside", b"")
@@ -266,10 +264,10 @@ def awaited_operations(world: World) -> list[Any]:
 
 
 @pytest.mark.parametrize("pause_s", [0, 0.005])
-@pytest.mark.parametrize("level", [levels.WRITE_GRACE, levels.SUSPENDED_LEASES])
+@pytest.mark.parametrize("level", [levels.WRITE_GRACE, levels.newest()])
 def test_the_removal_of_an_idle_tree_waits_for_three_requests(pause_s: float, level: int) -> None:
     async def scenario(world: World) -> None:
-        files, top = await idle_tree(world, level)
+        files, top = await idle_tree(world)
         assert await traverse(files, top, "remove", pause_s) == 6 * DIRECTORIES
         await files.sync()
         requests = [r for _, _, r in world.log if isinstance(r, Mutate) and not r.chained]
@@ -278,19 +276,21 @@ def test_the_removal_of_an_idle_tree_waits_for_three_requests(pause_s: float, le
         assert read.listing(world.shared.state, top, 0, 10)[0] == ()
         assert not files.client.inodes[(await files.walk("/beside")).ino].writable
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=level)
 
 
 def test_an_unused_idle_lease_is_taken_back_only_once() -> None:
     async def scenario(world: World) -> None:
-        files, top = await idle_tree(world, levels.WRITE_GRACE)
+        files, top = await idle_tree(world)
         listed = await files.readdir(await files.opendir(top), 0)
         spared = (await files.lookup(listed[0].ino, b"x")).ino
         for entry in listed[-3:]:
             await files.opendir(top)
             await traverse(files, entry.ino, "remove")
             await trio.sleep(5)
-        batches = [op.more for op in awaited_operations(world) if isinstance(op, Acquire)]
+        ops = awaited_operations(world)
+        batches = [op.more for op in ops if isinstance(op, Acquire)]
+        batches += [op.inos for op in ops if isinstance(op, ResumeLeases)]
         assert sum(spared in batch for batch in batches) == 1
 
     run(scenario, seeds=1)

@@ -206,6 +206,7 @@ def test_blocked_write_reports_the_loss_of_earlier_data() -> None:
 @pytest.mark.parametrize("stopped", [True, False])
 def test_leader_pause_does_not_expire_sessions(*, stopped: bool) -> None:
     async def scenario(world: World) -> None:
+        world.lock_grace_s = 0
         a, b = await world.client("a"), await world.client("b")
         await cut_off_while_dirty(world, a, 20)
         await trio.sleep(4)

@@ -23,7 +23,6 @@ from cfs.fs.client.buffers.journal import AGE_S_MAX, Journal
 from cfs.net.tasks import run_all
 from tests.model.shard_world import inline
 from tests.unit.fs.client.test_ordering import NO_TIMER, refusing_commits, stored_size
-from tests.unit.fs.client.test_stalls import no_journals  # noqa: F401 - a fixture
 from tests.unit.fs.client.test_write_grace import LARGE, clients
 from tests.unit.fs.client.test_writeback import until
 from tests.unit.fs.client.world import run
@@ -266,7 +265,6 @@ def test_a_successor_of_the_daemon_learns_whether_the_journal_has_everything(wri
 
 
 async def stall_in_fsync(log):
-    log.world.shared.level = log.world.map.level
     log.world.cut.add("a")
     await log.append()
     with trio.move_on_after(1):
@@ -305,7 +303,7 @@ def test_a_read_whose_layout_predates_a_replay_returns_the_journaled_data():
 
         async def take_lease():
             await trio.sleep(0.01)
-            world.shared.level, world.reply_delay = world.map.level, None
+            world.reply_delay = None
             drop = commands.DropLeases(session=session, inos=(log.ino,))
             await world.services[1].shard_leader(0).propose(drop)
 
@@ -339,7 +337,7 @@ def test_a_task_that_wants_the_flush_lock_gets_it_after_the_journal_is_committed
     with_log(test, **NO_TIMER)
 
 
-@pytest.mark.parametrize("level", [levels.JOURNALS - 1, levels.JOURNALS])
+@pytest.mark.parametrize("level", [levels.JOURNALS - 1, levels.newest()])
 def test_records_need_their_feature_level_and_a_trusted_session(level):
     async def test(log):
         await log.append()
@@ -348,7 +346,7 @@ def test_records_need_their_feature_level_and_a_trusted_session(level):
         assert not log.records
         with mock.patch.object(log.a.client.router, "level", return_value=level):
             await log.sync()
-        assert bool(log.records) == (level == levels.JOURNALS)
+        assert bool(log.records) == (level >= levels.JOURNALS)
 
     with_log(test)
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import meta
@@ -16,17 +15,14 @@ from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.client.leases.idle_writes import SUSPENDED_BYTES_MAX, SUSPENDED_S
-from tests.unit.fs.client.test_stalls import LEADERS, no_journals  # noqa: F401 - a fixture
+from tests.unit.fs.client.test_stalls import LEADERS
 from tests.unit.fs.client.world import World, run
 
 IDLE_S = 2.5
 
 
-async def idle_files(
-    world: World, count: int, level: int = levels.SUSPENDED_LEASES, **limits: Any
-) -> tuple[Files, int, list[int]]:
+async def idle_files(world: World, count: int, **limits: Any) -> tuple[Files, int, list[int]]:
     """Return a client, a directory, and the files that it wrote there before a pause."""
-    world.map = replace(world.map, level=level)
     a = await world.client("a", **limits)
     await a.getattr(1)
     top = (await a.mkdir(1, b"top", 0o755)).ino
@@ -82,26 +78,27 @@ def test_slow_changes_in_random_order_acquire_no_suspended_lease_again(how: str)
 
 
 @pytest.mark.parametrize("how", ["rename", "unlink"])
+@pytest.mark.old_level
 def test_changes_in_random_order_acquire_downgraded_leases_at_once(how: str) -> None:
     async def scenario(world: World) -> None:
-        a, top, inos = await idle_files(world, 300, levels.SUSPENDED_LEASES - 1)
+        a, top, inos = await idle_files(world, 300)
         assert on_record(world, a) == (set(), set())
         for number in random.Random(1).sample(range(300), 300):
             await change(a, how, top, number, inos[number])
             await trio.sleep(0.01)
         assert len(sent(world, meta.Acquire)) <= 12
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=levels.SUSPENDED_LEASES - 1)
 
 
-@pytest.mark.parametrize("level", [levels.SUSPENDED_LEASES - 1, levels.SUSPENDED_LEASES])
+@pytest.mark.parametrize("level", [levels.SUSPENDED_LEASES - 1, levels.newest()])
 def test_a_few_changes_take_only_their_own_leases(level: int) -> None:
     async def scenario(world: World) -> None:
-        a, top, inos = await idle_files(world, 40, level)
+        a, top, inos = await idle_files(world, 40)
         await change(a, "write", top, 7, inos[7])
         assert on_record(world, a)[0] == {inos[7]}
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=level)
 
 
 @LEADERS

@@ -7,7 +7,6 @@ import stat
 import pytest
 import trio
 
-from cfs.core import levels
 from cfs.core.api.meta import Caller
 from cfs.core.errors import FsError
 from cfs.core.meta.spreading import SPREAD_XATTR
@@ -21,7 +20,7 @@ LABEL = Label(b"user.label", lambda mode, time_ns: b"%d %d" % (stat.S_ISDIR(mode
 
 async def labeling(world, label=LABEL, **limits):
     """Return a client that labels, another one, and a directory that both have cached."""
-    _, other, top = await pair(world, levels.newest())
+    _, other, top = await pair(world)
     files = await world.client("labeling", delegate=False, **limits)
     files.label_new_inodes(label)
     await files.getattr(top)

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import meta
@@ -18,16 +17,15 @@ from cfs.fs.client.files import Files
 from cfs.fs.meta.shard import snapshot_view
 from tests.unit.fs.client.world import World, reclaim_at_once, run
 
-LEVELS = (levels.NUMBERED_GRANTS - 1, levels.NUMBERED_GRANTS)
+LEVELS = (levels.NUMBERED_GRANTS - 1, levels.newest())
 
 
 def has(request: Any, kind: type) -> bool:
     return any(isinstance(op, kind) for op in getattr(request, "ops", ()))
 
 
-async def idle_file(world: World, level: int, **limits: Any) -> tuple[Files, Files, int]:
+async def idle_file(world: World, **limits: Any) -> tuple[Files, Files, int]:
     """Return two clients, and a closed file on which the first holds WRITE."""
-    world.map = replace(world.map, level=level)
     a, b = await world.client("a", **limits), await world.client("b")
     await a.write_file("/f", b"old", sync=True)
     return a, b, (await a.walk("/f")).ino
@@ -43,7 +41,7 @@ def release(world: World, files: Files, ino: int) -> None:
 @pytest.mark.parametrize("delay_s", [0.0, 0.004, 1.5])
 def test_a_late_release_does_not_end_a_later_grant(level: int, slow: str, delay_s: float) -> None:
     async def scenario(world: World) -> None:
-        a, b, ino = await idle_file(world, level)
+        a, b, ino = await idle_file(world)
 
         def delay(_method: str, request: Any) -> float:
             return delay_s * has(request, meta.Release)
@@ -67,13 +65,13 @@ def test_a_late_release_does_not_end_a_later_grant(level: int, slow: str, delay_
         assert read.write_lease(world.shared.state, ino) == a.client.session.id
         assert await b.read_file("/f") == b"two"
 
-    run(scenario)
+    run(scenario, level=level)
 
 
 @pytest.mark.parametrize("level", LEVELS)
 def test_a_release_that_outlasts_the_timeout_ends_no_later_grant(level: int) -> None:
     async def scenario(world: World) -> None:
-        a, b, ino = await idle_file(world, level, timeout_s=2.0)
+        a, b, ino = await idle_file(world, timeout_s=2.0)
         until = trio.current_time() + 3
 
         def refuse(_method: str, request: Any) -> float:
@@ -90,25 +88,25 @@ def test_a_release_that_outlasts_the_timeout_ends_no_later_grant(level: int) -> 
         await a.write(fh, 0, b"two")
         assert await b.read_file("/f") == b"two"
 
-    run(scenario)
+    run(scenario, level=level)
 
 
 @pytest.mark.parametrize("level", LEVELS)
 def test_a_release_ends_the_grant_that_it_names(level: int) -> None:
     async def scenario(world: World) -> None:
-        a, _, ino = await idle_file(world, level)
+        a, _, ino = await idle_file(world)
         for _ in range(3):
             release(world, a, ino)
             await trio.sleep(0.1)
             assert read.write_lease(world.shared.state, ino) is None
             await a.write_file("/f", b"new", sync=True)
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=level)
 
 
 def test_an_abandoned_renewal_drops_no_later_lease() -> None:
     async def scenario(world: World) -> None:
-        b, a, ino = await idle_file(world, levels.newest())
+        b, a, ino = await idle_file(world)
         await a.getattr(ino)
         lost: list[meta.Renew] = []
 
@@ -137,7 +135,7 @@ def test_a_file_is_pinned_only_once_its_reassertion_is_answered(monkeypatch) -> 
     reclaim_at_once(monkeypatch)
 
     async def scenario(world: World) -> None:
-        b, a, ino = await idle_file(world, levels.newest())
+        b, a, ino = await idle_file(world)
         await a.read_file("/f")
         await trio.sleep(2)
         fh = await a.open(ino, os.O_RDONLY)
@@ -155,7 +153,7 @@ def test_a_file_is_pinned_only_once_its_reassertion_is_answered(monkeypatch) -> 
 
 def test_a_file_keeps_its_lease_while_its_attributes_are_set() -> None:
     async def scenario(world: World) -> None:
-        a, _, ino = await idle_file(world, levels.newest(), delegate=False)
+        a, _, ino = await idle_file(world, delegate=False)
 
         async def not_local(*_: Any) -> None:
             await trio.lowlevel.checkpoint()
@@ -176,7 +174,7 @@ def test_a_read_does_not_join_the_layouts_of_two_versions(monkeypatch) -> None:
     size = 200_000
 
     async def scenario(world: World) -> None:
-        a, b, ino = await idle_file(world, levels.newest())
+        a, b, ino = await idle_file(world)
         await a.write_file("/f", b"1" * size, sync=True)
         fh = await b.open(ino, os.O_RDONLY)
         world.call_delay = lambda method, request: float(method == "meta.layout")
@@ -195,7 +193,7 @@ def test_a_file_that_becomes_idle_while_it_awaits_its_lease_keeps_its_size() -> 
     """A flush acquires the lease for a closed file, whose last commit may be answered meanwhile."""
 
     async def scenario(world: World) -> None:
-        _, b, ino = await idle_file(world, levels.newest())
+        _, b, ino = await idle_file(world)
         ownership = b.client.ownership
         file = ownership.file(ino)
         async with trio.open_nursery() as tasks:
@@ -216,7 +214,7 @@ def test_a_client_asks_again_only_after_the_recall_of_a_grant_that_it_could_not_
     """Each recall outdates the requests before it, so asking again at once would never end."""
 
     async def scenario(world: World) -> None:
-        _, b, ino = await idle_file(world, levels.newest())
+        _, b, ino = await idle_file(world)
         ownership, client = b.client.ownership, b.client
         adopt, recalled_at = ownership.granted, [float("inf")]
 

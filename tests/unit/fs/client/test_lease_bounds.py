@@ -6,9 +6,7 @@ import os
 
 import pytest
 import trio
-from msgspec.structs import replace
 
-from cfs.core import levels
 from cfs.core.meta import leases
 from tests.unit.fs.client.world import run
 
@@ -100,7 +98,6 @@ WORKLOADS = (
 @pytest.mark.parametrize("step", WORKLOADS)
 def test_neither_client_nor_leader_remembers_every_file(step, delegate):
     async def scenario(world):
-        world.map = replace(world.map, level=levels.newest())
         a, b = [await world.client(name, delegate=delegate, **LIMITS) for name in "ab"]
         await a.mkdir(1, b"d", 0o755)
         for number in range(COUNT):

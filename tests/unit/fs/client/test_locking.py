@@ -8,10 +8,9 @@ import random
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from cfs.core import levels
-from cfs.core.api.locking import OFFSET_MAX
+from cfs.core.api.locking import BLANKET, OFFSET_MAX
 from cfs.core.errors import FsError
 from cfs.core.meta import file_locks, read
 from cfs.fs.client.files import Files
@@ -194,7 +193,6 @@ def test_upgrade_does_not_queue_behind_its_own_waiters() -> None:
 )
 def test_a_request_that_no_held_lock_blocks_passes_a_waiter(level, is_remote, flock, outer, inner):
     async def scenario(world: World) -> None:
-        world.map = replace(world.map, level=level)
         a, b, ino, _, _ = await two_clients(world)
         step = b if is_remote else a
         await a.setlk(ino, 1, *outer, 1, wait=True, flock=flock)
@@ -207,7 +205,7 @@ def test_a_request_that_no_held_lock_blocks_passes_a_waiter(level, is_remote, fl
             await a.setlk(ino, 1, 0, 99, NONE, 1, wait=False, flock=flock)
         assert [lock[0] for lock in await held(world, ino, flock=flock)] == [2]
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=level)
 
 
 def test_a_downgrade_is_reported_before_the_read_lock_that_it_allowed() -> None:
@@ -229,7 +227,6 @@ def test_a_downgrade_is_reported_before_the_read_lock_that_it_allowed() -> None:
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_a_request_that_must_not_block_waits_for_a_close_but_not_for_a_silent_holder(is_silent):
     async def scenario(world: World) -> None:
-        world.map = replace(world.map, level=levels.CLOSING_LOCKS)
         a, b, ino, fa, _ = await two_clients(world)
         await a.setlk(ino, 1, 0, 0, WRITE, 1, wait=False, flock=True, fh=fa)
         await b.getattr(ino)
@@ -360,7 +357,7 @@ def test_partitioned_client_loses_contended_locks_and_reports_it() -> None:
         world.cut.add("a")
         start = trio.current_time()
         await b.setlk(ino, 2, 0, 9, WRITE, 1, wait=True)
-        assert 1 < trio.current_time() - start < 6
+        assert trio.current_time() - start == pytest.approx(world.lock_grace_s, abs=1)
         assert await held(world, ino) == [(2, 0, 9, WRITE)]
         world.cut.clear()
         await trio.sleep(5)
@@ -554,7 +551,7 @@ def test_conflicting_locks_are_never_held_together(seed: int) -> None:
     run(scenario, 1)
 
 
-def test_uncontended_file_is_locked_without_a_message() -> None:
+def test_uncontended_file_is_locked_with_one_message() -> None:
     async def scenario(world: World) -> None:
         a = await world.client("a")
         directory = await a.mkdir(1, b"d", 0o755)
@@ -568,7 +565,8 @@ def test_uncontended_file_is_locked_without_a_message() -> None:
             assert await a.getlk(ino, 2, 0, OFFSET_MAX, READ) == (0, 9, WRITE, 7)
             await a.setlk(ino, 1, 0, 9, NONE, 7, wait=False)
         await a.setlk(ino, 1, 0, 9, WRITE, 7, wait=False, fh=fh)
-        assert not [entry for entry in world.log[before:] if entry[0] == "meta.mutate"]
+        (blanket,) = [request for m, _, request in world.log[before:] if m == "meta.mutate"]
+        assert {op.owner for op in blanket.ops} == {BLANKET}
         assert not [entry for entry in world.log[before:] if entry[0] == "meta.getlock"]
         b = await world.client("b")
         assert await b.getlk(ino, 1, 0, OFFSET_MAX, READ) == (0, 9, WRITE, 0)

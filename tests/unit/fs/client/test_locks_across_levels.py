@@ -16,7 +16,6 @@ from tests.unit.fs.client.world import run
 @pytest.mark.parametrize("level", [1, levels.STALLS - 1, levels.STALLS, levels.newest()])
 def test_an_idle_lease_takes_no_local_lock_with_it(level):
     async def scenario(world):
-        world.map = replace(world.map, level=level)
         holder = await world.client("holder")
         fh, attr = await holder.create_file(1, b"f", 0o644, os.O_RDWR)
         for kind in (LockKind.WRITE, LockKind.NONE) * 4 + (LockKind.WRITE,):
@@ -30,4 +29,4 @@ def test_an_idle_lease_takes_no_local_lock_with_it(level):
             await rival.setlk(attr.ino, 2, 0, OFFSET_MAX, LockKind.WRITE, 2, wait=False)
         assert refusal.value.errno == errno.EAGAIN
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=level)

@@ -11,8 +11,10 @@ import pytest
 import trio
 
 from cfs.core.api import meta
+from cfs.core.api.cluster import Role
 from cfs.core.api.locking import OFFSET_MAX
 from cfs.core.api.session import LOSSES_SHOWN_S
+from cfs.core.api.volumes import WHOLE_CLUSTER
 from cfs.core.errors import FsError
 from cfs.fs.client import recovery
 from cfs.fs.client.files import Files
@@ -142,10 +144,12 @@ def test_pending_truncation_does_not_destroy_later_writes() -> None:
 def test_discarded_data_is_reported_by_the_next_fsync_and_in_the_status() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
+        world.scope = WHOLE_CLUSTER
+        root = (await world.client("root leader", role=Role.META)).client
 
         async def status() -> tuple[str, ...]:
-            deadline = b.client.deadline()
-            totals = await b.client.router.call(
+            deadline = root.deadline()
+            totals = await root.router.call(
                 1, "meta.statfs", meta.StatFs(shard=0), deadline=deadline
             )
             return client_losses([totals.losses])

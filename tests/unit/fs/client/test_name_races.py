@@ -16,16 +16,13 @@ from dataclasses import dataclass, field
 
 import pytest
 import trio
-from msgspec.structs import replace
 
-from cfs.core import levels
 from cfs.core.api.locking import OFFSET_MAX, LockKind
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
 from cfs.fs.client.ranges import KEEP_SIZE, PUNCH_HOLE
-from tests.unit.fs.client.test_stalls import no_journals  # noqa: F401 - a fixture
 from tests.unit.fs.client.world import World, reclaim_at_once, run
 from tests.unit.seeds import seeds
 
@@ -212,7 +209,6 @@ def test_nothing_is_lost_and_caches_agree(seed: int, monkeypatch) -> None:
     limits = rng.choice(({}, {}, {"inodes": 8, "entries": 16, "writable": 8}))
 
     async def scenario(world: World) -> None:
-        world.map = replace(world.map, level=levels.newest())
         race, onlooker = Race(world, rng, rng.choice((0.01, 0.03, 0.2))), await world.client("z")
         clients = [
             await world.client(name, delegate=rng.random() < 0.8, **limits)

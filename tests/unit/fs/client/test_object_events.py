@@ -14,7 +14,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from cfs.core import levels, object_names
+from cfs.core import object_names
 from cfs.core.api.cluster import Role
 from cfs.core.api.meta import SetXattr
 from cfs.core.api.methods import META_INTERNAL
@@ -41,7 +41,6 @@ class Scene(Receiver):
     top: int
 
     async def start(self) -> None:
-        self.world.map = replace(self.world.map, level=levels.NOTIFICATIONS)
         self.files = await self.world.client("mount")
         await self.write("/in/old/file", "/out/file")
         self.top = await self.ino("/in")

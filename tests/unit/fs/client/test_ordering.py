@@ -19,13 +19,7 @@ from cfs.fs.client.buffers.ordering import STUCK_S
 from cfs.fs.client.files import Files
 from cfs.net.tasks import run_all
 from tests.unit.fs.client.test_programs import BYSTANDER, JOB, running
-from tests.unit.fs.client.test_stalls import (  # noqa: F401 - a fixture
-    NONE,
-    READ,
-    WRITE,
-    is_free,
-    no_journals,
-)
+from tests.unit.fs.client.test_stalls import NONE, READ, WRITE, is_free
 from tests.unit.fs.client.test_write_grace import LARGE, clients
 from tests.unit.fs.client.world import World, run
 

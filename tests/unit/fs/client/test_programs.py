@@ -16,7 +16,7 @@ from cfs.fs.client import recovery_log
 from cfs.fs.client.files import Files
 from cfs.fs.client.programs import CURRENT
 from tests.unit.fs.client.test_recovery import replayed
-from tests.unit.fs.client.test_stalls import READ, WRITE, no_journals  # noqa: F401 - a fixture
+from tests.unit.fs.client.test_stalls import READ, WRITE
 from tests.unit.fs.client.test_write_grace import TAKES, Take, by_mkdir, clients, give_back
 from tests.unit.fs.client.world import World, run
 

@@ -8,6 +8,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.errors import FsError
 from cfs.core.meta.keys import name_hash
 from cfs.fs.client import sorted_names, trash
@@ -42,7 +43,7 @@ def test_an_existing_trash_is_indexed_when_the_level_is_raised(monkeypatch):
         with pytest.raises(FsError, match="ENODATA"):
             await files.getxattr(TRASH, trash.INDEX)
         assert (world.calls("meta.find_trash"), world.shared.state.get(b"Y")) == (0, None)
-        world.map = replace(world.map, level=5)
+        world.map = replace(world.map, level=levels.newest())
         files = await world.client("b")
         await trio.sleep(20)
         scans, one = world.calls("meta.trash"), everything[77]
@@ -55,7 +56,7 @@ def test_an_existing_trash_is_indexed_when_the_level_is_raised(monkeypatch):
         assert await children(files, parent) == siblings
         assert world.calls("meta.trash") == scans
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=levels.SHARD_INDEXES - 1)
 
 
 def test_paths_in_the_trash_survive_an_overflow_of_their_cache(monkeypatch):
@@ -76,7 +77,6 @@ def test_a_changed_directory_is_listed_without_another_scan(monkeypatch):
     monkeypatch.setattr(sorted_names, "PAGE", 4)
 
     async def scenario(world):
-        world.map = replace(world.map, level=5)
         writer, gateway = await world.client("a"), await world.client("b")
         top = (await writer.make_directories("/d")).ino
         hidden = [f".s3~{number}" for number in range(8)]

@@ -194,17 +194,17 @@ def test_the_original_of_a_lost_copy_is_not_removed(mounted, later):
     mounted(scenario)
 
 
+@pytest.mark.old_level
 def test_the_previous_release_can_read_the_log_until_the_level_is_raised(memory):  # noqa: F811
     async def scenario(world: World) -> None:
         mount = Mount(world, memory)
-        world.map = msgspec.structs.replace(world.map, level=levels.WRITE_GRACE - 1)
         a = await mount.start()
         top = (await a.mkdir(1, b"top", 0o755)).ino
         await a.write_file("/top/first", b"")
         await take_lock(a, top)
         assert max(record.event for record in recovery_log.read(memory)) <= Event.SESSION_OPENED
 
-    run(scenario)
+    run(scenario, level=levels.WRITE_GRACE - 1)
 
 
 def test_golden_bytes():

@@ -5,13 +5,13 @@ import os
 
 import pytest
 import trio
-from world import run
 
 from cfs.core.api.quota import USER, Domain, RequestQuotaReply
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import commands, quota
 from cfs.core.meta.quota_commands import Cap
+from tests.unit.fs.client.world import run
 
 MIB = 1 << 20
 ALICE = Domain(USER, 0)

@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 import pytest
 import trio
-from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api import meta
@@ -20,22 +19,20 @@ from cfs.fs.client.files import Files
 from cfs.fs.client.inodes.busy_directories import REPEATS
 from cfs.fs.meta.shard.reader_flushes import FLUSH_S
 from tests.unit.fs.client.test_compounds import DATA, costs, get, hand_off, is_absent, publish, put
-from tests.unit.fs.client.test_stalls import no_journals  # noqa: F401 - a fixture
 from tests.unit.fs.client.world import World, run
 
 WARM = 12
 
 
-async def flushing(world: World, level: int = levels.READER_FLUSHES) -> tuple[Files, Files, int]:
+async def flushing(world: World) -> tuple[Files, Files, int]:
     """Return a writer, a reader and a directory, after `WARM` handoffs."""
-    world.map = replace(world.map, level=level)
     a, b = [await world.client(name) for name in "ab"]
     top = (await a.mkdir(ROOT_INO, b"top", 0o755)).ino
     await a.sync()
     for number in range(WARM):
         await trio.sleep(0.2)  # the writer's pauses end
         await hand_off(a, b, top, range(number, number + 1))
-    assert a.client.delegations.is_delegated(top) == (level >= levels.READER_FLUSHES)
+    assert a.client.delegations.is_delegated(top) == (world.map.level >= levels.READER_FLUSHES)
     world.log.clear()
     return a, b, top
 
@@ -60,13 +57,14 @@ def test_a_handoff_takes_one_commit() -> None:
     run(scenario)
 
 
+@pytest.mark.old_level
 def test_no_flush_is_requested_below_its_level() -> None:
     async def scenario(world: World) -> None:
-        a, b, top = await flushing(world, levels.READER_FLUSHES - 1)
+        a, b, top = await flushing(world)
         await hand_off(a, b, top, range(20, 40))
         assert not any(getattr(request, "flushes", False) for _, _, request in world.log)
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=levels.READER_FLUSHES - 1)
 
 
 def test_the_messages_keep_their_golden_bytes() -> None:

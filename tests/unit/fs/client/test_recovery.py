@@ -15,7 +15,6 @@ import msgspec
 import pytest
 import trio
 
-from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.meta import LockKind
 from cfs.core.errors import FsError
@@ -114,9 +113,11 @@ def test_the_log_equals_the_client_after_every_call(memory: int, seed: int) -> N
             state = replayed(memory)
             assert essentials(state)[1:] == essentials(files.state())[1:]
             assert state.unstored is not None
-            at_risk = {file.ino for file in client.ownership.files if file.dirty}
-            at_risk |= {ino for ino, inode in client.inodes.items() if inode.pending}
-            assert at_risk <= set(state.unstored)
+            dirty = {file.ino for file in client.ownership.files if file.dirty}
+            assert dirty <= set(state.unstored)
+            queued = {ino for ino, inode in client.inodes.items() if inode.pending}
+            resent = {ino for _, logged in state.operations for ino in logged.inos}
+            assert queued <= resent.union(state.unstored)
         await trio.sleep(5)
         assert replayed(memory).unstored == ()
         assert essentials(replayed(memory)) == essentials(files.state())
@@ -195,7 +196,6 @@ def test_a_successor_releases_a_lock_that_only_the_shard_still_records(
         return attr.ino, replayed(memory)
 
     async def scenario(world: World) -> None:
-        world.map = msgspec.structs.replace(world.map, level=levels.STALLS)
         lasting = world.nursery
         async with trio.open_nursery() as world.nursery:
             ino, state = await until_killed(world)
@@ -215,7 +215,6 @@ class Mount:
 
     def __init__(self, world: World, memory: int) -> None:
         self._world, self._memory = world, memory
-        world.map = msgspec.structs.replace(world.map, level=levels.newest())
 
     async def start(self, state: ClientState | None = None) -> Files:
         async def process(task_status: trio.TaskStatus[Files]) -> None:

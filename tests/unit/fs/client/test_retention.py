@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from cfs.core.api.protection import Retention, RetentionMode
 from cfs.core.errors import FsError, Refused
@@ -19,7 +18,6 @@ from tests.unit.fs.client.world import World, run
 
 
 async def clients(world: World) -> tuple[Files, Files]:
-    world.map = replace(world.map, level=4)
     return await world.client("a"), await world.client("b")
 
 
@@ -150,10 +148,11 @@ def test_object_lock_as_a_gateway_uses_it() -> None:
     run(scenario)
 
 
+@pytest.mark.old_level
 def test_cluster_below_feature_level_4_refuses_chattr() -> None:
     async def scenario(world: World) -> None:
         files = await world.client("a")
         with pytest.raises(Refused, match="chattr requires feature level 4"):
             await files.retention.set_flags(ROOT_INO, immutable=True)
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=3)

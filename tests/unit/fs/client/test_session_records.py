@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 import trio
-from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api.meta import Release
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.meta import commands, read
@@ -19,10 +19,11 @@ from tests.unit.fs.client.test_closing import write
 from tests.unit.fs.client.world import World, run
 
 
-@pytest.mark.parametrize(("level", "kept"), [(3, {"writer", "reader", "open"}), (4, {"open"})])
+@pytest.mark.parametrize(
+    ("level", "kept"), [(3, {"writer", "reader", "open"}), (levels.newest(), {"open"})]
+)
 def test_ended_sessions_are_deleted_with_their_replies(level: int, kept: set[str]) -> None:
     async def scenario(world: World) -> None:
-        world.map = replace(world.map, level=level)
         writer, reader, staying = [await world.client(n) for n in ("writer", "reader", "open")]
         await write(writer, b"f", b"x")
         for files in (reader, staying):
@@ -35,7 +36,7 @@ def test_ended_sessions_are_deleted_with_their_replies(level: int, kept: set[str
         assert bool(list(state.scan(b"a", b"b"))) == ("writer" in kept)
         assert await staying.read_file("/f") == b"x"
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=level)
 
 
 @pytest.mark.parametrize(("election_s", "waits_s"), [(0, 0.5), (3, 3.5), (30, 6.5)])
@@ -121,7 +122,7 @@ def test_abandoned_sessions_are_found_on_every_page(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(session_sweep, "PAGE", 3)
 
     async def scenario(world: World) -> None:
-        world.map = replace(world.map, level=4)
+        world.silent_session_s = FORGET_S
         vanished = await world.client("vanished")
         await write(vanished, b"f", b"x")
         await trio.sleep(5)

@@ -8,27 +8,24 @@ import random
 
 import pytest
 import trio
-from msgspec.structs import replace
 
-from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.locking import LockKind
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import acl
 from cfs.core.meta.operations import OPERATIONS
+from cfs.fs.client.inodes.busy_directories import REPEATS
 from cfs.fs.client.ranges import KEEP_SIZE, PUNCH_HOLE
 from cfs.fs.gateway.fuse.kernel import message
 from tests.unit.fs.client.test_compounds import DATA, costs, get, hand_off, is_absent, pair, put
 from tests.unit.fs.client.world import World, run
 
-LEVEL = levels.DECLINED_LEASES
-
 
 @pytest.mark.parametrize("use", ["getattr", "lookup", "change"])
 def test_a_declined_lease_is_requested_again_when_it_would_pay(use: str) -> None:
     async def scenario(world: World) -> None:
-        a, b, top = await pair(world, LEVEL)
+        a, b, top = await pair(world)
         await hand_off(a, b, top, range(8))
         assert b.lease_epoch(top) is None
         await a.unlink(top, b"7")
@@ -38,7 +35,7 @@ def test_a_declined_lease_is_requested_again_when_it_would_pay(use: str) -> None
             await put(b, top, b"own")
             await b.getattr(top)
         else:
-            assert [(await b.getattr(top)).size for _ in range(3)] == [7, 7, 7]
+            assert {(await b.getattr(top)).size for _ in range(3 + REPEATS)} == {7}
         assert b.lease_epoch(top) is not None
 
     run(scenario, seeds=1)
@@ -46,7 +43,7 @@ def test_a_declined_lease_is_requested_again_when_it_would_pay(use: str) -> None
 
 def test_a_shuffled_data_set_is_looked_up_by_directory_and_stays_coherent() -> None:
     async def scenario(world: World) -> None:
-        a, b, top = await pair(world, LEVEL)
+        a, b, top = await pair(world)
         data, names = bytes(70_000), [b"%d" % number for number in range(60)]
         inos = {name: await put(a, top, name, data) for name in names}
         await a.sync()
@@ -67,7 +64,6 @@ def test_a_shuffled_data_set_is_looked_up_by_directory_and_stays_coherent() -> N
 
 def test_a_listing_does_not_end_the_batches_of_a_spools_removals() -> None:
     async def scenario(world: World) -> None:
-        world.map = replace(world.map, level=LEVEL)
         a, b = [await world.client(name) for name in "ab"]
         top = (await a.mkdir(ROOT_INO, b"top", 0o755)).ino
         for number in range(150):
@@ -88,7 +84,7 @@ def test_a_listing_does_not_end_the_batches_of_a_spools_removals() -> None:
 @pytest.mark.parametrize("is_sparse", [False, True])
 def test_the_kernel_may_cache_the_attributes_of_an_overwritten_file(*, is_sparse: bool) -> None:
     async def scenario(world: World) -> None:
-        a, _, top = await pair(world, LEVEL)
+        a, _, top = await pair(world)
         ino = await put(a, top, b"f", bytes(20_000))
         fh = await a.open(ino, os.O_RDWR)
         if is_sparse:
@@ -105,7 +101,7 @@ def test_the_kernel_may_cache_the_attributes_of_an_overwritten_file(*, is_sparse
 
 def test_only_a_new_file_is_known_to_have_no_locks() -> None:
     async def scenario(world: World) -> None:
-        a, b, top = await pair(world, LEVEL)
+        a, b, top = await pair(world)
         fh, attr = await a.create_file(top, b"f", 0o644, os.O_RDWR)
         lock = 0, 10, LockKind.WRITE
         with costs(world) as counts:
@@ -122,7 +118,7 @@ def test_only_a_new_file_is_known_to_have_no_locks() -> None:
 
 def test_changed_xattrs_stay_cached_unless_changes_overlap() -> None:
     async def scenario(world: World) -> None:
-        a, b, top = await pair(world, LEVEL)
+        a, b, top = await pair(world)
         ino = (await a.mkdir(top, b"d", 0o755)).ino
         private = bytes.fromhex("02000000 01000700ffffffff 04000000ffffffff 20000000ffffffff")
         with costs(world) as counts:
@@ -154,7 +150,7 @@ def test_a_rename_shares_the_entry_of_a_queued_xattr(monkeypatch, *, is_refused:
         )
 
     async def scenario(world: World) -> None:
-        a, b, top = await pair(world, LEVEL)
+        a, b, top = await pair(world)
         assert await is_absent(a, top, b"new")
         fh, attr = await a.create_file(top, b"part", 0o644, os.O_WRONLY)
         await a.write(fh, 0, DATA)

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api.locking import LOCK_GRACE_S, OFFSET_MAX
@@ -24,7 +23,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.meta.leases import revocations, silent_sessions
 from cfs.fs.meta.shard import reaper
 from cfs.fs.meta.shard.leader import ShardLeader
-from tests.unit.fs.client.test_stalls import READ, WRITE, is_free, no_journals  # noqa: F401
+from tests.unit.fs.client.test_stalls import READ, WRITE, is_free
 from tests.unit.fs.client.test_write_grace import LARGE, heal_after
 from tests.unit.fs.client.world import Clock, World, run
 
@@ -40,7 +39,6 @@ def virtual_wall_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def clients(world: World, **limits: Any) -> tuple[Files, Files, int]:
     """Return a mount, another client, and a directory that is delegated to the first."""
-    world.map = replace(world.map, level=levels.SILENT_SESSIONS)
     a, b = await world.client("a", **{"wait_s": math.inf} | limits), await world.client("b")
     a.client.programs.default = UNIDENTIFIED
     for files in (a, b):
@@ -505,11 +503,10 @@ def test_the_first_client_back_after_an_outage_of_the_leader_robs_nobody() -> No
     run(scenario, seeds=1)
 
 
-@pytest.mark.parametrize("level", [levels.WRITE_GRACE, levels.SILENT_SESSIONS])
+@pytest.mark.parametrize("level", [levels.WRITE_GRACE, levels.newest()])
 def test_a_pause_of_the_leader_is_no_silence_of_its_clients(level: int) -> None:
     async def scenario(world: World) -> None:
         a, _, work = await clients(world)
-        world.map, world.shared.level = replace(world.map, level=level), level
         await lock(a, work, b"locked")
         await trio.sleep(3)
         world.cut |= {"a", "b"}
@@ -520,7 +517,7 @@ def test_a_pause_of_the_leader_is_no_silence_of_its_clients(level: int) -> None:
         record = read.session(world.shared.state, a.client.session.id)
         assert (record.open, record.revocations) == (True, 0)
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=level)
 
 
 def test_after_a_suspend_nothing_is_trusted_until_the_kernels_entries_have_timed_out() -> None:

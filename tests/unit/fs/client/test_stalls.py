@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from typing import Any
-from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 import trio
-from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api.locking import LOCK_GRACE_S, OFFSET_MAX
@@ -20,28 +19,25 @@ from cfs.core.errors import FsError
 from cfs.core.meta import read
 from cfs.fs.client import recovery_log
 from cfs.fs.client.files import Files
-from cfs.fs.meta.journal.replayer import Replayer
 from tests.unit.fs.client.test_recovery import replayed
 from tests.unit.fs.client.world import World, run
 
 READ, WRITE, NONE = 0, 1, 2
 STALL_S = 30.0
+NO_WRITE_GRACE = levels.WRITE_GRACE - 1
+"""The last level at which a rival does not wait for the changes of a stalled client."""
 LEADERS = pytest.mark.parametrize("leaders", [(), (2,), (2, 1)], ids=["0", "1", "2"])
 
 
-@pytest.fixture(autouse=True)
-def no_journals(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The fake Raft group has no replicas to collect journals from; the simulator covers them."""
-    monkeypatch.setattr(Replayer, "_collect", AsyncMock(return_value=[]))
-
-
 async def clients(world: World) -> tuple[Files, Files]:
-    world.map = replace(world.map, level=levels.STALLS)
     return await world.client("a"), await world.client("b")
 
 
 async def stall(
-    world: World, others: Callable[[], Awaitable[Any]], leaders: tuple[int, ...] = ()
+    world: World,
+    others: Callable[[], Awaitable[Any]],
+    leaders: tuple[int, ...] = (),
+    waits_s: float = 0,
 ) -> None:
     """Cut the first client off while `others` runs under each leader in turn."""
     until = trio.current_time() + STALL_S
@@ -49,7 +45,7 @@ async def stall(
     for leader in (None, *leaders):
         if leader is not None:
             world.lead(leader)
-        with trio.fail_after(6):
+        with trio.fail_after(6 + waits_s):
             await others()
     await trio.sleep_until(until)
     world.cut.clear()
@@ -75,6 +71,7 @@ async def lock_locally(a: Files, *, flock: bool = False) -> tuple[int, int]:
 
 
 @LEADERS
+@pytest.mark.old_level
 def test_work_beside_a_stalled_client_costs_it_nothing(leaders: tuple[int, ...]) -> None:
     async def scenario(world: World) -> None:
         a, b = await clients(world)
@@ -107,19 +104,19 @@ def test_work_beside_a_stalled_client_costs_it_nothing(leaders: tuple[int, ...])
         assert contents == [b"locked", b"new", b"queued"]
         assert a.client.loss_report() is None
 
-    run(scenario)
+    run(scenario, level=NO_WRITE_GRACE)
 
 
 @LEADERS
 @pytest.mark.parametrize("flock", [False, True])
-@pytest.mark.parametrize("local", [False, True])
+@pytest.mark.parametrize(("local", "level"), [(False, levels.newest()), (True, NO_WRITE_GRACE)])
 def test_locks_outlast_a_stall_although_the_file_is_used(
-    leaders: tuple[int, ...], *, flock: bool, local: bool
+    leaders: tuple[int, ...], level: int, *, flock: bool, local: bool
 ) -> None:
     async def scenario(world: World) -> None:
         a, b = await clients(world)
         ino, fh = await lock_locally(a, flock=flock)
-        await trio.sleep(0 if local else 1)
+        await trio.sleep(0 if local else 3)
         assert a.client.locks.is_local(ino) == local
 
         async def others() -> None:
@@ -138,7 +135,7 @@ def test_locks_outlast_a_stall_although_the_file_is_used(
         await trio.sleep(1)
         assert not read.totals(world.shared.state).file_locks
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=level)
 
 
 @pytest.mark.parametrize(("grace_s", "killed"), [(LOCK_GRACE_S, True), (10, False), (100, False)])
@@ -147,7 +144,7 @@ def test_a_lock_is_taken_from_a_dead_client_at_once_and_from_a_silent_one_later(
 ) -> None:
     async def scenario(world: World) -> None:
         world.lock_grace_s = grace_s
-        a, b = await clients(world)
+        a, b = await world.client("a"), await world.client("b", wait_s=math.inf)
         ino, fh = await lock_locally(a)
         world.cut.add("a")
         began = trio.current_time()
@@ -206,7 +203,8 @@ def test_a_new_leader_remembers_that_it_stopped_waiting_for_a_reader() -> None:
     run(scenario)
 
 
-def test_only_the_contended_changes_are_lost() -> None:
+@pytest.mark.parametrize(("level", "own"), [(NO_WRITE_GRACE, [b"own"]), (levels.newest(), [])])
+def test_only_the_contended_changes_are_lost(level: int, own: list[bytes]) -> None:
     async def scenario(world: World) -> None:
         a, b = await clients(world)
         work = (await a.mkdir(1, b"work", 0o755)).ino
@@ -219,16 +217,17 @@ def test_only_the_contended_changes_are_lost() -> None:
             for name in ("same", "old"):
                 await b.write_file(f"/work/{name}", b"from b", sync=True)
 
-        await stall(world, others)
+        await stall(world, others, waits_s=LOCK_GRACE_S * (level > NO_WRITE_GRACE))
         with pytest.raises(FsError):
             await a.sync()
         await trio.sleep(1)
-        contents = [await b.read_file(f"/work/{name}") for name in ("same", "old", "own")]
-        assert contents == [b"from b", b"from b", b"from a"]
+        names = [entry.name for entry in await b.list_directory("/work")]
+        contents = {name: await b.read_file(b"/work/" + name) for name in names}
+        assert contents == {b"same": b"from b", b"old": b"from b"} | dict.fromkeys(own, b"from a")
         with pytest.raises(FsError, match="was lost"):
             await a.fsyncdir(await a.opendir(work))
 
-    run(scenario)
+    run(scenario, level=level)
 
 
 def test_an_open_file_survives_its_removal_during_a_stall() -> None:
@@ -268,18 +267,18 @@ def test_an_idle_file_keeps_no_blanket_lock() -> None:
     run(scenario)
 
 
+@pytest.mark.old_level
 def test_local_locks_from_before_the_upgrade_are_lost_with_their_lease() -> None:
     async def scenario(world: World) -> None:
         a, b = await world.client("a"), await world.client("b")
         ino, fh = await lock_locally(a)
         await a.sync()
-        world.map = replace(world.map, level=levels.STALLS)
         await stall(world, lambda: b.setlk(ino, 2, 0, 9, WRITE, 2, wait=False))
         await b.setlk(ino, 2, 0, 9, NONE, 2, wait=False)
         with pytest.raises(FsError, match="locks were lost"):
             await a.write(fh, 0, b"stale")
 
-    run(scenario)
+    run(scenario, level=levels.STALLS - 1)
 
 
 @pytest.mark.parametrize("synced", [False, True])
@@ -300,9 +299,11 @@ def test_a_lock_change_after_an_fsync_stores_the_removal_of_a_journal(*, synced:
 
 
 @pytest.mark.parametrize("committing", [False, True])
-def test_a_successor_ends_blanket_locks_and_reports_a_lost_commit(*, committing: bool) -> None:
+@pytest.mark.parametrize("level", [NO_WRITE_GRACE, levels.newest()])
+def test_a_successor_ends_blanket_locks_and_reports_a_lost_commit(
+    level: int, *, committing: bool
+) -> None:
     async def scenario(world: World) -> None:
-        world.map = replace(world.map, level=levels.STALLS)
         b, memory, outer = await world.client("b"), recovery_log.create(), world.nursery
         async with trio.open_nursery() as world.nursery:
             a = await world.client("a")
@@ -320,10 +321,12 @@ def test_a_successor_ends_blanket_locks_and_reports_a_lost_commit(*, committing:
         successor.take_over(state)
         await successor.recover()
         assert (await is_free(b, ino), await is_free(b, ino, 10)) == (False, True)
-        with pytest.raises(FsError, match="were lost") if committing else nullcontext():
+        is_lost = committing and level == NO_WRITE_GRACE  # later levels send the removal again
+        with pytest.raises(FsError, match="were lost") if is_lost else nullcontext():
             await successor.setlk(ino, 1, 0, 9, READ, 1, wait=False, fh=fh)
+        assert bool(await b.list_directory("/work")) == (is_lost or not committing)
         await successor.release(fh)
         await trio.sleep(1)
         assert not read.totals(world.shared.state).file_locks
 
-    run(scenario)
+    run(scenario, level=level)

@@ -297,8 +297,6 @@ def test_restore_sets_flags_and_reports_a_conflicting_protected_file() -> None:
             await files.retention.set_flags((await files.walk(path)).ino, immutable=on)
 
     async def scenario(world: World) -> None:
-        world.map = tree_copy.msgspec.structs.replace(world.map, level=4)
-        world.shared.level = 4
         files = await world.client("a")
         top = await create_tree(files)
         await set_immutable(files, on=True)

@@ -11,7 +11,6 @@ from functools import partial
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from cfs.core import levels
 from cfs.core.api.locking import OFFSET_MAX, LockKind
@@ -41,8 +40,7 @@ class Outcome:
         return min(self.counts) * len(self.counts) / sum(self.counts)
 
 
-async def clients_of(world: World, count: int, level: int = levels.TURNS) -> list[Files]:
-    world.map = replace(world.map, level=level)
+async def clients_of(world: World, count: int) -> list[Files]:
     return [await world.client(f"c{n}") for n in range(count)]
 
 
@@ -145,31 +143,32 @@ def test_locks_travel_with_the_lease(count: int, *, wait: bool) -> None:
     run(scenario, seeds=1)
 
 
+@pytest.mark.old_level
 def test_below_level_7_no_turn_is_offered() -> None:
     async def scenario(world: World) -> None:
-        outcome = await compete(world, await clients_of(world, 2, levels.STALLS), create, 0.3)
+        outcome = await compete(world, await clients_of(world, 2), create, 0.3)
         assert outcome.commits > 0.9
         recalls = [request for method, _, request in world.log if method == "client.recall"]
         assert not any(r.turns_ms or r.downgraded or r.reads_only for r in recalls)
         assert not world.calls("meta.entry_changes")
 
-    run(scenario, seeds=1)
+    run(scenario, seeds=1, level=levels.STALLS)
 
 
 def test_one_client_alone_pays_nothing_for_turns() -> None:
     requests: dict[int, int] = {}
 
     async def scenario(world: World, level: int) -> None:
-        (files,) = await clients_of(world, 1, level)
+        (files,) = await clients_of(world, 1)
         await compete(world, [files], create, 0.2)
         await compete(world, [files], incrementing(await new_file(files)), 0.2)
         await names_in(files)
         requests[level] = len(world.log)
         assert not files.client.turns.shared
 
-    for level in (levels.STALLS, levels.TURNS):
-        run(partial(scenario, level=level), seeds=1)
-    assert requests[levels.TURNS] <= requests[levels.STALLS]
+    for level in (levels.STALLS, levels.newest()):
+        run(partial(scenario, level=level), seeds=1, level=level)
+    assert requests[levels.newest()] <= requests[levels.STALLS]
 
 
 def test_turns_grow_on_a_slow_cluster() -> None:
@@ -186,7 +185,7 @@ def test_clients_that_wait_for_each_other_stop_waiting_for_turns() -> None:
     seconds: dict[int, float] = {}
 
     async def scenario(world: World, level: int) -> None:
-        clients = await clients_of(world, 2, level)
+        clients = await clients_of(world, 2)
         ino = await new_file(clients[0])
         handles = [await files.open(ino, os.O_RDWR) for files in clients]
         for _ in ("learning", "measured"):
@@ -195,9 +194,9 @@ def test_clients_that_wait_for_each_other_stop_waiting_for_turns() -> None:
                 await clients[number % 2].write(handles[number % 2], 0, b"ping")
             seconds[level] = trio.current_time() - began
 
-    for level in (levels.STALLS, levels.TURNS):
-        run(partial(scenario, level=level), seeds=1)
-    assert seconds[levels.TURNS] < 1.1 * seconds[levels.STALLS], seconds
+    for level in (levels.STALLS, levels.newest()):
+        run(partial(scenario, level=level), seeds=1, level=level)
+    assert seconds[levels.newest()] < 1.1 * seconds[levels.STALLS], seconds
 
 
 def test_a_reader_does_not_wait_for_a_turn() -> None:

@@ -11,15 +11,14 @@ from unittest.mock import AsyncMock
 
 import pytest
 import trio
-from msgspec.structs import replace
 
-from cfs.core import levels
 from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.errors import DeadlineExceeded, FsError, Unavailable
 from cfs.core.meta import read
 from cfs.fs.client.files import Files
+from cfs.fs.client.leases.idle_writes import SUSPENDED_S
 from cfs.fs.meta.leases.leases import FORGET_S
-from tests.unit.fs.client.test_stalls import LEADERS, no_journals  # noqa: F401 - a fixture
+from tests.unit.fs.client.test_stalls import LEADERS
 from tests.unit.fs.client.world import World, run
 
 EXCLUSIVE = os.O_WRONLY | os.O_EXCL
@@ -28,7 +27,6 @@ LARGE = bytes(range(256)) * 1024
 
 async def clients(world: World, **limits: Any) -> tuple[Files, Files, int]:
     """Return two clients, and a directory that is delegated to the first."""
-    world.map = replace(world.map, level=levels.WRITE_GRACE)
     a, b = await world.client("a", **limits), await world.client("b")
     await a.getattr(1)  # a reply that opens the session grants no lease
     work = (await a.mkdir(1, b"work", 0o755)).ino
@@ -117,7 +115,6 @@ def test_a_restarted_machine_ends_the_grace_of_its_earlier_mount(
     leaders: tuple[int, ...], reporter: str
 ) -> None:
     async def scenario(world: World) -> None:
-        world.map = replace(world.map, level=levels.WRITE_GRACE)
         outer = world.nursery
         async with trio.open_nursery() as world.nursery:
             a = await world.client("a")
@@ -142,7 +139,7 @@ def test_idle_leases_are_returned_and_their_caches_kept(leaders: tuple[int, ...]
         log = await a.open((await a.walk("/work/token")).ino, os.O_WRONLY)
         await a.write(log, 0, b"open")
         epoch = a.lease_epoch((await a.walk("/work/counter")).ino)
-        await trio.sleep(2.5)
+        await trio.sleep(2.5 + SUSPENDED_S)
         assert not any(read.leases_of(world.shared.state, c.client.session.id) for c in (a, b))
         for leader in leaders:
             world.lead(leader)
@@ -169,8 +166,8 @@ def test_an_open_file_returns_its_lease_after_every_write() -> None:
             await a.write(fh, 0, b"line")
             assert attr.ino in {file.ino for file in a.client.ownership.write_leased()}
             await trio.sleep(3)
-            assert not read.leases_of(world.shared.state, a.client.session.id)
-            assert not a.client.ownership.write_leased()
+            assert attr.ino not in read.leases_of(world.shared.state, a.client.session.id)
+            assert attr.ino not in {file.ino for file in a.client.ownership.write_leased()}
 
     run(scenario, seeds=1)
 
@@ -310,7 +307,6 @@ def test_an_outage_loses_nothing_that_others_have_only_read(*, is_applied: bool)
 
 def test_a_large_directory_is_listed_once_despite_a_slow_listing_and_pauses():
     async def scenario(world):
-        world.map = replace(world.map, level=levels.WRITE_GRACE)
         creator = await world.client("creator")
         top = (await creator.mkdir(1, b"top", 0o755)).ino
         for number in range(30):

@@ -15,7 +15,6 @@ from cfs.fs.client.buffers import writeback
 from cfs.fs.client.buffers.writeback import RETRY_S
 from tests.unit.fs.client.test_ordering import NO_TIMER, stored_size
 from tests.unit.fs.client.test_programs import JOB, running
-from tests.unit.fs.client.test_stalls import no_journals  # noqa: F401 - a fixture
 from tests.unit.fs.client.test_write_grace import LARGE, clients
 from tests.unit.fs.client.world import CHUNK, run
 

@@ -2,7 +2,7 @@
 
 The two `MetaService`s alternate as leader, and one shared store replaces Raft. Messages are encoded
 and decoded in both directions. `World` injects faults: lost replies, unresponsive nodes and
-partitioned clients.
+partitioned clients. The cluster is at the newest feature level, unless `run` is given another.
 """
 
 from __future__ import annotations
@@ -18,11 +18,13 @@ import outcome
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role, ShardPlacement
-from cfs.core.api.locking import LOCK_GRACE_S
+from cfs.core.api.journal import Collected
+from cfs.core.api.locking import LOCK_GRACE_S, SILENT_SESSION_S
 from cfs.core.api.meta import Extent, ExtentKind
-from cfs.core.api.methods import BY_NAME
+from cfs.core.api.methods import BY_NAME, META_COLLECT
 from cfs.core.api.snapshots import GetSnapshotsReply, Snapshot
 from cfs.core.api.store import StoreStat
 from cfs.core.api.volumes import DEFAULT_SCOPE
@@ -31,11 +33,13 @@ from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands
 from cfs.core.meta.shard import Shard
 from cfs.core.place.capacity import Capacity
+from cfs.core.raft.message import Config
 from cfs.fs.client.files import Files
 from cfs.fs.client.limits import Limits
 from cfs.fs.meta.service import MetaService
 from cfs.fs.meta.shard import quota_share
 from cfs.fs.meta.shard.leader import ShardLeader
+from cfs.fs.meta.transactions.leaders import Leaders
 from cfs.net.handlers import Context
 from tests.system.cluster import full
 
@@ -63,12 +67,13 @@ class State(MemoryStore):
 class SharedGroup:
     """The state of one shard that Raft would replicate."""
 
-    def __init__(self, group: int) -> None:
+    def __init__(self, group: int, level: int = levels.newest()) -> None:
         self.group = group
         self.state = State()
         self.machine = Shard(0, group - 1)
         self.leader: int | None = 1
-        self.term = self.level = 1
+        self.term = 1
+        self.level = level
         self.commit_s = 0.001
 
 
@@ -82,6 +87,8 @@ class Group:
         self.node = node
         self.shared = shared
         self.group = shared.group
+        self.config = Config(voters=(node,))
+        """All replicas share their state, so a new leader collects journals only from itself."""
         self.watchers: list[Callable[[Any], None]] = []
 
     state = property(lambda self: self.shared.state)
@@ -114,6 +121,9 @@ class Group:
     async def raise_level(self, level: int) -> None:
         self.shared.level = max(self.shared.level, level)
 
+    def collect(self, _context: Context, _request: Any, _payload: Any) -> Collected:
+        return Collected(records=tuple(self.journals.by_serial().values()), doubtful=False)
+
     def watch(self, callback: Callable[[Any], None]) -> None:
         self.watchers.append(callback)
 
@@ -141,6 +151,7 @@ class Peer:
         self.scope = world.scope
         self.closed = trio.Event()
         self.hung_up_at = math.inf
+        self.trickled_at = -math.inf
         self.files: Files | None = None
 
     async def call(self, method: str, request: Any, *, timeout_s: float) -> Any:
@@ -334,11 +345,12 @@ class World:
     scope = DEFAULT_SCOPE
     """The scope of the clients that connect next."""
 
-    def __init__(self, clock: Any = None) -> None:
+    def __init__(self, clock: Any = None, level: int = levels.newest()) -> None:
         self.clock = clock or Clock()
-        self.shared = SharedGroup(1)
+        self.shared = SharedGroup(1, level)
         self.disks_full = False
         self.lock_grace_s = LOCK_GRACE_S
+        self.silent_session_s = SILENT_SESSION_S
         self.groups = {n: Group(n, self.shared) for n in (1, 2)}
         self.services = {
             n: MetaService(
@@ -347,10 +359,16 @@ class World:
                 shard_count=lambda: 1,
                 level=lambda: self.map.level,
                 lock_grace_s=lambda: self.lock_grace_s,
+                silent_session_s=lambda: self.silent_session_s,
                 is_full=lambda _group: self.disks_full,
             )
             for n, g in self.groups.items()
         }
+        for n, service in self.services.items():
+            handlers = {**service.handlers, META_COLLECT: self.groups[n].collect}
+            service.transactions.leaders = Leaders(
+                node=n, pool=None, cluster_map=lambda: None, handlers=handlers
+            )
         nodes = tuple(
             Node(
                 node_id=n,
@@ -374,6 +392,7 @@ class World:
             nodes=nodes,
             groups=(ShardPlacement(group=0, voters=(1,)), ShardPlacement(group=1, voters=(1, 2))),
             placement=(STORES,),
+            level=level,
         )
         self.data = Data()
         self.free = 1 << 34
@@ -470,8 +489,8 @@ def reclaim_at_once(monkeypatch: Any) -> None:
 
 
 @contextlib.asynccontextmanager
-async def open_world(clock: Any = None) -> AsyncIterator[World]:
-    world = World(clock)
+async def open_world(clock: Any = None, level: int = levels.newest()) -> AsyncIterator[World]:
+    world = World(clock, level)
     async with trio.open_nursery() as nursery:
         world.nursery = nursery
         for service in world.services.values():
@@ -483,22 +502,22 @@ async def open_world(clock: Any = None) -> AsyncIterator[World]:
         nursery.cancel_scope.cancel()
 
 
-def run(scenario: Callable[[World], Any], seeds: int = SEEDS) -> None:
+def run(scenario: Callable[[World], Any], seeds: int = SEEDS, level: int = levels.newest()) -> None:
     """Run an async test on virtual time, repeating it with differently seeded task orders."""
     before = trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING
     trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True
     try:
         for seed in range(seeds):
             trio._core._run._r.seed(seed)
-            _run_once(scenario)
+            _run_once(scenario, level)
     finally:
         trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = before
 
 
-def _run_once(scenario: Callable[[World], Any]) -> None:
+def _run_once(scenario: Callable[[World], Any], level: int) -> None:
     async def main() -> None:
         with trio.fail_after(600):
-            async with open_world() as world:
+            async with open_world(level=level) as world:
                 await scenario(world)
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))

@@ -14,10 +14,9 @@ from tests.unit.fs.gateway.s3.served import ANN, BOB, serve
 
 @pytest.fixture
 def served():
-    with serve(5) as running:
+    with serve() as running:
         world = running.world
         shard, setup = world.groups[1], (commands.SetTrash(keep_s=3600), commands.IndexTrash())
-        running.do(shard.raise_level, running.level)
         running.do(
             shard.propose, commands.encode_batch(commands.Batch(world.clock.time_ns(), setup))
         )

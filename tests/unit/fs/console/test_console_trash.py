@@ -1,7 +1,6 @@
 """The console reads only the part of an indexed trash that a request needs."""
 
 import trio
-from msgspec.structs import replace
 
 from cfs.core.ids import ROOT_INO
 from cfs.fs.client import trash
@@ -22,7 +21,6 @@ def test_the_index_gives_the_trees_of_a_full_read(monkeypatch):
         files = await world.client("a")
         await fill_trash(world, files, 200)
         expected = trees(await read_latest(files, ROOT_INO, 1, ""))  # there is no index yet
-        world.map = replace(world.map, level=5)
         files = await world.client("b")
         await trio.sleep(20)
         monkeypatch.delattr(trash_reader, "_read_all")

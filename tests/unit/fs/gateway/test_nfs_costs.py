@@ -2,7 +2,6 @@
 
 import pytest
 
-from cfs.core import levels
 from cfs.core.api.gateways import Export, Exports
 from cfs.fs.gateway.metering import RequestMeter
 from cfs.fs.gateway.nfs.contents import Contents
@@ -33,7 +32,7 @@ def call(procedure, *values):
 )
 def test_a_create_and_a_stable_write_are_one_commit_each(how, uid, commits):
     async def scenario(world):
-        files, other, top = await pair(world, levels.newest())
+        files, other, top = await pair(world)
         export = Export(
             path="/top",
             ino=top,

@@ -5,7 +5,6 @@ import struct
 
 import pytest
 
-from cfs.core import levels
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.adapter import result_of
@@ -47,7 +46,7 @@ def test_a_plain_create_is_one_commit_and_nothing_is_fetched(opcode, attributes,
         xattrs[SAMBAS] = as_written(encode(user(0), group(0), listed, AUTO_INHERITED))
 
     async def scenario(world):
-        files, other, top = await pair(world, levels.newest())
+        files, other, top = await pair(world)
         files.label_new_inodes(INITIAL)
         await files.getattr(top)
         await files.mknod(top, b"first", 0o644)  # recalls the other client's lease

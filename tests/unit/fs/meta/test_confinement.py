@@ -59,7 +59,6 @@ async def member(world, session, scope, role="client"):
 
 
 async def tenants(world):
-    world.level = levels.VOLUMES
     node, found = await member(world, 9, WHOLE_CLUSTER, "meta"), []
     for volume in (1, 2):
         found.append(await member(world, 10 + volume, Scope(volume, tenant=True)))
@@ -71,11 +70,13 @@ def new_file(parent, ino):
     return meta.Create(parent=parent, name=b"%d" % ino, mode=FILE, uid=0, gid=0, ino=ino)
 
 
+@pytest.mark.old_level
 def test_numbers_from_before_level_7_stay_usable_in_the_default_volume_only():
     async def test(world, *_peers):
         old = await member(world, 5, DEFAULT_SCOPE)
         (early,) = await old.send(meta.ReserveInos(count=4))
         assert not read.session(world.groups[1].state, 5).reserved
+        world.level = levels.newest()
         red, blue = await tenants(world)
         (late,) = await blue.send(meta.ReserveInos(count=4))
         for sender, ino in ((red, early.ino), (red, late.ino), (old, late.ino)):
@@ -84,7 +85,7 @@ def test_numbers_from_before_level_7_stay_usable_in_the_default_volume_only():
             ops = new_file(sender.root, ino), meta.SetAttr(ino=ino, mode=0o600)
             assert [result.error for result in await sender.send(*ops)] == [None, None]
 
-    run(test)
+    run(test, level=levels.VOLUMES - 1)
 
 
 def test_an_inode_that_appears_while_an_operation_waits_is_not_changed():

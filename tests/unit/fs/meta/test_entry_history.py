@@ -7,9 +7,7 @@ import random
 import stat
 
 import pytest
-from msgspec.structs import replace
 
-from cfs.core import levels
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import read
@@ -42,7 +40,6 @@ async def change(files: Files, directories: list[int], rng: random.Random) -> No
 @pytest.mark.parametrize("seed", seeds(30))
 def test_the_history_names_every_change_or_declines(seed: int) -> None:
     async def scenario(world: World) -> None:
-        world.map = replace(world.map, level=levels.TURNS)
         files, rng = await world.client("a", delegate=False), random.Random(seed)
         directories = [(await files.mkdir(ROOT_INO, name, 0o755)).ino for name in (b"x", b"y")]
         leader, state, ino = world.services[1].shard_leader(0), world.shared.state, directories[0]

@@ -7,10 +7,11 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.snapshots import RunStage, Stage
+from cfs.core.api.volumes import WHOLE_CLUSTER
 from cfs.core.errors import Refused
 from cfs.core.meta import history, read
 from cfs.fs.meta.shard.freezer import FREEZE_S_MAX
-from tests.unit.fs.meta.test_service import SHARDS, create, run
+from tests.unit.fs.meta.test_service import SHARDS, Peer, create, run
 
 
 async def stage(world, peer, epoch, phase):
@@ -122,13 +123,15 @@ def test_totals_are_served_while_a_secondary_switches_recovery_points():
 
     async def test(world, a, b):
         await world.mutate(a, 1, 0, create(1, b"f"))
-        before = await world.call(b, "meta.statfs", meta.StatFs(shard=0))
+        root = Peer("root leader")
+        root.scope = WHOLE_CLUSTER
+        before = await world.call(root, "meta.statfs", meta.StatFs(shard=0))
         await stage(world, b, 1, Stage.HIDE)
         with trio.move_on_after(1) as lookup:
             await world.lookup(b, 2, 1, b"f")
         assert lookup.cancelled_caught
         with trio.fail_after(1):
-            during = await world.call(b, "meta.statfs", meta.StatFs(shard=0))
+            during = await world.call(root, "meta.statfs", meta.StatFs(shard=0))
         assert during.inodes == before.inodes > 0
 
     run(test)

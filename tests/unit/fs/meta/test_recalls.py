@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import stat
+
 import trio
 
 from cfs.core.api import meta
@@ -52,7 +54,7 @@ def test_a_client_that_renews_but_ignores_recalls_blocks_others_for_a_bounded_ti
 
 def test_the_recall_timeout_counts_from_the_first_waiter():
     async def test(world, a, b):
-        (created, _) = await world.mutate(b, 2, 0, create(1, b"f", lease=7))
+        (created, _) = await world.mutate(b, 2, 0, create(1, b"f", stat.S_IFDIR | 0o755, lease=7))
         async with trio.open_nursery() as nursery:
             await hang(world, b, 2, nursery)
             with trio.move_on_after(RECALL_S_MAX - 1):  # another had been waiting, and gave up

@@ -2,6 +2,7 @@
 
 import errno
 import inspect
+import math
 import stat
 from types import SimpleNamespace
 
@@ -9,18 +10,23 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api import meta
+from cfs.core.api.journal import Collected
 from cfs.core.api.meta import Held, Lease
+from cfs.core.api.methods import META_COLLECT
 from cfs.core.api.volumes import DEFAULT_SCOPE
 from cfs.core.errors import FsError, SessionExpired, Unavailable, from_wire
 from cfs.core.ids import ROOT_INO, Ino, group_of, shard_of
 from cfs.core.meta import commands
 from cfs.core.meta.shard import Shard
+from cfs.core.raft.message import Config
 from cfs.fs.meta.service import MetaService
 from cfs.fs.meta.transactions.leaders import Leaders
 from cfs.net.handlers import Context
 from tests.unit.fs.client.world import State
 
+NO_RECORDS = Collected(records=(), doubtful=False)
 SHARDS = 4
 
 
@@ -30,14 +36,15 @@ class Group:
     journals = SimpleNamespace(end_grants=lambda: None, by_serial=dict)
     removed = False
 
-    def __init__(self, shard):
+    def __init__(self, shard, level):
         self.group = group_of(shard)
         self.machine = Shard(0, shard)
         self.state = State()
         self.is_leader = self.ready = True
         self.leader, self.term, self.applied = 1, 1, 0
+        self.config = Config(voters=(1,))
         self.others_over_s = trio.current_time()
-        self.level = 1
+        self.level = level
 
     def readable(self):
         return True
@@ -74,6 +81,8 @@ class Peer:
         self.name, self.role = name, "client"
         self.scope = DEFAULT_SCOPE
         self.closed = trio.Event()
+        self.hung_up_at = math.inf
+        self.trickled_at = -math.inf
         self.recalls = []
         self.on_recall = None
 
@@ -89,18 +98,19 @@ class Peer:
 
 
 class World:
-    def __init__(self):
-        groups = [Group(s) for s in range(SHARDS)]
+    def __init__(self, level: int = levels.newest()):
+        groups = [Group(s, level) for s in range(SHARDS)]
         self.groups = {g.group: g for g in groups}
         self.host = self
         clock = Clock()
-        self.level = 1
+        self.level = level
         self.service = MetaService(
             host=self, clock=clock, shard_count=lambda: SHARDS, level=lambda: self.level
         )
         self.service.transactions.leaders = Leaders(
             node=1, pool=None, cluster_map=lambda: None, handlers=self.service.handlers
         )
+        self.service.transactions.leaders.serve({META_COLLECT: lambda *_: NO_RECORDS})
         for g in groups:
             entry = commands.Batch(1, (commands.InitShard(root=g.group == 1),))
             g.machine.apply(g.state, 0, commands.encode_batch(entry))
@@ -135,9 +145,9 @@ class World:
         return await self.call(peer, "meta.lookup", request)
 
 
-def run(test, limit_s=60):
+def run(test, limit_s=60, level: int = levels.newest()):
     async def main():
-        world = World()
+        world = World(level)
         async with trio.open_nursery() as nursery:
             await nursery.start(world.service.run)
             await trio.testing.wait_all_tasks_blocked()
@@ -155,6 +165,7 @@ def create(parent, name, mode=stat.S_IFREG | 0o644, lease=0):
     return meta.Create(parent=parent, name=name, mode=mode, uid=0, gid=0, lease=lease)
 
 
+@pytest.mark.old_level
 def test_a_shard_raises_its_feature_level_before_a_command_that_needs_it():
     async def test(world, _a, _b):
         leader = world.service.shard_leader(0)
@@ -165,7 +176,7 @@ def test_a_shard_raises_its_feature_level_before_a_command_that_needs_it():
         await leader.propose(commands.Lead())
         assert leader.group.level == 2
 
-    run(test)
+    run(test, level=1)
 
 
 def test_a_mutation_recalls_readers_but_not_its_own_session():
@@ -236,11 +247,11 @@ def test_a_listing_recalls_a_written_file_of_two_names_once():
     run(test)
 
 
-def test_a_silent_client_loses_its_session_only_after_its_lease_expires():
+def test_a_dead_client_loses_its_session_only_after_its_lease_expires():
     async def test(world, a, b):
         (created, _) = await world.mutate(a, 1, 0, create(1, b"f", lease=7))
         a.closed.set()
-        before = trio.current_time()
+        before = a.hung_up_at = trio.current_time()
         reply = await world.lookup(b, 2, 1, b"f")
         assert reply.entry.ino == created.ino
         assert 2.9 < trio.current_time() - before < 5

@@ -8,7 +8,6 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.snapshots import EVERYTHING, PROMPT_CLIENTS, Coverage, Stage
 from cfs.core.api.volumes import WHOLE_CLUSTER, Scope
@@ -33,7 +32,6 @@ class Scene:
         self.world, self.nursery, self.pause_s = world, nursery, {}
         self.red, self.blue = await tenants(world)
         self.members = [self.red, self.blue]
-        world.level = levels.VOLUME_FREEZES
         replica = Mock(require=lambda: SimpleNamespace(level=world.level), now_ms=lambda: 0)
         self.shards = AllShards(world.service.transactions.leaders, lambda: SHARDS)
         self.root = Snapshots(replica=replica, shards=self.shards, worker=Mock(), binding=Mock())
@@ -162,7 +160,6 @@ def test_a_gateway_that_is_stuck_in_one_volume_returns_its_leases_in_another():
 
 def test_a_cross_shard_change_that_waits_for_a_client_gives_way_and_is_repeated():
     async def test(world, a, b):
-        world.level = levels.VOLUME_FREEZES
         here, there = list((await directories(world, a)).values())[:2]
         shard, other = (shard_of(ino) for ino in (here, there))
         (file, _) = await world.mutate(a, 1, shard, create(here, b"f"))

@@ -6,11 +6,9 @@ import errno
 import os
 from struct import Struct
 
-import msgspec
 import pytest
 import trio
 
-from cfs.core import levels
 from cfs.core.api.locking import OFFSET_MAX, LockKind
 from cfs.fs.gateway.fuse.kernel import session
 from cfs.fs.gateway.fuse.kernel.flags import LOCK_FLOCK
@@ -57,7 +55,6 @@ def test_a_lock_is_free_once_its_last_descriptor_is_closed(monkeypatch, is_local
 
     async def main():
         async with open_world() as world:
-            world.map = msgspec.structs.replace(world.map, level=levels.CLOSING_LOCKS)
             other = await world.client("b")
             ino = (await other.write_file("/f", b"", sync=True)).ino
             async with serving(world) as (kernel, operations):

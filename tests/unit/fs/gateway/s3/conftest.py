@@ -2,13 +2,14 @@
 
 import pytest
 
+from cfs.core import levels
 from tests.unit.fs.gateway.s3.served import NUMBERS, serve
 from tests.unit.fs.gateway.s3.users import serve_users
 
 
 @pytest.fixture(scope="module")
 def served(request):
-    with serve(getattr(request, "param", 1)) as running:
+    with serve(getattr(request, "param", levels.newest())) as running:
         yield running
 
 

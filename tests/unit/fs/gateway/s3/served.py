@@ -17,6 +17,8 @@ import trio
 from botocore.config import Config
 from msgspec.structs import replace
 
+from cfs.core import levels
+from cfs.core.api.annex import ANNEX
 from cfs.core.api.cluster import Role
 from cfs.core.api.s3 import Access, Bucket, Key
 from cfs.core.api.volumes import DIRECTORY, WHOLE_CLUSTER, Limits, Phase, Volume, Volumes
@@ -53,14 +55,23 @@ It is not in `conftest`, which is imported under two names.
 """
 BOTH_LAYOUTS = pytest.mark.parametrize(
     "served",
-    [pytest.param(1, id="dot-s3", marks=pytest.mark.acceptance), pytest.param(4, id="annexes")],
+    [
+        pytest.param(1, id="dot-s3", marks=[pytest.mark.acceptance, pytest.mark.old_level]),
+        pytest.param(levels.newest(), id="annexes"),
+    ],
     indirect=True,
     scope="module",
 )
 """Runs a test with both the old and the new storage layout of the S3 gateway's internal files.
 
-These are the layouts of feature level 1 (`.s3`) and level 4.
+The old layout (`.s3`) is that of the feature levels below 4.
 """
+
+
+def at_level(level: int) -> pytest.MarkDecorator:
+    """Run a test of an old feature level with a gateway of its own."""
+    parameter = pytest.param(level, marks=pytest.mark.old_level)
+    return pytest.mark.parametrize("served", [parameter], indirect=True, scope="module")
 
 
 class Served:
@@ -102,6 +113,14 @@ class Served:
         """Call an async function in the test S3 gateway's event loop, from another thread."""
         return trio.from_thread.run(function, *arguments, trio_token=self._token)
 
+    def hidden(self, bucket: str, *names: bytes) -> int:
+        """Return the inode at a path in a bucket's annex, which only the gateway can see."""
+        files = self.world.clients["gateway"]
+        ino = self.do(files.walk, f"/{bucket}").ino
+        for name in (ANNEX, *names):
+            ino = self.do(files.lookup, ino, name).ino
+        return ino
+
     def raise_level(self, level: int) -> None:
         """Raise the feature level of the cluster and all its clients."""
         self.level, self.world.map = level, replace(self.world.map, level=level)
@@ -110,9 +129,8 @@ class Served:
 
     async def _run(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
-        async with open_world(SystemClock()) as world, trio.open_nursery() as nursery:
+        async with open_world(SystemClock(), self.level) as world, trio.open_nursery() as nursery:
             self.world = world
-            world.map = replace(world.map, level=self.level)
             access = AccessTable(self._access, volumes=await self._make_volumes())
             await nursery.start(access.run)
             self.gateway = gateway = Gateway(
@@ -172,7 +190,9 @@ class Served:
 
 @contextlib.contextmanager
 def serve(
-    level: int = 1, table: Access | None = None, volumes: dict[str, Limits] | None = None
+    level: int = levels.newest(),
+    table: Access | None = None,
+    volumes: dict[str, Limits] | None = None,
 ) -> Iterator[Served]:
     connection.LOG = mock.Mock()  # another thread's lines would land between those of pytest
     served = Served(level, table, volumes)

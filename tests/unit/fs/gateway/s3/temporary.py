@@ -16,7 +16,6 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 from msgspec.structs import replace
 
-from cfs.core import levels
 from cfs.core.api.s3 import Key, Seal
 from cfs.core.api.volumes import Limits
 from cfs.fs.gateway.s3.auth import access
@@ -73,7 +72,7 @@ class Sts(Users):
 def serve_sts() -> Iterator[Sts]:
     with (
         mock.patch.object(access, "REFRESH_MIN_S", 0.0),
-        serve(levels.newest(), SEALED, volumes={"red": Limits()}) as served,
+        serve(table=SEALED, volumes={"red": Limits()}) as served,
     ):
         yield Sts(served)
 

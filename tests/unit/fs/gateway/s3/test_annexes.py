@@ -30,7 +30,6 @@ from tests.unit.fs.gateway.s3.test_races import body_of
 from tests.unit.fs.gateway.s3.test_uploads import begin, complete, send
 from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
 
-pytestmark = pytest.mark.parametrize("served", [4], indirect=True, scope="module", ids=["annexes"])
 KEYS = ["d/", "d//x", "d/f", "d/" + "y" * 300]
 
 

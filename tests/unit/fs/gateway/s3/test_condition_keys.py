@@ -1,7 +1,6 @@
 """Tests policy conditions on the object that a request stores or locks, and on the time."""
 
 import json
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
@@ -19,12 +18,6 @@ from tests.unit.fs.gateway.s3.users import TABLE, Users, may
 DAYS = "s3:object-lock-remaining-retention-days"
 
 
-@pytest.fixture(scope="module")
-def newest() -> Iterator[Users]:
-    with serve(levels.S3_LOCK_CONDITIONS, TABLE) as served:
-        yield Users(served)
-
-
 def bucket_with(users: Users, effect: str, action: str, *conditions: Any) -> str:
     """Create a bucket with Object Lock, and a policy statement for each condition."""
     bucket = users.bucket(ObjectLockEnabledForBucket=True)
@@ -39,9 +32,9 @@ def after(days: float) -> datetime:
 
 
 @pytest.mark.parametrize("how", ["put", "copy", "parts", "retention"])
-def test_a_policy_limits_retention_however_it_is_set(newest: Users, how: str) -> None:
+def test_a_policy_limits_retention_however_it_is_set(users: Users, how: str) -> None:
     bucket = bucket_with(
-        newest,
+        users,
         "Deny",
         "s3:PutObjectRetention",
         {"NumericGreaterThan": {DAYS: 90}},
@@ -51,39 +44,39 @@ def test_a_policy_limits_retention_however_it_is_set(newest: Users, how: str) ->
 
     def retains(days: float, mode: str = "COMPLIANCE") -> bool:
         if how == "retention":
-            newest.ann.put_object(Bucket=bucket, Key="k")
+            users.ann.put_object(Bucket=bucket, Key="k")
             retention = {"Mode": mode, "RetainUntilDate": after(days)}
-            return may(newest.ann.put_object_retention, bucket, "k", Retention=retention)
+            return may(users.ann.put_object_retention, bucket, "k", Retention=retention)
         lock = {"ObjectLockMode": mode, "ObjectLockRetainUntilDate": after(days)}
-        return may(lambda **_: store(newest, how, bucket, "k", **lock), bucket)
+        return may(lambda **_: store(users, how, bucket, "k", **lock), bucket)
 
     assert [retains(days) for days in (0.001, 7, 90, 90.01, 73_000)] == [0, 1, 1, 0, 0]
     assert not retains(30, "GOVERNANCE")
 
 
-def test_an_allow_holds_only_within_its_limits(newest: Users) -> None:
+def test_an_allow_holds_only_within_its_limits(users: Users) -> None:
     until = {"DateLessThanEquals": {"s3:object-lock-retain-until-date": after(10).isoformat()}}
     bucket = bucket_with(
-        newest,
+        users,
         "Allow",
         "s3:PutObject*",
         until,
         {"StringEquals": {"s3:object-lock-legal-hold": "ON"}},
     )
-    newest.ann.put_object(Bucket=bucket, Key="k")
-    retain = partial(may, newest.bob.put_object_retention, bucket, "k")
+    users.ann.put_object(Bucket=bucket, Key="k")
+    retain = partial(may, users.bob.put_object_retention, bucket, "k")
     assert not retain(Retention={"Mode": "GOVERNANCE", "RetainUntilDate": after(11)})
     assert retain(Retention={"Mode": "GOVERNANCE", "RetainUntilDate": after(9)})
-    hold = partial(may, newest.bob.put_object_legal_hold, bucket, "k")
+    hold = partial(may, users.bob.put_object_legal_hold, bucket, "k")
     assert [hold(LegalHold={"Status": status}) for status in ("ON", "OFF")] == [True, False]
 
 
-def test_a_minimum_also_forbids_removing_a_retention(newest: Users) -> None:
-    bucket = bucket_with(newest, "Deny", "s3:PutObjectRetention", {"NumericLessThan": {DAYS: 7}})
+def test_a_minimum_also_forbids_removing_a_retention(users: Users) -> None:
+    bucket = bucket_with(users, "Deny", "s3:PutObjectRetention", {"NumericLessThan": {DAYS: 7}})
     store(
-        newest, "put", bucket, "k", ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate=after(8)
+        users, "put", bucket, "k", ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate=after(8)
     )
-    assert not may(newest.ann.put_object_retention, bucket, "k", Retention={}, **BYPASS)
+    assert not may(users.ann.put_object_retention, bucket, "k", Retention={}, **BYPASS)
 
 
 @pytest.mark.parametrize(
@@ -95,21 +88,25 @@ def test_a_minimum_also_forbids_removing_a_retention(newest: Users) -> None:
         ({"NumericGreaterThanEquals": {"aws:EpochTime": 1 << 40}}, False),
     ],
 )
-def test_conditions_on_the_time(newest: Users, condition: Any, *, denied: bool) -> None:
-    bucket = bucket_with(newest, "Deny", "s3:PutObject", condition)
-    assert may(newest.ann.put_object, bucket, "k") != denied
+def test_conditions_on_the_time(users: Users, condition: Any, *, denied: bool) -> None:
+    bucket = bucket_with(users, "Deny", "s3:PutObject", condition)
+    assert may(users.ann.put_object, bucket, "k") != denied
 
 
-def test_conditions_that_cannot_be_evaluated_are_refused(newest: Users, users: Users) -> None:
-    for cluster, condition in (
-        (newest, {"DateLessThan": {"aws:CurrentTime": "tomorrow"}}),
-        (newest, {"DateLessThan": {DAYS: 7}}),
-        (newest, {"NumericLessThan": {"s3:object-lock-mode": 7}}),
-        (users, {"NumericLessThan": {DAYS: 7}}),  # an older gateway may be running
+def test_conditions_that_cannot_be_evaluated_are_refused(users: Users) -> None:
+    for condition in (
+        {"DateLessThan": {"aws:CurrentTime": "tomorrow"}},
+        {"DateLessThan": {DAYS: 7}},
+        {"NumericLessThan": {"s3:object-lock-mode": 7}},
     ):
-        assert (
-            code_of(partial(bucket_with, cluster, "Deny", "s3:*", condition)) == "MalformedPolicy"
-        )
+        assert code_of(partial(bucket_with, users, "Deny", "s3:*", condition)) == "MalformedPolicy"
+
+
+@pytest.mark.old_level
+def test_lock_conditions_are_refused_while_an_older_gateway_may_run() -> None:
+    with serve(levels.S3_LOCK_CONDITIONS - 1, TABLE) as served:
+        deny = partial(bucket_with, Users(served), "Deny", "s3:*", {"NumericLessThan": {DAYS: 7}})
+        assert code_of(deny) == "MalformedPolicy"
 
 
 @WAYS

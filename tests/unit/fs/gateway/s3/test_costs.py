@@ -2,7 +2,6 @@
 
 import pytest
 
-from cfs.core import levels
 from cfs.fs.client.limits import Limits
 from tests.unit.fs.client import world
 from tests.unit.fs.gateway.s3.served import serve
@@ -17,7 +16,7 @@ def gateway():
         patch.setattr(
             world, "Limits", lambda: Limits(serves_programs=False, linger_s=60, flush_age_s=60)
         )
-        with serve(levels.newest()) as served:
+        with serve() as served:
             patch.undo()
             yield served, served.client()
 

@@ -25,6 +25,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from cfs.core.api.annex import UPLOADS
 from cfs.core.errors import Corrupt
 from cfs.fs.gateway.s3.auth.signature import parse_query, signing_key
 from cfs.fs.gateway.s3.objects import metadata, uploads, writing
@@ -113,10 +114,10 @@ class Client:
             code = ET.fromstring(answer.body).findtext("Code", "")
         return Reply(answer.status, code, answer.headers, answer.body)
 
-    def set_xattr(self, path: str, name: bytes, value: bytes) -> None:
-        """Set an extended attribute as a program on a mount does."""
-        files = self.served.files
-        self.served.do(files.setxattr, self.attr(path).ino, name, value)
+    def set_xattr(self, ino: int, name: bytes, value: bytes) -> None:
+        """Set one of the gateway's extended attributes, as any program could below level 4."""
+        files = self.served.world.clients["gateway"]
+        self.served.do(files.setxattr, ino, name, value)
         self.served.do(files.sync)
 
     def attr(self, path: str) -> Any:
@@ -542,7 +543,7 @@ def test_form_part_headers_are_limited(client: Client, body: bytes) -> None:
     )
 
 
-# --- attributes that programs on a mount can set
+# --- damaged attributes of the gateway
 
 words = st.sampled_from(["", "a\r\nb", "a/b", "<", "\0", "x" * 300, "Content-Length", "sha1"])
 stored_values = json_values | words | st.dictionaries(words, words) | st.lists(st.integers(-9, 9))
@@ -566,7 +567,7 @@ def test_corrupt_object_metadata(gateway: Served) -> None:
         client = Client(gateway)
         client.send_request("PUT", "?versioning", body=DOCUMENTS["PUT ?versioning"].encode())
         whole = {"version": client.attr("/k").data_version, "etag": "e"}
-        client.set_xattr("/k", metadata.XATTR, json.dumps(whole | fields).encode())
+        client.set_xattr(client.attr("/k").ino, metadata.XATTR, json.dumps(whole | fields).encode())
         headers = {"x-amz-checksum-mode": "ENABLED", "x-amz-object-attributes": "Checksum"}
         for target in ("/k", "/k?attributes", "/k?tagging", "?versions"):
             assert client.send_request("GET", target, headers).status == 200
@@ -591,7 +592,9 @@ def test_corrupt_upload_records(gateway: Served) -> None:
         client.send_request("PUT", "/k?uploadId=UPLOAD&partNumber=1", summed, b"x")
         record = {"key": "k", "user": "root", "notes": {}} | fields
         client.set_xattr(
-            f"/.s3/uploads/{client.upload}", uploads.XATTR, json.dumps(record).encode()
+            gateway.hidden(client.bucket, UPLOADS, client.upload.encode()),
+            uploads.XATTR,
+            json.dumps(record).encode(),
         )
         assert client.send_request("GET", "?uploads").status == 200
         line = "POST /k?uploadId=UPLOAD"
@@ -601,9 +604,10 @@ def test_corrupt_upload_records(gateway: Served) -> None:
 
 
 def test_stray_entries_among_uploads_and_parts(client: Client) -> None:
-    files, part = client.served.files, client.attr(f"/.s3/uploads/{client.upload}/00001").ino
-    for path in ("", f"/{client.upload}"):
-        client.served.do(files.link, part, client.attr(f"/.s3/uploads{path}").ino, b"\xff")
+    files, upload = client.served.world.clients["gateway"], client.upload.encode()
+    part = client.served.hidden(client.bucket, UPLOADS, upload, b"00001")
+    for path in ([UPLOADS], [UPLOADS, upload]):
+        client.served.do(files.link, part, client.served.hidden(client.bucket, *path), b"\xff")
     client.served.do(files.sync)
     assert client.send_request("GET", "?uploads").body.count(b"<Upload>") == 1
     assert client.send_request("GET", "/k?uploadId=UPLOAD").body.count(b"<Part>") == 1
@@ -617,7 +621,7 @@ def test_corrupt_bucket_settings(gateway: Served) -> None:
     @example("cors", '[{"x":' + "[" * 50_000)
     def check(name: str, value: str) -> None:
         client = Client(gateway)
-        client.set_xattr("", PREFIX + name.encode(), value.encode())
+        client.set_xattr(client.attr("").ino, PREFIX + name.encode(), value.encode())
         with suppress(Corrupt):
             gateway.do(read_settings, gateway.files, client.attr("").ino)
             for word in ("cors", "lifecycle", "policy", "tagging", "versioning"):

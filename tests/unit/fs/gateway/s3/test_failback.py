@@ -68,7 +68,7 @@ def test_versions_unusual_keys_and_etags_are_merged() -> None:
         assert await site_b.etags(b"d//x") == ["third", "second", "common"]
         assert await other.etags(b"d/./y") == ["here"]
 
-    with_sites(scenario, level=4)
+    with_sites(scenario)
 
 
 @pytest.mark.parametrize("both_changed", [False, True])
@@ -98,4 +98,4 @@ def test_a_merge_adopts_only_bucket_settings_that_protect(*, both_changed: bool)
             tags={"a": "b"},
         )
 
-    with_sites(scenario, level=4)
+    with_sites(scenario)

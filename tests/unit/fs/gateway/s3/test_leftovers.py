@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from cfs.core.api.annex import UPLOADS
 from cfs.core.errors import FsError
 from cfs.fs.gateway.s3.objects.metadata import FOLDER
 from cfs.fs.gateway.s3.objects.writing import SMALL_BYTES
@@ -37,7 +38,7 @@ def leave(served: Served, path: str, directories: list[bytes], file: bytes = b""
     """Create the directories and temporary file that a gateway crash during a PUT leaves."""
 
     async def make() -> None:
-        files = served.files
+        files = served.world.clients["gateway"]
         parent = (await files.walk(path)).ino
         for name in directories:
             parent = (await files.mkdir(parent, name, 0o755)).ino
@@ -131,7 +132,7 @@ def test_only_objects_prevent_bucket_deletion(s3, served, bucket) -> None:
     s3.create_multipart_upload(Bucket=bucket, Key="parts")
     s3.put_object(Bucket=bucket, Key="g/h/a")
     assert code_of(s3.delete_bucket, Bucket=bucket) == "BucketNotEmpty"
-    assert names_in(served, f"/{bucket}") == [b".s3", b"d", b"f", b"g"]
+    assert names_in(served, f"/{bucket}") == [b"d", b"f", b"g"]
     s3.delete_object(Bucket=bucket, Key="g/h/a")
     s3.delete_bucket(Bucket=bucket)
     assert bucket.encode() not in names_in(served, "/")
@@ -145,6 +146,7 @@ def test_a_user_created_directory_prevents_bucket_deletion(s3, served, bucket) -
 
 def test_an_incomplete_part_does_not_prevent_an_abort(s3, served, bucket) -> None:
     upload = s3.create_multipart_upload(Bucket=bucket, Key="a")["UploadId"]
-    leave(served, f"/{bucket}/.s3/uploads/{upload}", [], UNFINISHED)
+    directory = served.hidden(bucket, UPLOADS, upload.encode())
+    served.do(served.world.clients["gateway"].mknod, directory, UNFINISHED, stat.S_IFREG | 0o644)
     s3.abort_multipart_upload(Bucket=bucket, Key="a", UploadId=upload)
     assert names_in(served, f"/{bucket}") == []

@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 import pytest
 
+from cfs.core import levels
 from cfs.core.errors import Unavailable
 from tests.unit.fs.gateway.s3.mounted import Mount
 from tests.unit.fs.gateway.s3.served import ANN, Served, serve
@@ -91,14 +92,16 @@ async def write_old_bucket(served: Served) -> None:
     await files.sync()
 
 
-def test_a_legacy_bucket_is_migrated_at_level_4_and_only_protected_before(served: Served) -> None:
+def test_a_legacy_bucket_is_migrated_after_an_upgrade_and_only_protected_before(
+    served: Served,
+) -> None:
     s3, mount = served.client(), Mount(served, BUCKET)
     assert versions_of(s3, BUCKET) == VERSIONS
     before = contents(s3, BUCKET)
     assert all(etag == f'"{hashlib.md5(body).hexdigest()}"' for body, etag in before.values())
     served.do(served.gateway.migration.run_once)
     assert (mount.names(), mount.stat(".s3").mode & 0o777) == ([".s3", "d"], 0o700)
-    served.raise_level(4)
+    served.raise_level(levels.newest())
     served.do(served.gateway.migration.run_once)
     assert (mount.names(), versions_of(s3, BUCKET)) == (["d"], VERSIONS)
     assert contents(s3, BUCKET) == before
@@ -113,7 +116,7 @@ def test_a_legacy_bucket_is_migrated_at_level_4_and_only_protected_before(served
 
 def test_requests_succeed_while_migrating_gateways_crash(served: Served, monkeypatch) -> None:
     s3, files = served.client(), served.gateway.expiry._files
-    served.raise_level(4)
+    served.raise_level(levels.newest())
     new = s3.put_object(Bucket=BUCKET, Key="d/f", Body=b"new")["VersionId"]
     expected, rename, passes = versions_of(s3, BUCKET), files.rename, 0
     assert len(expected) == len(VERSIONS) + 1
@@ -149,6 +152,6 @@ def test_a_bucket_that_was_given_to_a_user_with_chown_r_is_migrated(served: Serv
             mount.chown("/".join(parts[:depth]), ANN)
     ann = served.client(ANN)
     assert versions_of(ann, BUCKET) == VERSIONS
-    served.raise_level(4)
+    served.raise_level(levels.newest())
     served.do(served.gateway.migration.run_once)
     assert (mount.names(), versions_of(ann, BUCKET)) == (["d"], VERSIONS)

@@ -26,7 +26,6 @@ from cfs.fs.gateway.s3.objects.tree import GATEWAY
 from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 from tests.unit.fs.gateway.s3.served import NUMBERS, ROOT
 
-ANNEXES = pytest.mark.parametrize("served", [4], indirect=True, scope="module")
 TAGGED = {"StringEquals": {"s3:ExistingObjectTag/public": "yes"}}
 
 
@@ -165,7 +164,6 @@ def moved(served, monkeypatch):
     return SimpleNamespace(minio=minio, run=run, contents=contents, s3=s3, bucket=bucket)
 
 
-@ANNEXES
 def test_passes_converge_in_spite_of_faults(moved):
     minio = moved.minio
     first, *_ = (minio.add(b"a", data) for data in (b"a1", b"a2", b"a3"))  # all at one time
@@ -192,7 +190,6 @@ def test_passes_converge_in_spite_of_faults(moved):
     assert moved.contents() == [b"a3", b"a2", b"a1", b"ours", b"c", b"d", b"d"]
 
 
-@ANNEXES
 def test_a_lifecycle_rule_never_deletes_more_than_it_did(moved):
     expires = "<Status>Enabled</Status><Expiration><Days>1</Days></Expiration>"
     rules = {

@@ -21,7 +21,7 @@ from cfs.fs.gateway.s3.api.members import WITH_TAGS
 from cfs.fs.local_s3 import documents
 from cfs.fs.notifications import rules
 from tests.system.cluster import until
-from tests.unit.fs.gateway.s3.served import ANN, BOB, ROOT, http_request, serve
+from tests.unit.fs.gateway.s3.served import ANN, BOB, ROOT, at_level, http_request, serve
 from tests.unit.fs.gateway.s3.test_objects import code_of
 from tests.unit.fs.gateway.s3.test_requests import signed
 from tests.unit.fs.gateway.s3.users import CARL, TABLE, Users
@@ -53,7 +53,7 @@ class Leader:
 
 @pytest.fixture(scope="module")
 def team():
-    with serve(levels.NOTIFICATIONS, TABLE) as served:
+    with serve(table=TABLE) as served:
         yield Users(served)
 
 
@@ -137,6 +137,7 @@ def test_only_the_owner_and_those_whom_the_policy_names_use_the_rules(team):
     assert get(team.bob, bucket) == configuration()
 
 
+@at_level(levels.NOTIFICATIONS - 1)
 def test_an_older_cluster_has_no_rules_and_says_why(served, s3, bucket):
     served.gateway.notifier._root = leader = Leader()
     put(s3, bucket, {})

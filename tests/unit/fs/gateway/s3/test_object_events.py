@@ -4,12 +4,10 @@ import urllib.request
 
 import pytest
 
-from cfs.core import levels
 from cfs.fs.gateway.s3.objects import expiry
 from cfs.fs.gateway.s3.objects.settings import DAY_MS
 from tests.unit.fs.client.receiver import Receiver
 
-pytestmark = pytest.mark.parametrize("served", [levels.NOTIFICATIONS], indirect=True)
 PUT, DELETE = "ObjectCreated:Put", "ObjectRemoved:Delete"
 MARKER = "ObjectRemoved:DeleteMarkerCreated"
 LARGE = bytes(1 << 20) + b"1"

@@ -84,7 +84,7 @@ def test_ordinary_parameters_select_no_operation(served: Served, bucket: str, qu
     ("options", "code"),
     [
         ({"WriteOffsetBytes": 4}, "NotImplemented"),
-        ({"ObjectLockRetainUntilDate": "2100-01-01"}, "NotImplemented"),
+        ({"ObjectLockRetainUntilDate": "2100-01-01"}, "InvalidRequest"),
         ({"ChecksumXXHASH64": "AAAAAAAAAAA="}, "InvalidRequest"),
         ({"ChecksumSHA512": base64.b64encode(bytes(64)).decode()}, "BadDigest"),
         ({"ChecksumMD5": base64.b64encode(bytes(16)).decode()}, "BadDigest"),

@@ -8,9 +8,10 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
+from cfs.core.api.protection import PROTECTION_LEVEL
 from cfs.fs.gateway.s3.objects.settings import write_setting
 from cfs.fs.gateway.s3.objects.tree import GATEWAY, Bucket
-from tests.unit.fs.gateway.s3.served import ANN, BOTH_LAYOUTS, http_request
+from tests.unit.fs.gateway.s3.served import ANN, BOTH_LAYOUTS, at_level, http_request
 from tests.unit.fs.gateway.s3.test_objects import code_of, keys_of
 from tests.unit.fs.gateway.s3.test_versions import set_versioning, versions_of
 
@@ -229,6 +230,7 @@ def test_buckets_are_listed_by_prefix_and_in_pages(s3, bucket) -> None:
     assert result == [names[:2], names[2:4], names[4:]]
 
 
+@at_level(PROTECTION_LEVEL - 1)
 def test_no_bucket_is_created_if_object_lock_is_unavailable(s3, bucket) -> None:
     target = {"Bucket": f"{bucket}-locked"}
     assert code_of(s3.create_bucket, **target, ObjectLockEnabledForBucket=True) == "NotImplemented"

@@ -27,7 +27,7 @@ VOLUMES = {"red": Limits(), "blue": Limits(), "slow": Limits(operations_per_s=10
 @pytest.fixture(scope="module")
 def served():
     table = Access(keys=(ROOT, ANN, RED, BLUE, SLOW), buckets=(LINKED,), private=True)
-    with serve(7, table, VOLUMES) as running:
+    with serve(table=table, volumes=VOLUMES) as running:
         running.files.client.reaches_volumes = True
         for key in (ROOT, RED, BLUE):
             running.client(key).create_bucket(Bucket="photos")

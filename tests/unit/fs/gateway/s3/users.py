@@ -81,7 +81,7 @@ class Users:
 
 @contextmanager
 def serve_users() -> Iterator[Users]:
-    with serve(4, TABLE) as served:
+    with serve(table=TABLE) as served:
         yield Users(served)
 
 

@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
-import msgspec
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api.snapshots import Snapshot
 from cfs.core.errors import FsError, Unavailable
 from cfs.core.meta import commands
@@ -125,13 +125,11 @@ class Sites:
         return epoch
 
 
-def with_sites(scenario: Callable[[Sites], Awaitable[None]], level: int = 2) -> None:
+def with_sites(scenario: Callable[[Sites], Awaitable[None]], level: int = levels.newest()) -> None:
     """Run a two-site scenario on virtual time."""
 
     async def main() -> None:
-        async with open_world() as left, open_world() as right:
-            for world in (left, right):
-                world.map = msgspec.structs.replace(world.map, level=level)
+        async with open_world(level=level) as left, open_world(level=level) as right:
             await scenario(Sites(left, right, await left.client("first")))
             for world in (left, right):
                 world.nursery.cancel_scope.cancel()

@@ -14,9 +14,8 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from cfs.core.api.annex import ANNEX_LEVEL
 from cfs.core.api.locking import OFFSET_MAX, LockKind
-from cfs.core.api.protection import PROTECTION_LEVEL, Protection
+from cfs.core.api.protection import Protection
 from cfs.core.errors import FsError, Refused, Unavailable
 from cfs.core.meta import acl
 from cfs.fs.client.annexes import S3_METADATA_XATTR
@@ -369,7 +368,7 @@ def test_protected_files_are_not_replaced_and_merged_files_stay_protected() -> N
     async def protect(client: Files, path: str, **flags: Any) -> None:
         await client.retention.set_flags((await client.walk(path)).ino, **flags)
 
-    with_sites(scenario, level=PROTECTION_LEVEL)
+    with_sites(scenario)
 
 
 @pytest.mark.parametrize("merge", [True, False])
@@ -408,7 +407,7 @@ def test_the_state_of_s3_gateways_comes_with_its_directory(
         notes = json.loads(await b.getxattr(attr.ino, S3_METADATA_XATTR))
         assert (identity(notes["ino"]), notes["version"]) == (identity(attr.ino), attr.data_version)
 
-    with_sites(scenario, level=ANNEX_LEVEL)
+    with_sites(scenario)
 
 
 @pytest.mark.parametrize("seed", range(40))
