@@ -25,7 +25,7 @@ from cfs.fs.gateway.s3.auth.admitted import Admitted
 from cfs.fs.gateway.s3.auth.signature import parse_query
 from cfs.fs.gateway.s3.objects import keys
 from cfs.fs.gateway.s3.objects.metadata import listed_metadata, read_metadata
-from cfs.fs.gateway.s3.objects.tree import Tree
+from cfs.fs.gateway.s3.objects.tree import Route, Tree
 from cfs.fs.gateway.s3.objects.walk import LIST
 from cfs.fs.gateway.s3.protocol.errors import S3Error
 from cfs.fs.gateway.s3.protocol.request import S3Request
@@ -123,8 +123,8 @@ class ListenOperations:
     ) -> ObjectEvent | None:
         """Return as much of an event as a listing of the prefix would show. Raises EACCES.
 
-        If the key's directory is gone, its permissions are unknown, so only the file's owner learns
-        of the event.
+        If the file's directory is no longer on the key's path, the permissions on that path say
+        nothing about the file, so only its owner learns of the event.
         """
         caller = bucket.principal.caller
         if caller is None and bucket.guest is None:
@@ -140,6 +140,8 @@ class ListenOperations:
         assert reader is not None
         if reader.uid == event.uid:
             return event
+        if not await self._was_held_on(bucket, route, event.parent):
+            return None
         file = await self._tree.lookup(bucket, event.key)
         if file is None:
             is_known = route.is_complete or not keys.is_part(route.parts[len(route.dentries)])
@@ -147,6 +149,17 @@ class ListenOperations:
         metadata = await read_metadata(self._tree.files, file.attr)
         is_listed = listed_metadata(file.attr, metadata, caller).etag == event.etag
         return event if is_listed else replace(event, etag="")
+
+    async def _was_held_on(self, bucket: Admitted, route: Route, parent: int) -> bool:
+        """Return whether a file's directory ends a route, or is hidden on it. Raises ENOENT."""
+        if len(route.parts) == 1 or (route.is_complete and parent == route.guard.ino):
+            return True  # a key without a slash belongs to the bucket, even if it was hidden
+        areas = {area.attr.ino async for area, _ in self._tree.areas.on(bucket, route)}
+        passed = {directory.ino for directory in route.directories}
+        while areas and parent and parent not in areas and parent not in passed:
+            passed.add(parent)  # concurrent renames could show a cycle
+            parent = (await self._tree.files.getattr(parent)).parent
+        return parent in areas
 
 
 def _rule(request: S3Request) -> Rule:

@@ -18,6 +18,8 @@ from cfs.core import levels
 from cfs.core.api.notifications import GetRules, Heard, SetRules, Subscription, Subscriptions
 from cfs.core.api.object_events import EventKind, ObjectEvent
 from cfs.fs.gateway.s3.api.members import WITH_TAGS
+from cfs.fs.gateway.s3.objects.buckets import principal_of
+from cfs.fs.gateway.s3.objects.tree import Bucket
 from cfs.fs.local_s3 import documents
 from cfs.fs.notifications import rules
 from tests.system.cluster import until
@@ -165,6 +167,12 @@ def event(key, kind=EventKind.PUT, **fields):
     return ObjectEvent(kind=kind, key=key.encode(), stamp=1, time_ns=0, **fields)
 
 
+def holder(team, bucket, key):
+    """Return the directory that has the name of an object's file, which may be a hidden one."""
+    opened = Bucket(bucket, team.stat(bucket).ino, principal_of(ROOT))
+    return team.served.do(team.served.gateway.objects.tree.find, opened, key.encode()).dentry.parent
+
+
 def heard(response, last):
     """Return the objects of a stream's events by key, up to the one with the key `last`."""
     found = {}
@@ -218,8 +226,10 @@ def test_a_listener_sees_what_its_listing_shows(team, leader):
     leader.events += [
         event("gone/anns", EventKind.DELETE, uid=ANN.uid),
         event("gone/bobs", EventKind.DELETE, uid=BOB.uid),
-        event("open/deleted", EventKind.DELETE, uid=ANN.uid),
-        *(event(key, etag=etag, uid=ANN.uid) for key in keys),
+        event(
+            "open/deleted", EventKind.DELETE, uid=ANN.uid, parent=team.stat(f"{bucket}/open").ino
+        ),
+        *(event(key, etag=etag, uid=ANN.uid, parent=holder(team, bucket, key)) for key in keys),
     ]
     listed = {o["Key"]: o["ETag"] for o in team.bob.list_objects_v2(Bucket=bucket)["Contents"]}
     with listening(team, bucket, BOB) as response:
@@ -230,6 +240,27 @@ def test_a_listener_sees_what_its_listing_shows(team, leader):
     assert [key for key in listed if etag in listed[key]] == ["open/a"]
     with listening(team, bucket, BOB, more=[("prefix", "closed/")]) as response:
         assert response.status == 403
+
+
+@pytest.mark.parametrize("elsewhere", ["", "out"])
+def test_a_listener_hears_no_name_of_a_closed_folder_whose_path_is_reused(team, leader, elsewhere):
+    secrets = ("out/secret", "out/sub/secret", "out//secret", "out/reused")
+    bucket, files = team.bucket(*secrets), team.served.files
+    team.change(f"{bucket}/out", mode=0o700)
+    leader.events += [event(k, uid=ANN.uid, parent=holder(team, bucket, k)) for k in secrets]
+    top = team.stat(bucket).ino
+    team.served.do(files.rename, top, b"out", top, b"old")
+    keys = ("out/reused", "out/sub/new", "out//new", "last")
+    for key in keys:
+        team.ann.put_object(Bucket=bucket, Key=key, Body=b"data")
+    for path in "", "out", "out/sub":
+        team.change(f"{bucket}/{path}", mode=0o755)
+    team.served.do(files.rename, top, b"old", team.stat(f"{bucket}/{elsewhere}").ino, b"older")
+    leader.events += [event(k, uid=ANN.uid, parent=holder(team, bucket, k)) for k in keys[1:]]
+    with listening(team, bucket, BOB) as response:
+        assert tuple(heard(response, "last")) == keys[1:]
+    with listening(team, bucket, ANN) as response:
+        assert tuple(heard(response, "last")) == (*secrets, *keys[1:])
 
 
 @pytest.mark.usefixtures("leader")
