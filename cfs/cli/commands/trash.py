@@ -130,7 +130,12 @@ def undelete(
     message = f"{inside}: {restored} restored" + (
         f", {skipped} skipped (path exists)" if skipped else ""
     )
+    if outcome.hidden:
+        message += f", {len(outcome.hidden)} S3 versions or hidden objects left in the trash"
     report("restored", message, as_json=as_json, path=inside, restored=restored, left=skipped)
+    for hidden in outcome.hidden:
+        message = f"left: {one_line(hidden)}: undelete it by this name, or restore a snapshot"
+        report("left_in_trash", message, as_json=as_json, path=hidden)
     for directory, name in outcome.lost_classes.items():
         message = f"{one_line(directory)} had the storage class {name}, which no longer exists"
         report("class_not_restored", message, as_json=as_json, path=directory, storage_class=name)

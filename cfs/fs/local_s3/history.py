@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from itertools import islice
+from typing import NamedTuple
 from urllib.parse import quote
 
 import msgspec
@@ -46,7 +47,7 @@ from cfs.fs.trash.calls import Place
 from cfs.fs.trash.client_calls import ClientCalls
 from cfs.fs.trash.entries import DeletedEntry, oldest_first, scan
 from cfs.fs.trash.search import Search
-from cfs.fs.trash.undelete import ONLY_BY_NAME, undelete_at
+from cfs.fs.trash.undelete import ONLY_BY_NAME, Authorized, undelete_authorized
 
 TRASH_ENTRIES_MAX = 100_000
 """The most entries of the trash that a request reads, since it holds them in memory."""
@@ -54,6 +55,14 @@ DEPTH_MAX = 1024
 """The most names in the path of a deleted file that a request considers."""
 OpenFiles = Callable[[], AbstractAsyncContextManager[Files]]
 """Opens an administrator's client that no gateway uses."""
+
+
+class _Shown(NamedTuple):
+    """A page of the trash that a user may see."""
+
+    page: ObjectPage
+    inodes: dict[str, int]
+    """The trash entry behind each path of the page."""
 
 
 class History:
@@ -167,32 +176,42 @@ class History:
     async def trash_page(self, prefix: str, after: str, limit: int) -> ObjectPage:
         """List the deleted files whose paths start with a prefix, in all folders."""
         async with self._open_files() as files:
-            return await self._deleted(files, prefix, after, limit)
+            return (await self._deleted(files, prefix, after, limit)).page
 
     async def undelete(self, path: str) -> None:
         """Move a file out of the trash, with its deleted folders. Nothing is overwritten."""
         async with self._open_files() as files:
-            page = await self._deleted(files, path, "", 1)
-            if page.partial:  # it may lack the newest version, which may be another user's
-                page = await self._deleted(files, path, "", 1, exact=True)
-            if page.partial:
+            shown = await self._deleted(files, path, "", 1)
+            if shown.page.partial:  # it may lack the newest version, which may be another user's
+                shown = await self._deleted(files, path, "", 1, exact=True)
+            if shown.page.partial:
                 raise Refused(f"the trash is too large to restore {path} here; use cfs undelete")
-            if [entry.path for entry in page.entries] != [path]:
+            if [entry.path for entry in shown.page.entries] != [path]:
                 raise NotFound(f"{path} is not in the trash, or is not yours; see its listing")
-            await self._undelete(files, path)
+            await self._undelete(files, shown, path)
 
     async def undelete_page(self, prefix: str, after: str, limit: int) -> Progress:
         """Undelete the files of a page of `trash_page`."""
         async with self._open_files() as files:
-            page = await self._deleted(files, prefix, after, limit)
-            if page.partial:
+            shown = await self._deleted(files, prefix, after, limit)
+            if shown.page.partial:
                 raise Refused("the trash is too large to restore a folder here; use cfs undelete")
-            return await for_each(page, partial(self._undelete, files), at_once=1)
+            return await for_each(shown.page, partial(self._undelete, files, shown), at_once=1)
 
-    async def _undelete(self, files: Files, path: str) -> None:
+    async def _undelete(self, files: Files, shown: _Shown, path: str) -> None:
         bucket, route = await self._own(*await self._admit("PUT", path), path)
         route.check_addition(bucket.principal.caller)
-        restore = partial(undelete_at, self._place(files, path), entries_max=TRASH_ENTRIES_MAX)
+        names = tuple(filter(None, self._place(files, "").inside.split("/")))
+        directories = {names: bucket.ino}
+        for dentry, directory in zip(route.dentries, route.directories[1:], strict=True):
+            names += (os.fsdecode(dentry.name),)
+            directories[names] = directory.ino
+        restore = partial(
+            undelete_authorized,
+            self._place(files, path),
+            Authorized(shown.inodes[path], directories),
+            entries_max=TRASH_ENTRIES_MAX,
+        )
         outcome = await trio.to_thread.run_sync(restore)
         outcome.check()
         if outcome.left:
@@ -200,13 +219,13 @@ class History:
 
     async def _deleted(
         self, files: Files, prefix: str, after: str, limit: int, *, exact: bool = False
-    ) -> ObjectPage:
+    ) -> _Shown:
         """List the trash. With `exact`, the prefix is a whole path, and only that is searched."""
         bucket, _ = await self._admit_listing(prefix, flat=True)
         folder = prefix if exact else prefix.rpartition("/")[0]
         top = self._place(files, "").inside.rstrip("/") + "/"
         if folder and not all(map(keys.is_part, key_of(folder).split(b"/"))):
-            return ObjectPage(entries=[], next="")
+            return _Shown(ObjectPage(entries=[], next=""), {})
         read = await trio.to_thread.run_sync(
             partial(_read_trash, self._place(files, folder), exact=exact)
         )
@@ -224,7 +243,8 @@ class History:
                 break
         following = entries[limit - 1].path if len(entries) > limit else ""
         is_partial = len(read) == TRASH_ENTRIES_MAX or visible.is_partial
-        return ObjectPage(entries=entries[:limit], next=following, partial=is_partial)
+        page = ObjectPage(entries=entries[:limit], next=following, partial=is_partial)
+        return _Shown(page, {entry.path: newest[entry.path].ino for entry in page.entries})
 
     def _place(self, files: Files, path: str) -> Place:
         namespace = self._local.access.namespace(self._requester.key)

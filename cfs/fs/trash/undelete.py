@@ -17,6 +17,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -34,7 +35,8 @@ from cfs.fs.trash.search import Search
 POLL_S = 0.1
 _SCRATCH = ".cfs-taking-over-"
 """Prefix of the temporary files of restores and clones (`cfs.fs.client.tree_copy`)."""
-ONLY_BY_NAME = (_SCRATCH, TRASHED_PREFIX.decode())
+_HIDDEN = TRASHED_PREFIX.decode()
+ONLY_BY_NAME = (_SCRATCH, _HIDDEN)
 """Prefixes of temporary and hidden S3 files, which are not restored with their directory."""
 
 _Names = tuple[str, ...]
@@ -52,6 +54,8 @@ class Outcome:
     """The error message for each path that could not be restored from the trash."""
     lost_classes: dict[str, str] = field(default_factory=dict)
     """The storage class of each restored directory, if that class no longer exists."""
+    hidden: list[str] = field(default_factory=list)
+    """The paths of the S3 versions, and of the keys that are no paths, that stay in the trash."""
 
     def check(self) -> None:
         """Raise Refused if a path could not be restored."""
@@ -68,26 +72,37 @@ class _Directory:
     descriptor: int
 
 
+@dataclass(frozen=True, slots=True)
+class Authorized:
+    """The inodes on which a user's right to an undelete was checked."""
+
+    entry: int
+    directories: Mapping[_Names, int]
+    """The existing directories on the entry's path, by their paths; it may begin below the root."""
+
+
 def undelete_at(place: Place, *, entries_max: int | None = None) -> Outcome:
     """Restore the newest trash entry of each path at and below a given path.
 
     Raises NotFound, and Refused if more than `entries_max` entries would have to be read.
     """
-
-    def limited(entries: Iterable[DeletedEntry]) -> list[DeletedEntry]:
-        read = list(entries if entries_max is None else islice(entries, entries_max + 1))
-        if entries_max is not None and len(read) > entries_max:
-            raise Refused(
-                f"{place.inside} is too large to restore here, with over {entries_max} trash "
-                "entries to read; use cfs undelete"
-            )
-        return oldest_first(read)
-
+    limited = partial(_limited, place, entries_max)
     search = Search.open(place)
     if search is not None and (entries := _related(search, limited)) is not None:
         return _Undelete(place, entries, search).run()
     single = _single_file(place) if search is None else []
     return _Undelete(place, single or limited(scan(place.calls))).run()
+
+
+def undelete_authorized(place: Place, authorized: Authorized, *, entries_max: int) -> Outcome:
+    """Restore exactly one file, with its deleted parents. Raises as `undelete_at` does."""
+    if (search := Search.open(place)) is not None:
+        entries = _with_link_targets(search, [*search.ancestors, *search.versions])
+    elif (single := _single_file(place)) and single[0].ino == authorized.entry:
+        entries = single
+    else:
+        entries = _limited(place, entries_max, scan(place.calls))
+    return _Undelete(place, entries, search, authorized).run()
 
 
 def wait_for_job(state: Callable[[], Mapping[str, Any]], cancel: Callable[[], object]) -> None:
@@ -100,6 +115,18 @@ def wait_for_job(state: Callable[[], Mapping[str, Any]], cancel: Callable[[], ob
         time.sleep(POLL_S)
 
 
+def _limited(
+    place: Place, entries_max: int | None, entries: Iterable[DeletedEntry]
+) -> list[DeletedEntry]:
+    read = list(entries if entries_max is None else islice(entries, entries_max + 1))
+    if entries_max is not None and len(read) > entries_max:
+        raise Refused(
+            f"{place.inside} is too large to restore here, with over {entries_max} trash "
+            "entries to read; use cfs undelete"
+        )
+    return oldest_first(read)
+
+
 def _related(
     search: Search, limited: Callable[[Iterable[DeletedEntry]], list[DeletedEntry]]
 ) -> list[DeletedEntry] | None:
@@ -110,7 +137,10 @@ def _related(
     below = search.below()
     if below is None:
         return None
-    entries = [*search.ancestors, *search.versions, *limited(below)]
+    return _with_link_targets(search, [*search.ancestors, *search.versions, *limited(below)])
+
+
+def _with_link_targets(search: Search, entries: list[DeletedEntry]) -> list[DeletedEntry]:
     linked = {entry.file for entry in entries} - {entry.ino for entry in entries}
     return oldest_first([*entries, *filter(None, map(search.entry_of, linked))])
 
@@ -133,18 +163,23 @@ class _Undelete:
     """The state of one undelete operation."""
 
     def __init__(
-        self, place: Place, entries: list[DeletedEntry], search: Search | None = None
+        self,
+        place: Place,
+        entries: list[DeletedEntry],
+        search: Search | None = None,
+        authorized: Authorized | None = None,
     ) -> None:
         """`search` finds the rest of the trash, if `entries` are only those related to the path."""
         self._search = search
+        self._authorized = authorized
         self._calls = place.calls
         self._allowance = Allowance(place.calls)
         self._root = place.calls.root
         self._top = place.inside
         self._entries = entries
         self._by_ino = {entry.ino: entry for entry in entries}
-        self._plan = self._choose(place.inside)
         self._outcome = Outcome()
+        self._plan = self._choose(place.inside)
         self._stack: list[_Directory] = []
         self._done: set[int] = set()
         """The trash entries that have been restored, by inode."""
@@ -171,13 +206,7 @@ class _Undelete:
     def _choose(self, inside: str) -> dict[_Names, DeletedEntry]:
         """Pick the newest trash entry of each path to restore, and any deleted parents."""
         top = _names(inside)
-        plan = {
-            names: entry  # they come oldest first
-            for entry in self._entries
-            if entry.path.startswith("/")
-            and (names := _names(entry.path))[: len(top)] == top
-            and not any(name.startswith(ONLY_BY_NAME) for name in names[len(top) :])
-        }
+        plan = self._newest_below(top)
         for entry in self._entries:
             if (
                 entry.is_directory
@@ -190,6 +219,24 @@ class _Undelete:
         ancestor = plan.get(top)
         while ancestor is not None and (ancestor := self._by_ino.get(ancestor.parent)) is not None:
             plan[_names(ancestor.path)] = ancestor
+        return plan
+
+    def _newest_below(self, top: _Names) -> dict[_Names, DeletedEntry]:
+        """Return the entries to restore at and below a path, and note the hidden ones left out."""
+        plan: dict[_Names, DeletedEntry] = {}
+        hidden: set[str] = set()
+        for entry in self._entries:  # they come oldest first
+            if not entry.path.startswith("/") or (names := _names(entry.path))[: len(top)] != top:
+                continue
+            if self._authorized is not None and (entry.ino, names) != (self._authorized.entry, top):
+                continue
+            if not any(name.startswith(ONLY_BY_NAME) for name in names[len(top) :]):
+                plan[names] = entry
+            elif names[-1].startswith(_HIDDEN):
+                hidden.add(entry.path)
+        if self._authorized is not None and not plan:
+            raise NotFound(f"{self._top} has left the trash meanwhile; see its listing")
+        self._outcome.hidden = sorted(hidden)
         return plan
 
     def _omit_obsolete_journals(self) -> None:
@@ -248,8 +295,24 @@ class _Undelete:
             self._fail(entry, error)
 
     def _enter(self, names: _Names) -> None:
-        self._stack.append(
-            _Directory(names, self._calls.open_directory(names[-1], self._stack[-1].descriptor))
+        descriptor = self._calls.open_directory(names[-1], self._stack[-1].descriptor)
+        if not self._is_authorized(_Directory(names, descriptor)):
+            self._calls.close(descriptor)
+            raise Refused(f"/{'/'.join(names)} was replaced meanwhile; restore the file again")
+        self._stack.append(_Directory(names, descriptor))
+
+    def _is_authorized(self, directory: _Directory) -> bool:
+        """Return whether a directory is one that was authorized, lies above those, or is ours."""
+        if self._authorized is None:
+            return True
+        expected = self._authorized.directories
+        if directory.names in expected:
+            return (
+                inode_of(self._calls.stat(directory.descriptor).st_ino) == expected[directory.names]
+            )
+        entry = self._plan.get(directory.names)
+        return len(directory.names) < min(map(len, expected)) or (
+            entry is not None and _is_unfinished(self._calls, directory.descriptor, entry)
         )
 
     def _leave(self, *, finish: bool) -> None:
@@ -290,6 +353,9 @@ class _Undelete:
     # --- directories
 
     def _directory(self, names: _Names) -> None:
+        if self._authorized is not None and names in self._authorized.directories:
+            self._enter(names)
+            return
         try:
             created = create_directory(self._calls, names[-1], self._stack[-1].descriptor, 0)
         except FileExistsError:

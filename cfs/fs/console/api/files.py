@@ -175,6 +175,8 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
     """The number of files and directories that were restored."""
 
     restored: int
+    hidden: int = 0
+    """The S3 versions, and the objects whose keys are no paths, that stay in the trash."""
 
 
 @routes.query("/snapshots", "operator")
@@ -338,7 +340,7 @@ async def undelete(call: Call, request: DeletedPath) -> Restored:
             partial(undelete_at, place, entries_max=ENTRIES_MAX)
         )
         outcome.check()
-    return Restored(restored=outcome.restored)
+    return Restored(restored=outcome.restored, hidden=len(outcome.hidden))
 
 
 @routes.action(

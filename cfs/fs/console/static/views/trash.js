@@ -15,7 +15,9 @@ const restore = ({ path }) =>
   action("Restore", {
     title: `Restore ${path}?`, path: "/trash/restore", body: { path },
     text: "It returns to where it was, with its owner and permissions. Nothing is overwritten.",
-    done: ({ restored }) => `Restored ${count(restored, "entry", "entries")}`,
+    done: ({ restored, hidden }) =>
+      `Restored ${count(restored, "entry", "entries")}` +
+      (hidden ? `; ${count(hidden, "S3 version or hidden object stays", "S3 versions or hidden objects stay")} in the trash` : ""),
   });
 
 const retention = (keepS) =>
