@@ -155,6 +155,15 @@ def check_configuration(directory: Path, mountpoint: Path, view: View) -> Config
     return configuration
 
 
+def _warn_of_local_locks(mountpoint: Path, binding: str, configuration: Configuration) -> None:
+    if (binding or configuration.client.binding) == "pyfuse3":
+        typer.echo(
+            f"warning: with the pyfuse3 binding, locks on {mountpoint} do not exclude other "
+            "mounts; use --binding kernel if programs share files through locks",
+            err=True,
+        )
+
+
 def _startup(wait: str, *, take_over: bool) -> Startup:
     if take_over:
         if wait:
@@ -227,7 +236,7 @@ def start(
     if _has_recovered(mountpoint, directory, view, binding, metrics):
         return
     arguments = _arguments(mountpoint, directory, view, binding, metrics)
-    check_configuration(directory, mountpoint, view)
+    _warn_of_local_locks(mountpoint, binding, check_configuration(directory, mountpoint, view))
     point = resolved(mountpoint)
     output = directory / "log" / "mount.log"
     covers_dead_mount = device_of(point) is not None
@@ -266,12 +275,15 @@ def _serve(
 ) -> None:
     from cfs.cli import mount_daemon  # noqa: PLC0415 - only the daemon runs a client
 
+    configuration = check_configuration(directory, mountpoint, view)
+    if not take_over:
+        _warn_of_local_locks(mountpoint, binding, configuration)
     mount_daemon.serve(
         directory,
         resolved(mountpoint),
         view,
         startup,
-        configuration=check_configuration(directory, mountpoint, view),
+        configuration=configuration,
         arguments=_arguments(mountpoint, directory, view, binding, metrics),
         binding=binding,
         take_over=take_over,
