@@ -18,7 +18,6 @@ from cfs.fs.client.handles import Handle, Handles
 from cfs.fs.client.inodes.siblings import SiblingPrefetcher
 from cfs.fs.client.names import Names
 from cfs.fs.client.numbers import SNAPSHOT_BIT
-from cfs.fs.client.shards.session import RetryLimit
 from cfs.fs.client.snapshot_view import SnapshotFile
 from cfs.fs.client.snapshots import Snapshots
 from cfs.net.retry import retry
@@ -139,16 +138,16 @@ class Reader:
         return await load(tiles)
 
     async def _fetch(self, tiles: list[Extent], offset: int, length: int) -> bytes:
+        """Read stored data, waiting for absent storage nodes until the call's deadline."""
         if not length:
             return b""
         deadline = self.client.deadline()
-        retries = RetryLimit(self.client.session, self.client.limits.timeout_s)
         with self.client.read_waits.waiting():
             return await retry(
                 lambda: self.client.fetches.read(tiles, offset, length),
                 pause_s=FETCH_PAUSE_S,
                 deadline=deadline,
-                when=lambda error: isinstance(error, Retryable) and not retries.is_reached(),
+                when=lambda error: isinstance(error, Retryable),
             )
 
     # --- layouts

@@ -129,9 +129,12 @@ def test_calls_wait_through_an_outage() -> None:
 
 
 @pytest.mark.parametrize("is_offline", [False, True])
-def test_a_read_gives_up_on_storage_nodes_only_if_the_cluster_answers(*, is_offline: bool) -> None:
+@pytest.mark.parametrize("wait_s", [None, 80.0, math.inf])
+def test_a_read_waits_for_storage_nodes_as_long_as_any_call(
+    wait_s: float | None, *, is_offline: bool
+) -> None:
     async def scenario(world: World) -> None:
-        a, b, _ = await clients(world)
+        a, b = await world.client("a", wait_s=wait_s), await world.client("b")
         await b.write_file("/f", LARGE, sync=True)
         back_at, read_chunks = trio.current_time() + 90, world.data.read
 
@@ -144,7 +147,7 @@ def test_a_read_gives_up_on_storage_nodes_only_if_the_cluster_answers(*, is_offl
         world.data.read = unreachable
         world.nursery.start_soon(heal_after, world, 90.5)
         tiles, _ = await a._reader.tiles(a.client.ownership.file((await a.walk("/f")).ino), 0, 9)
-        with nullcontext() if is_offline else pytest.raises(Unavailable):
+        with nullcontext() if wait_s == math.inf else pytest.raises(Unavailable):
             assert await a._reader._fetch(tiles, 0, 9) == LARGE[:9]
 
     run(scenario, seeds=1)
