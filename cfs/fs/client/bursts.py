@@ -153,6 +153,7 @@ class Bursts:
             and file.ino not in self._client.ledger.unreported
             and file.protection is None
             and file.inode.pending is None
+            and self._client.local.directory_rename is None
             and file.size + journal.bytes_left <= SIZE_MAX
             and self._contents.may_write(file, file.size, journal.bytes_left)
         )

@@ -18,7 +18,7 @@ import trio
 
 from cfs.core.api import meta
 from cfs.core.api.meta import Attr, Caller, Lease
-from cfs.core.errors import CfsError, FsError
+from cfs.core.errors import FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.core.meta import access, protection
 from cfs.core.meta.files import SIZE_MAX
@@ -319,7 +319,7 @@ class Contents:
         return True
 
     async def fsync(self, fh: int, *, datasync: bool = False) -> None:
-        """Make everything written to the file durable.
+        """Make everything written to the file durable, with the names that lead to it.
 
         Raises EIO once after lost changes and always after a lost lock, ENOSPC.
         """
@@ -337,13 +337,14 @@ class Contents:
                 self._report_at_fsync(handle)
                 raise
         await client.queue.wait_for_inode(handle.file.ino, client.deadline())
+        await client.queue.wait_for(client.local.directory_rename, client.deadline())
         self._report_at_fsync(handle)
 
     def try_fsync(self, fh: int) -> bool | None:
         """Complete an fsync at once, returning True, if nothing is uncommitted. Raises EIO."""
         handle = self.handles.handle(fh)
         inode = handle.file.inode
-        if handle.file.unclean or inode.pending is not None:
+        if handle.file.unclean or inode.pending is not None or self.client.local.directory_rename:
             return None
         if inode.locks and not self.client.session.trusted(inode.shard):
             return None
@@ -360,10 +361,35 @@ class Contents:
         if file.unclean:
             try:
                 await self.client.writeback.sync(file, self.client.deadline())
-            except CfsError:
-                if file.unclean:  # the kernel does not send the pages again after an error
+            except BaseException:
+                if file.unclean:  # the kernel does not send the pages again after an answer
                     self.client.recovery_log.dirtied(file.ino)
                 raise
+
+    def keep_pages(self, fh: int, offset: int, pages: bytes | SlabSlice) -> bool:
+        """Buffer a write-back without the cluster; return False if that is impossible.
+
+        It needs neither a WRITE lease nor space, because the kernel limits its dirty pages. Without
+        the lease, the file becomes suspect. Raises EIO.
+        """
+        client, handle = self.client, self.handles.handle(fh)
+        file, inode = handle.file, handle.file.inode
+        handle.ledger.check_write(fh, is_write_back=True)
+        client.programs.check(handle.program)
+        if not (inode.writable or file.unclean):
+            if inode.attr is None or not inode.modes or inode.recall is not None:
+                return False
+            file.take_write(inode.attr)
+            client.cache.forget(file.ino)
+            try_start(client.nursery, client.kernel.invalidate, file.ino)
+        if file.protection is not None or not client.uploads.has_key(file.volume):
+            return False
+        count = len(pages) if self.pages_extend else min(len(pages), file.size - offset)
+        if count > 0:
+            handle.note_write()
+            change = file.write(offset, _first(pages, count), client.clock.time_ns())
+            client.writeback.wrote(file, change)
+        return True
 
     async def sync(self) -> None:
         """Make all of this client's changes durable. Raises EIO once after lost changes."""

@@ -89,6 +89,7 @@ class Directories:
         """
         client, directory = self.client, self._directories[handle]
         await self._journal.sync(directory.ino, client.deadline())
+        await client.queue.wait_for(client.local.directory_rename, client.deadline())
         client.ledger.unblock(directory.ino)
         client.ledger.check_fsync(handle, directory.ino)
 

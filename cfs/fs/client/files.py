@@ -787,6 +787,10 @@ class Files:
         """Make a file's dirty data durable, but leave the report of a loss to the next fsync."""
         await self._contents.store_pages(fh)
 
+    def keep_pages(self, fh: int, offset: int, pages: bytes | SlabSlice) -> bool:
+        """Buffer a write-back without the cluster; return False if that is impossible."""
+        return self._contents.keep_pages(fh, offset, pages)
+
     def fence_database(self, ino: int) -> None:
         """If a file that has lost data belongs to a running database, stop its connections."""
         self._locks.fence_database(ino)

@@ -54,7 +54,7 @@ from cfs.fs.client.leases.queue import Queue
 from cfs.fs.client.leases.replies import Replies
 from cfs.fs.client.leases.spread_check import SpreadCheck
 from cfs.fs.client.leases.states import Leases
-from cfs.fs.client.shards.lane import Lane
+from cfs.fs.client.shards.lane import Lane, PendingOp
 from cfs.fs.client.shards.session import Session
 from cfs.net.ports import WallClock
 
@@ -101,6 +101,16 @@ class LocalChanges:
         self._clock = clock
         self._unlinked = unlinked
         self._spread = SpreadCheck(session, cache, xattr_names, clock)
+        self._directory_rename: PendingOp | None = None
+
+    @property
+    def directory_rename(self) -> PendingOp | None:
+        """The last rename of a directory, unless it is durable.
+
+        The client does not know the parents of an open file, so an fsync waits for any.
+        """
+        queued = self._directory_rename
+        return None if queued is None or queued.over or queued.is_durable else queued
 
     # --- creating
 
@@ -372,6 +382,7 @@ class LocalChanges:
         now = self._clock.time_ns()
         inos = tuple(filter(None, (op.parent, op.new_parent, source.ino, overwritten)))
         self._put(lane, replace(op, ino=source.ino, replaces=overwritten, time_ns=now), inos)
+        self._directory_rename = moved.pending if is_directory else self._directory_rename
         self._set_name(old, op.name, 0, 0)
         self._set_name(new, op.new_name, source.ino, source.kind)
         moved.attr = replace(cached_attr(moved), **change.links(cached_attr(moved), now, 0))

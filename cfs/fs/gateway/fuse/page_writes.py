@@ -1,7 +1,8 @@
 """Receives the kernel's dirty pages, which shared mappings and exclusive mounts have.
 
 The kernel discards them if their write-back fails or the connection closes. A write-back therefore
-waits for the cluster without a time limit.
+waits for the cluster without a time limit. A process cannot end before the write-back of its pages,
+so for an ending one the client keeps them as dirty data instead (`release`).
 
 On FUSE, syncfs(2) only starts the write-back. An invalidation waits for it, so `collect` uses that,
 at the price of the files' cached pages. Before Linux 6.16, a page counts as clean once a copy of it
@@ -39,6 +40,8 @@ from cfs.net.tasks import open_tasks, try_start
 _T = TypeVar("_T")
 
 RETRY_S = 0.2
+RELEASE_S = 1.0
+"""How long a write-back waits for the cluster even if its process is ending."""
 DIRTY_BYTES_MAX = os.sysconf("SC_PHYS_PAGES") // 100 * PAGE
 """Linux gives a FUSE mount 1 % of its limit for dirty pages, which is a part of the memory."""
 BACKLOG_MIN = 8
@@ -95,6 +98,10 @@ class PageWrites:
         self._invalidator = invalidator
         self._requests = self._bytes = 0
         self._possible_loss = ""
+        self._waits: dict[trio.CancelScope, tuple[int, float]] = {}
+        """The write-backs that `release` may end, each with its inode and the time of its start."""
+        self._released: set[int] = set()
+        """The files whose write-backs wait for nothing until the next `release`."""
 
     def count(self, size: int) -> None:
         """Note the arrival of a write-back."""
@@ -112,15 +119,48 @@ class PageWrites:
         """Record, only for the next `sync`, a failed write that may have been a write-back."""
         self._possible_loss = f"inode {ino}: dirty pages may have been lost: {error}"
 
-    async def write(self, fh: int, write: Callable[[], Awaitable[_T]]) -> _T:
-        """Repeat a write-back until the cluster answers; record a loss if it is cancelled."""
+    async def write(
+        self,
+        fh: int,
+        write: Callable[[], Awaitable[_T]],
+        keep: Callable[[], _T | None] = lambda: None,
+    ) -> _T:
+        """Repeat a write-back until the cluster answers; record a loss if it is cancelled.
+
+        After a `release`, `keep` takes the pages without the cluster, or returns None.
+        """
         file = self._files.handle(fh).file
         try:
+            with self.releasable(file.ino):
+                return await retry(write, pause_s=RETRY_S, when=_is_outage)
+            if (kept := keep()) is not None:
+                return kept
             return await retry(write, pause_s=RETRY_S, when=_is_outage)
         except trio.Cancelled:
             reason = f"inode {file.ino}: the mount ended before its pages were stored"
             self._files.client.ownership.fail(file, FsError(errno.EIO, reason))
             raise
+
+    @contextlib.contextmanager
+    def releasable(self, ino: int) -> Iterator[None]:
+        """Enclose a write-back's wait for the cluster, which `release` may cut short."""
+        with trio.CancelScope() as scope:
+            self._waits[scope] = ino, trio.current_time()
+            if ino in self._released:
+                scope.cancel()
+            try:
+                yield
+            finally:
+                del self._waits[scope]
+
+    def release(self, is_ending: Callable[[int], bool]) -> None:
+        """End the long waits of the write-backs of files that an ending process has in use."""
+        files, horizon = self._files, trio.current_time() - RELEASE_S
+        waiting = {ino for ino, began in self._waits.values() if began <= horizon} | self._released
+        self._released = {ino for ino in waiting if any(map(is_ending, _users(files, ino)))}
+        for scope, (ino, _) in self._waits.items():
+            if ino in self._released:
+                scope.cancel()
 
     async def sync(self) -> None:
         """Make all changes on the mount durable. Raises EIO if any were lost."""
@@ -227,6 +267,13 @@ class PageWrites:
         await self.catch_up()
         for _ in range(TURNS):
             await trio.sleep(0.001)
+
+
+def _users(files: Files, ino: int) -> set[int]:
+    """Return the threads and processes that have opened a file for writing, or locked it."""
+    handles = map(files.handle, files.client.ledger.handles_of(ino))
+    lockers = (held.pid for locks in files.client.locks.of(ino).values() for held in locks.ranges)
+    return {*(handle.opener for handle in handles if handle.writes), *lockers} - {0}
 
 
 def _is_outage(error: CfsError) -> bool:

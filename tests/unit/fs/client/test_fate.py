@@ -6,9 +6,7 @@ import os
 
 import pytest
 import trio
-from msgspec.structs import replace
 
-from cfs.core import levels
 from cfs.core.api.locking import OFFSET_MAX
 from cfs.fs.client.files import Files
 from tests.unit.fs.client.test_losses import NONE, READ, WRITE, fails
@@ -28,7 +26,6 @@ class Job:
 
     @classmethod
     async def start(cls, world: World, locked: str, *, is_local: bool, kind: int = WRITE) -> Job:
-        world.map = replace(world.map, level=levels.newest())
         a, b = await world.client("a"), await world.client("b")
         for path in ("/data", "/lock"):
             await b.write_file(path, OLD, sync=True)
@@ -149,5 +146,30 @@ def test_a_finished_job_keeps_the_data_that_no_other_client_has_asked_for() -> N
         await job.set_lock(NONE)
         assert await job.stall(reads=False) == NEW
         await job.a.sync()
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("rival", ["reads", "writes"])
+@pytest.mark.parametrize("lease", ["WRITE", "idle", "READ"])
+def test_pages_that_are_kept_offline_survive_a_reader_but_not_a_writer(
+    lease: str, rival: str
+) -> None:
+    async def scenario(world: World) -> None:
+        a, b = await world.client("a"), await world.client("b")
+        a.expect_mapped_pages(are_resent=True)
+        ino = (await (b if lease == "READ" else a).write_file("/data", OLD, sync=True)).ino
+        await trio.sleep(5 * (lease == "idle"))
+        fh = await a.open(ino, os.O_RDWR)
+        assert await a.read(fh, 0, 9) == OLD
+        world.cut.add("a")
+        await trio.sleep(5)
+        assert a.keep_pages(fh, 0, NEW + bytes(4093))
+        assert await b.read_file("/data") == OLD
+        if rival == "writes":
+            await b.write_file("/data", b"from b", sync=True)
+        world.cut.clear()
+        await (fails(a.fsync(fh), "discarded") if rival == "writes" else a.fsync(fh))
+        assert await b.read_file("/data") == (b"from b" if rival == "writes" else NEW)
 
     run(scenario, seeds=1)

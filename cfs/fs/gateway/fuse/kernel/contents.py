@@ -17,7 +17,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any
 
@@ -48,6 +48,7 @@ from cfs.fs.gateway.fuse.kernel.replies import (
     Replies,
     done,
 )
+from cfs.fs.gateway.fuse.kernel.signals import process_of
 from cfs.fs.gateway.fuse.page_reads import read_pages
 from cfs.fs.gateway.fuse.permissions import Origin
 from cfs.fs.gateway.privileges import may_have_privileges
@@ -79,6 +80,8 @@ class Contents(Handlers):
     def _opened(self, fh: int, ino: int, flags: int, thread: int, *, is_new: bool = False) -> bytes:
         handle = self.files.handle(fh)
         handle.opener = thread
+        if handle.may_be_mapped:
+            process_of(thread)  # its process may outlive it, and then wait for a write-back
         self.replies.journals.opened(fh, ino)
         self.replaced.opened(thread)
         reply_flags = 0
@@ -244,7 +247,8 @@ class Contents(Handlers):
             if reply is writing or self._stores_first(ino):
                 self.invalidator.write_begins(ino)
                 try:
-                    await self.files.store_pages(fh)
+                    with page_writes.releasable(ino):
+                        await self.files.store_pages(fh)
                 finally:
                     self.invalidator.write_ends(ino)
         return reply
@@ -307,9 +311,14 @@ class Contents(Handlers):
         self.invalidator.write_begins(ino)
         try:
             with self._races.write_back(ino, offset, data) as pages:
-                return await self.replies.page_writes.write(fh, partial(write, pages))
+                keep = partial(self._keep_pages, fh, offset, pages)
+                return await self.replies.page_writes.write(fh, partial(write, pages), keep)
         finally:
             self.invalidator.write_ends(ino)
+
+    def _keep_pages(self, fh: int, offset: int, pages: bytes | SlabSlice) -> bytes | None:
+        is_kept = self.files.keep_pages(fh, offset, pages)
+        return message.WRITE_OUT.pack(len(pages), 0) if is_kept else None
 
     async def _append_after(
         self,
@@ -390,7 +399,7 @@ class Contents(Handlers):
         self.files.handle(fh).may_be_closed = True
         if self.files.try_flush(fh, owner):
             return DONE
-        return done(self.files.flush(fh, owner))
+        return self._closing(request.node, partial(self.files.flush, fh, owner))
 
     def release(self, request: Request) -> HandlerResult:
         """Handle FUSE RELEASE, sent asynchronously after the last descriptor is closed."""
@@ -399,12 +408,18 @@ class Contents(Handlers):
             self.replies.page_writes.writers_changed(ino)
         if self.files.try_release(fh):
             return DONE
-        self.releasing.setdefault(ino, []).append(trio.Event())
-        return self._release(ino, fh, self.releasing[ino][-1])
+        return self._closing(ino, partial(self.files.release, fh))
 
-    async def _release(self, ino: int, fh: int, finished: trio.Event) -> bytes:
+    def _closing(self, ino: int, close: Callable[[], Awaitable[None]]) -> PendingReply:
+        """Release locks with `close`, whose process may be gone before that has finished."""
+        self.releasing.setdefault(ino, []).append(trio.Event())
+        return self._close(ino, close, self.releasing[ino][-1])
+
+    async def _close(
+        self, ino: int, close: Callable[[], Awaitable[None]], finished: trio.Event
+    ) -> bytes:
         try:
-            await self.files.release(fh)
+            await close()
         finally:
             finished.set()
             self.releasing[ino].remove(finished)

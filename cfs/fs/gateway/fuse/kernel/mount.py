@@ -195,6 +195,7 @@ def build(
         on_io_error=files.client.count_io_error,
     )
     files.handles.finish_closes = functools.partial(operations.finish_closes, session.catch_up)
+    session.release_write_backs = operations.replies.page_writes.release
     operations.replies.page_writes.catch_up = session.catch_up
     operations.replies.page_writes.races.cached_pages = session.cached_pages
     if isinstance(session, StreamingSession) and native is not None:

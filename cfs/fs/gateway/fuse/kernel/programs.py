@@ -25,6 +25,7 @@ from cfs.fs.gateway.fuse.kernel.flags import WRITE_CACHE
 from cfs.fs.gateway.fuse.kernel.message import Request
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
 from cfs.fs.gateway.fuse.kernel.replies import Handler, HandlerResult, PendingReply
+from cfs.fs.gateway.fuse.kernel.signals import parent_of
 
 ENDED_S = 1.0
 """How often the fenced programs are checked for having ended."""
@@ -81,7 +82,7 @@ def _owner_of(session: int, _period: int) -> int:
     """Follow the parents of session leaders for as long as they are `WRAPPERS`."""
     with contextlib.suppress(OSError):  # a process has exited, or is hidden
         for _ in range(WRAPPERS_MAX if _shows_own_pids() else 0):
-            parent = int(Path(f"/proc/{session}/stat").read_bytes().rpartition(b")")[2].split()[1])
+            parent = parent_of(session)
             if Path(f"/proc/{parent}/comm").read_bytes()[:-1] not in WRAPPERS:
                 break
             session = os.getsid(parent) or session

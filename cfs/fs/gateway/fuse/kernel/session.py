@@ -7,14 +7,15 @@ loop polls a few times and waits briefly before it sleeps in epoll, because a bu
 request arrives sooner than a sleep would end. It yields to other tasks after each burst.
 
 Any signal to the caller (INTERRUPT) ends a lock wait with EINTR. Other requests continue, as on a
-local file system, unless the caller is being killed (`signals`): then they are cancelled after a
-grace period. No process therefore hangs unkillably on an unreachable cluster. A failing request
-never ends the loop.
+local file system, unless the caller is killed or exiting (`signals`). After a grace period, the
+caller is then released, so that no process hangs unkillably on an unreachable cluster. A failing
+request never ends the loop.
 """
 
 from __future__ import annotations
 
 import errno
+import functools
 import mmap
 import os
 import select
@@ -28,12 +29,13 @@ from cfs.fs.client.receive_buffer import ReceiveBuffer
 from cfs.fs.gateway.errnos import LOGGED_ERRNOS, errno_of
 from cfs.fs.gateway.fuse import unread_requests
 from cfs.fs.gateway.fuse.kernel import message, notify
-from cfs.fs.gateway.fuse.kernel.flags import Init
+from cfs.fs.gateway.fuse.kernel.flags import READ_LOCKOWNER, WRITE_CACHE, Init
 from cfs.fs.gateway.fuse.kernel.message import HEAD_BYTES, WRITE_BYTES_MAX, Request, decode
 from cfs.fs.gateway.fuse.kernel.opcodes import UNANSWERED, Opcode
 from cfs.fs.gateway.fuse.kernel.replies import DONE, Handler, HandlerResult, PendingReply
-from cfs.fs.gateway.fuse.kernel.signals import is_killed
+from cfs.fs.gateway.fuse.kernel.signals import is_ending, is_killed, process_of
 from cfs.net.log import LOG
+from cfs.net.tasks import open_tasks
 
 MAJOR, MINOR_MIN, MINOR = 7, 31, 45
 PAGES_MAX = WRITE_BYTES_MAX // mmap.PAGESIZE
@@ -59,7 +61,7 @@ JOINED_BYTES_MAX = 1 << 14
 REQUESTS_MAX = 4096
 """Maximum number of blocked requests, one per caller; the rest queue in the kernel."""
 INTERRUPT_S = 2.0
-"""Interval for checking whether an interrupted request's caller is being killed."""
+"""Interval for checking whether the callers of blocked requests are ending."""
 
 WANTED = (
     Init.ASYNC_READ
@@ -99,6 +101,7 @@ _FD_SETSIZE = 1024
 _INIT_OUT = Struct("=IIIIHHIIHHIIH22x")
 _DISCONNECTED = frozenset({errno.ENODEV, errno.ECONNABORTED, errno.EBADF})
 _READ_AGAIN = frozenset({errno.ENOENT, errno.EINTR})
+_TRANSFERS = frozenset({Opcode.READ, Opcode.WRITE})
 
 
 def negotiate(fields: tuple[int, ...], more: memoryview, wanted: int) -> tuple[bytes, int]:
@@ -168,6 +171,8 @@ class Session:
         self._after_request: Callable[[], Awaitable[None]] | None = None
         """While set, this runs between requests; see `turns`."""
         self._nursery: trio.Nursery
+        self.release_write_backs: Callable[[Callable[[int], bool]], None] = lambda _is_ending: None
+        """Callback that ends the write-backs for which an ending process may be waiting."""
 
     async def serve(self, nursery: trio.Nursery) -> bool:
         """Serve FUSE requests; return False when unmounted, or True when paused.
@@ -176,7 +181,10 @@ class Session:
         """
         self._nursery = nursery
         with trio.CancelScope() as self._reading:
-            await self._serve()
+            async with open_tasks() as tasks:
+                tasks.start_soon(self._watch_callers)
+                await self._serve()
+                tasks.cancel_scope.cancel()
         return self._reading.cancelled_caught
 
     def read_heads_into(self, head: memoryview) -> None:
@@ -279,6 +287,10 @@ class Session:
         if isinstance(reply, bytes):
             self._reply(request.unique, reply)
         elif reply is not None:
+            if (
+                opcode in _TRANSFERS and request.fields[3] & READ_LOCKOWNER
+            ):  # both flags of direct I/O
+                process_of(request.pid)
             self._waiting[request.unique] = (request, trio.CancelScope())
             self._nursery.start_soon(self._wait, opcode, request.unique, reply)
 
@@ -361,10 +373,35 @@ class Session:
                 return
             if not is_killed(request.pid):
                 continue
-            if waiting[1].cancel_called and request.pid and not self._dropping:
+            is_kept = waiting[1].cancel_called or request.opcode == Opcode.FLUSH  # it unlocks
+            if is_kept and request.pid and not self._dropping:
                 self._write(message.error_reply(request.unique, errno.EINTR))
                 return
             waiting[1].cancel()
+
+    async def _watch_callers(self) -> None:
+        """Release the ending processes for whose requests the kernel sends no INTERRUPT.
+
+        Their reads and writes are cancelled. Any other request goes on without its caller, unless
+        an INTERRUPT cancels it.
+        """
+        while True:
+            earlier = set(self._waiting)
+            await trio.sleep(INTERRUPT_S)
+            has_ending_process = functools.cache(is_ending)
+            self.release_write_backs(has_ending_process)
+            for unique in sorted(earlier & self._waiting.keys()):
+                request, scope = self._waiting[unique]
+                if (
+                    not request.pid
+                    or _is_write_back(request)
+                    or not has_ending_process(request.pid)
+                ):
+                    continue
+                if request.opcode in _TRANSFERS and not scope.cancel_called:
+                    scope.cancel()
+                else:
+                    self._write(message.error_reply(unique, errno.EINTR))
 
     def _notify_reply(self, request: Request) -> HandlerResult:
         if (pages := self._retrieved.get(request.node)) is not None:
@@ -375,6 +412,10 @@ class Session:
     def _destroy(request: Request) -> HandlerResult:
         del request
         return DONE
+
+
+def _is_write_back(request: Request) -> bool:
+    return request.opcode == Opcode.WRITE and bool(request.fields[3] & WRITE_CACHE)
 
 
 def _name(opcode: int) -> str:

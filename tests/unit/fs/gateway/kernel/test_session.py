@@ -91,6 +91,7 @@ async def serving(
         agreed=operations.agreed,
     )
     files.handles.finish_closes = functools.partial(operations.finish_closes, served.catch_up)
+    served.release_write_backs = operations.replies.page_writes.release
     operations.replies.page_writes.races.cached_pages = served.cached_pages
     with ours, theirs:
         async with trio.open_nursery() as nursery:
