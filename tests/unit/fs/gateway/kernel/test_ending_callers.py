@@ -33,7 +33,7 @@ def test_a_thread_that_has_exited_ends_with_its_process(*, is_killed: bool) -> N
         assert process_of(thread) == child.pid
         assert not is_ending(thread)
         os.write(child.stdin.fileno(), b"\n")
-        until(lambda: not Path(f"/proc/{thread}").exists(), what="the thread has exited")
+        until(lambda: not Path(f"/proc/{thread}").exists(), seconds=30, what="it has exited")
         assert not is_ending(thread)
         assert not is_ending(child.pid)
         (child.kill if is_killed else child.stdin.close)()
