@@ -43,3 +43,10 @@ def test_drawn_layouts_heal_when_the_advice_is_followed(seed: int) -> None:
 @pytest.mark.acceptance
 def test_300_machines_with_12_disks_each_heal_without_an_operator() -> None:
     assert held("large", 300, 12)
+
+
+@pytest.mark.parametrize(
+    "seed", [2, *(pytest.param(seed, marks=pytest.mark.acceptance) for seed in (1, 3, 4, 5))]
+)
+def test_unequal_disks_reach_their_optimum_after_any_history(seed: int) -> None:
+    assert held("optimum", seed)

@@ -100,7 +100,7 @@ def rebalance(
     """Rebalance data across the storage nodes in proportion to their weights.
 
     Run this after adding a node or changing a weight or failure domain. It moves as little data as
-    possible.
+    possible, and then balances the disks of each node.
     """
     plan = call_admin(directory, admin.RebalancePlan())
     if as_json and dry_run:
@@ -111,7 +111,7 @@ def rebalance(
         return
     if _attach_to_existing(directory, "rebalance", rate=max_rate, as_json=as_json, detach=detach):
         return
-    if not plan.moves and not as_json:
+    if not (plan.moves or plan.disk_bytes or as_json):
         return
     start_and_follow(directory, "rebalance", {}, rate=max_rate, as_json=as_json, detach=detach)
 

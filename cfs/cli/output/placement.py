@@ -35,7 +35,9 @@ def show_plan(plan: Plan) -> None:
         console.print(f"{plan.crowded} groups span fewer failure domains than they could")
     if plan.moves:
         console.print(f"{len(plan.moves)} group members move, about {size(plan.bytes)}")
-    else:
+    for name, count in plan.disk_bytes.items():
+        console.print(f"about {size(count)} move between the disks of {name}")
+    if not (plan.moves or plan.disk_bytes):
         console.print("the cluster is balanced: nothing moves")
     for line in describe_tolerance(plan.levels, plan.parity):
         console.print(line)

@@ -32,3 +32,25 @@ class DrainedDisk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     error: str = ""
     """Why a fragment was skipped, if any was."""
     removed: bool = False
+
+
+class BalanceDisks(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """Move some fragments from a node's fullest disk to emptier ones (feature level 12)."""
+
+    bytes_max: int
+    """The step ends with the fragment that reaches this size."""
+    depth: int = 0
+    """In the first pass, the most fragments of a segment on the node; see `balance.Levels`."""
+    after: dict[bytes, bytes | None] = {}
+    """The cursors of the last reply; empty at the start of a pass."""
+
+
+class BalancedDisks(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The result of one step of balancing a node's disks."""
+
+    moved: int = 0
+    """The bytes that have moved."""
+    after: dict[bytes, bytes | None] = {}
+    """The cursor of each disk by its id, or None after its last fragment. Empty after the pass."""
+    error: str = ""
+    """Why a fragment was skipped, if any was."""

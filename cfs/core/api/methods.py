@@ -379,6 +379,9 @@ STORE_DROP = _row(78, "store.drop", moving.DropFragments, moving.DropReply, _met
 STORE_ORPHANS = _row(177, "store.orphans", garbage.FindOrphans, garbage.Orphans, _metas)
 STORE_REPACK = _row(176, "store.repack", repack.Repack, repack.Repacked, _metas)
 STORE_DRAIN_DISK = _row(240, "store.drain_disk", disks.DrainDisk, disks.DrainedDisk, _metas)
+STORE_BALANCE_DISKS = _row(
+    241, "store.balance_disks", disks.BalanceDisks, disks.BalancedDisks, _metas
+)
 NODE_USAGE = _row(79, "node.usage", insight.GetUsage, insight.UsageReply, _metas | _admins)
 NODE_CHECK = _row(280, "node.check", incarnations.CheckNode, incarnations.NodeCheck, _metas)
 NODE_CRASH = _row(225, "node.crash", drills.Crash, _E, _admins)

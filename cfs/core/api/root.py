@@ -307,6 +307,7 @@ class ClassSpace(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     capacity: int
     free: int
     known: bool
+    pending: int = 0
 
 
 class FreeSpace(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -323,6 +324,8 @@ class FreeSpace(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The storage nodes that new data avoids where possible, because they are full or slow."""
     classes: tuple[ClassSpace, ...] = ()
     """The storage classes other than the default one, which the figures above describe."""
+    pending: int = 0
+    """The free space that running moves between the disks of a node will add."""
 
 
 class ClassStatus(msgspec.Struct, frozen=True, kw_only=True):

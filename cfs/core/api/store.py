@@ -249,6 +249,8 @@ class StoreStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     tier: TierStat | None = None
     scrub: ScrubStat | None = None
     """None from a node of release 1.1 or earlier."""
+    is_balancing: bool = False
+    """Whether fragments are moving from its fuller disks to its emptier ones."""
 
     @property
     def usable_disks(self) -> tuple[bytes, ...]:

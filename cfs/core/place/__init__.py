@@ -7,6 +7,7 @@ stacking   groups that name a node several times, for several of its disks
 weights    derives the storage nodes' weights from their disks
 shares     each storage node's weighted share of placement slots
 capacity   free space for new data, from the nodes' heartbeats
+balance    the division of a node's fragments between its devices
 planner    assigns storage nodes to placement groups, in fragment order
 repair     finds missing and misplaced fragments
 replicas   assigns metadata nodes and preferred leaders to Raft groups

@@ -14,10 +14,10 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from cfs.core.api.cluster import ClusterMap, NodeState, Profile, StorageClass
+from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, StorageClass
 from cfs.core.api.root import ClassSpace, FreeSpace, NodeStatus
-from cfs.core.api.store import StoreStat
-from cfs.core.place import classes, stacking
+from cfs.core.api.store import DiskStat, StoreStat
+from cfs.core.place import balance, classes, stacking
 
 _SERVING = frozenset({NodeState.IN, NodeState.DRAINING})
 
@@ -56,6 +56,7 @@ class Capacity:
             age_ms=max((n.seen_ms_ago or 0 for n in nodes if n.node_id in counted), default=0),
             full_nodes=tuple(sorted(full | slow_nodes(cluster, stores))),
             classes=tuple(others),
+            pending=default.pending,
         )
 
     def _shares_of(self, cluster: ClusterMap) -> dict[int, _Shares]:
@@ -98,39 +99,69 @@ def _measure(
     stores: Mapping[int, StoreStat],
 ) -> ClassSpace:
     """Measure one storage class. Disks that share a file system each count an equal part of it."""
-    disks = {
-        node.node_id: classes.disks_for(node, stores[node.node_id].disks, storage_class)
-        for node in cluster.nodes
-        if node.node_id in stores
-    }
-    sharing = Counter(disk.device for of_node in disks.values() for disk in of_node)
     members = [node for node in cluster.nodes if node.node_id in shares.fractions]
     serving = [node for node in members if node.state in _SERVING]
+    depths = {node.node_id: shares.depths.get(node.node_id, 1) for node in members}
+    disks = {
+        node.node_id: _disks_for(node, store, storage_class, depths.get(node.node_id, 0))
+        for node in cluster.nodes
+        if (store := stores.get(node.node_id)) is not None
+    }
+    sharing = Counter(disk.device for of_node in disks.values() for disk in of_node)
     free: dict[int, dict[str, float]] = {node.node_id: {} for node in members}
-    for node_id in (node.node_id for node in serving):
-        if (store := stores.get(node_id)) is not None and not store.full:
-            by_device = free[node_id]
-            if not store.disks:
-                by_device[""] = store.free
-            for disk in disks[node_id]:
-                part = disk.free / sharing[disk.device]
-                by_device[disk.hardware] = by_device.get(disk.hardware, 0) + part
+    places = {node.domain: 0 for node in serving}
+    for node in (node for node in serving if node.node_id in stores):
+        store, own = stores[node.node_id], disks[node.node_id]
+        is_listed = bool(store.disks or store.has_no_disk)
+        devices = len({disk.hardware for disk in own}) if is_listed else depths[node.node_id]
+        places[node.domain] = max(places[node.domain], min(devices, depths[node.node_id]))
+        if not store.full:
+            free[node.node_id] = _by_device(own, sharing) if store.disks else {"": store.free}
     allocated = sum(
         sum(disk.stored for disk in disks[n]) if storage_class.disks else stores[n].allocated
         for n in free
         if n in stores
     )
-    profile = storage_class.profile
-    left = _logical_free(free, shares, {n.node_id: n.domain for n in members}, profile)
+    profile, domains = storage_class.profile, {node.node_id: node.domain for node in members}
+    left = later = _logical_free(free, shares, domains, profile)
+    if balancing := [n for n in free if free[n] and stores[n].is_balancing]:
+        balanced = {n: _after_moves(disks[n], free[n], depths[n]) for n in balancing}
+        later = _logical_free(free | balanced, shares, domains, profile)
     return ClassSpace(
         name=storage_class.name,
         capacity=left + allocated * profile.data // profile.total,
         free=left,
-        # Too few failure domains that are up is not the same as full.
+        # Too few failure domains or devices that work is not the same as full.
         known=all(node.node_id in stores for node in serving)
-        and sum({n.domain: shares.depths.get(n.node_id, 1) for n in serving}.values())
-        > profile.parity,
+        and sum(places.values()) > profile.parity,
+        pending=max(0, later - left),
     )
+
+
+def _disks_for(
+    node: Node, store: StoreStat, storage_class: StorageClass, depth: int
+) -> list[DiskStat]:
+    """Return the disks that take a class's fragments: its own, or all if those are too few."""
+    working = [disk for disk in store.disks if disk.usable]
+    own = classes.disks_for(node, working, storage_class)
+    return own if len({disk.hardware for disk in own}) >= depth else working
+
+
+def _by_device(disks: Sequence[DiskStat], sharing: Mapping[str, int]) -> dict[str, float]:
+    free: defaultdict[str, float] = defaultdict(float)
+    for disk in disks:
+        if not disk.draining:
+            free[disk.hardware] += disk.free / sharing[disk.device]
+    return free
+
+
+def _after_moves(
+    disks: Sequence[DiskStat], free: Mapping[str, float], depth: int
+) -> dict[str, float]:
+    """Return the free space of a node's devices once they are balanced."""
+    stored = balance.spaces_of(disks)
+    spaces = {device: space._replace(free=int(free[device])) for device, space in stored.items()}
+    return {device: space.free for device, space in balance.balanced(spaces, depth).items()}
 
 
 def _logical_free(

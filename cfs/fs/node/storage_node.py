@@ -20,6 +20,7 @@ from cfs.fs.metrics.page import Page
 from cfs.fs.node.ports import Ports
 from cfs.fs.node.process import Process
 from cfs.fs.node.version import VERSION
+from cfs.fs.store.balancer import DiskBalancer
 from cfs.fs.store.drainer import Drainer
 from cfs.fs.store.encodings import track_encoding
 from cfs.fs.store.fragment_server import FragmentServer
@@ -84,6 +85,7 @@ class StorageNode:
         )
         self.tier = self._tier_service(peers)
         self._drainer = Drainer(self.service, peers)
+        self.service.make_room = self._drainer.make_room
         self.scrubber = Scrubber(
             committers=self.service.committers,
             peers=peers,
@@ -155,6 +157,7 @@ class StorageNode:
                 **self.scrubber.handlers,
                 **self.transfers.handlers,
                 **self._drainer.handlers,
+                **DiskBalancer(self.service, self._drainer).handlers,
                 **self.tier.handlers,
                 **repacker.handlers,
                 **last_state.handlers,

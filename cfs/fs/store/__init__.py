@@ -11,6 +11,7 @@
     read_back  verifies the fragments of such a move, in disk order
     sorter     moves fragments to the disks of their storage class
     drainer    empties one disk onto the others, and removes it
+    balancer   moves fragments from fuller disks to emptier ones
     orphans    finds the fragments that no file references
     tier       moves segments to and from an S3 bucket, and reads them there
     replacing  decides whether another node may overwrite a local fragment

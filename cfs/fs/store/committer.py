@@ -82,8 +82,8 @@ class Committer:
         self._calls: dict[trio.Event, None] = {}
         self.draining = False
         """Whether the disk is being emptied, and takes no new fragments."""
-        self.leaving = False
-        """Whether some of its fragments are moving to the disks of their storage class."""
+        self.searches: dict[trio.Event, None] = {}
+        """The ends of the running searches that include this disk; see `locator`."""
         self.writes = Histogram()
         """The latency histogram of group commits."""
 

@@ -2,19 +2,20 @@
 
 The root leader calls `store.drain_disk` until the disk is gone. Each call does one bounded step:
 
-    mark       the disk takes no new fragments, and is listed before the others
+    mark       the disk takes no new fragments
     fragments  read or rebuild, in log order -> put on another disk -> read back -> delete
     entries    hand the dedupe entries to the other disks
     remove     take the empty disk out of service, record that in the ledger, and close it
 
-A fragment is always on at least one disk, so a crash needs no recovery. A listing reads the
-draining disk first, and so cannot miss a fragment that moves meanwhile. An original that has
-changed since it was read is kept, and copied again in the next pass.
+A fragment is always on at least one disk, so a crash needs no recovery, and no search misses it
+(`locator`). An original that has changed since it was read is kept, and copied again. The `sorter`
+and the `balancer` use the same moves.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import trio
 
@@ -22,10 +23,14 @@ from cfs.core.api.disks import DrainDisk, DrainedDisk
 from cfs.core.api.methods import STORE_DRAIN_DISK
 from cfs.core.errors import CfsError, NoSpace, Refused, Unavailable
 from cfs.core.ids import SegmentId
+from cfs.core.place import stacking
+from cfs.fs.store import duplicates
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.dedupe.service import distribute
+from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import FragmentEntry
-from cfs.fs.store.jobs import Delete, Put, is_same
+from cfs.fs.store.jobs import Put, is_same
+from cfs.fs.store.locator import delete_originals
 from cfs.fs.store.peers import Peers
 from cfs.fs.store.repairer import good_bytes
 from cfs.fs.store.service import StorageService
@@ -38,8 +43,20 @@ STEP_SEGMENTS_MAX = 64
 """The segments whose dedupe entries move in one step."""
 COPIES_AT_ONCE = 8
 """Concurrent copies share their syncs, and each holds a fragment of up to 4 MiB."""
+ATTEMPTS = 3
+"""How often one step copies a fragment that keeps changing."""
 
-_Row = tuple[bytes, int, FragmentEntry]
+_Errors = dict[tuple[bytes, int], CfsError]
+
+
+class Move(NamedTuple):
+    """A fragment that leaves its disk."""
+
+    segment: bytes
+    number: int
+    entry: FragmentEntry
+    target: Committer | None = None
+    """The disk that receives it; by default, one that would receive a new fragment."""
 
 
 class Drainer:
@@ -76,56 +93,71 @@ class Drainer:
 
     async def _move_fragments(self, source: Committer, request: DrainDisk) -> DrainedDisk:
         disk, budget = source.disk, min(request.bytes_max, STEP_BYTES_MAX)
-        rows: list[_Row] = []
+        moves: list[Move] = []
         after = b""
         for step in await source.call(disk.walk, request.after, STEP_FRAGMENTS_MAX):
-            rows.append(step[1:])
+            moves.append(Move(*step[1:]))
             after, budget = step[0], budget - step[3].length
             if budget <= 0:
                 break
-        moved, errors = await self.move(source, rows)
+        moved, errors = await self.move(source, moves)
+        require_room(source, errors)
         return DrainedDisk(
             moved=moved,
             left=disk.counts().total.stored,
             after=after,
-            error=errors[0] if errors else "",
+            error=str(errors[0]) if errors else "",
         )
 
-    async def move(self, source: Committer, rows: list[_Row]) -> tuple[int, list[str]]:
-        """Move fragments off a marked disk; return the bytes moved and the errors of the rest.
-
-        Raises NoSpace.
-        """
+    async def move(self, source: Committer, moves: Sequence[Move]) -> tuple[int, list[CfsError]]:
+        """Move fragments off a disk; return the bytes moved, and the errors of the rest."""
+        moved, errors = 0, _Errors()
         async with self.moving:
-            return await self._move(source, rows)
+            for _ in range(ATTEMPTS):
+                copied = await self._copy_all(source, moves, errors)
+                changed: list[Move] = []
+                if copied:
+                    await delete_originals(source, [move[:3] for move in copied])
+                    changed = await source.call(_remaining, source.disk, copied)
+                moved += _size(copied) - _size(changed)
+                moves = changed + [m for m in moves if await self._is_unblocked(m, errors)]
+        return max(0, moved), list(errors.values())
 
-    async def _move(self, source: Committer, rows: list[_Row]) -> tuple[int, list[str]]:
-        disk = source.disk
-        copied: list[_Row] = []
-        errors: list[str] = []
+    async def make_room(self, segment: bytes) -> bool:
+        """Drop a segment's duplicates, and return whether there were any. Raises CfsError."""
+        async with self.moving:
+            return await duplicates.make_room(self._storage, segment)
 
-        async def copy(row: _Row) -> None:
+    async def _is_unblocked(self, move: Move, errors: _Errors) -> bool:
+        """Try to free a device for a fragment that has found none."""
+        error = errors.get(move[:2])
+        is_blocked = error is not None and stacking.FITTING in error.detail
+        return is_blocked and await duplicates.make_room(self._storage, move.segment)
+
+    async def _copy_all(
+        self, source: Committer, moves: Sequence[Move], errors: _Errors
+    ) -> list[Move]:
+        """Return the fragments that now have a verified copy, and record the errors of the rest."""
+        copied: list[Move] = []
+
+        async def copy(move: Move) -> None:
+            errors.pop(move[:2], None)
             try:
-                await self._copy(source, *row)
-            except NoSpace:
-                raise
+                await self._copy(source, move)
             except CfsError as error:
-                if await source.read(disk.find, *row[:2]):  # otherwise it was deleted meanwhile
-                    errors.append(f"fragment {row[0].hex()}.{row[1]}: {error}")
+                if await source.read(source.disk.find, *move[:2]):  # or else it was deleted
+                    name = f"fragment {move.segment.hex()}.{move.number}"
+                    kind = NoSpace if isinstance(error, NoSpace) else Unavailable
+                    errors[move[:2]] = kind(f"{name}: {error}", **error.detail)
             else:
-                copied.append(row)
+                copied.append(move)
 
-        try:
-            await run_until_error(copy, rows, at_once=COPIES_AT_ONCE)
-        except NoSpace as error:
-            raise NoSpace(f"the other disks have no room for the data of {disk.name}") from error
-        await source.submit(Delete(segments=(), moved=tuple(copied)))
-        return sum(entry.length for _, _, entry in copied), errors
+        await run_until_error(copy, moves, at_once=COPIES_AT_ONCE)
+        return copied
 
-    async def _copy(
-        self, source: Committer, segment: bytes, index: int, entry: FragmentEntry
-    ) -> None:
+    async def _copy(self, source: Committer, move: Move) -> None:
         """Make sure that another disk has a verified copy of a fragment. Raises CfsError."""
+        segment, index, entry, target = move
         if await self._has_copy(source, segment, index, entry):
             return
         async with source.elevator.turn(entry):
@@ -149,7 +181,7 @@ class Drainer:
             stored = await self._storage.held(segment)
             if await source.read(source.disk.find, segment, index) != (index, entry):
                 raise Unavailable("it has changed meanwhile")
-            await self._storage.relocate(source, put, entry.span, stored)
+            await self._storage.relocate(source, put, stored, target)
         if not await self._has_copy(source, segment, index, entry):
             raise Unavailable("its copy cannot be read back: check the other disks")
 
@@ -188,3 +220,19 @@ class Drainer:
             return False
         await self._storage.remove_disk(source.disk.disk_id)
         return True
+
+
+def require_room(source: Committer, errors: Sequence[CfsError]) -> None:
+    """Raise NoSpace if a fragment has stayed on its disk for lack of space."""
+    if any(isinstance(error, NoSpace) for error in errors):
+        raise NoSpace(f"the other disks have no room for the data of {source.disk.name}")
+
+
+def _remaining(disk: Disk, moves: Sequence[Move]) -> list[Move]:
+    """Return the fragments that a disk still has, with their present entries."""
+    entries = ((move, disk.index.get(move.segment, move.number)) for move in moves)
+    return [move._replace(entry=entry) for move, entry in entries if entry is not None]
+
+
+def _size(moves: Sequence[Move]) -> int:
+    return sum(move.entry.length for move in moves)

@@ -1,11 +1,11 @@
 """Drops the second copy of a fragment that is on two disks of one node.
 
 That happens when a fragment is rebuilt while its disk is unmounted or hung, and the disk returns.
-Each disk's log is followed, and every fragment is checked against the other disks' filters. This
-pauses while a disk is away, so that it later meets what was written meanwhile.
+Each working disk's log is followed, and every fragment is checked against the other disks' filters.
+A rebuild or a move that needs a duplicate's device does not wait for that (`make_room`).
 
 A disk saves its position, followed by the ids of the disks that it was compared with. A disk that
-one of the others does not know is checked from its start.
+one of the others does not know, because it was away, is checked from its start.
 
 A copy is deleted only after the other has been read back, and never while fragments move between
 the disks: each of the two could otherwise delete the copy that the other relies on.
@@ -13,22 +13,22 @@ the disks: each of the two could otherwise delete the copy that the other relies
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 import trio
 
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
-from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.index import LOG_START
 from cfs.fs.store.jobs import Delete, is_same
+from cfs.fs.store.locator import delete_originals
 from cfs.fs.store.service import StorageService
+from cfs.fs.store.verify import Row
 from cfs.net.log import LOG
 
 PAGE = 256
 _ID_BYTES = 16
-
-_Row = tuple[bytes, int, FragmentEntry]
 
 
 class Duplicates:
@@ -40,7 +40,7 @@ class Duplicates:
 
     async def step(self) -> bool:
         """Check a page of each disk; return whether more is waiting. Raises CfsError."""
-        committers = list(self._storage.committers())
+        committers = _working(self._storage)
         if len(committers) < 2 or not self._is_quiet(committers):
             return False
         ids = [committer.disk.disk_id for committer in committers]
@@ -54,7 +54,7 @@ class Duplicates:
             )
             if suspects:
                 async with self._moving:
-                    await self._drop(source, others, suspects)
+                    await _drop(self._storage, source, suspects)
             if not self._is_quiet(committers):
                 return False
             if count:
@@ -64,10 +64,8 @@ class Duplicates:
         return has_more
 
     def _is_quiet(self, committers: Sequence[Committer]) -> bool:
-        return (
-            self._storage.has_all_disks
-            and set(committers) == set(self._storage.committers())
-            and all(c.disk.index.is_ordered and not (c.draining or c.leaving) for c in committers)
+        return set(committers) == set(_working(self._storage)) and all(
+            c.disk.index.is_ordered and not c.draining for c in committers
         )
 
     async def _load(self, committers: Sequence[Committer]) -> None:
@@ -87,31 +85,48 @@ class Duplicates:
         for committer, position in self._positions.items():
             committer.disk.index.save_compared(position + ids)
 
-    async def _drop(self, source: Committer, others: list[Committer], rows: list[_Row]) -> None:
-        surplus: dict[tuple[bytes, int], _Row] = {}
-        for keeper in others:
-            if shared := [row for row in rows if keeper.disk.may_hold(row[0])]:
-                await keeper.submit(Delete(segments=()))  # a cancelled move's deletion ends first
-            for row in shared:
-                if row[:2] not in surplus and await self._keeps(keeper, source, *row):
-                    surplus[row[:2]] = row
-        if surplus and self._is_quiet([source, *others]):
-            with trio.CancelScope(shield=True):  # it must not outlast the lock
-                await source.submit(Delete(segments=(), moved=tuple(surplus.values())))
-            LOG.info("duplicates_dropped", disk=source.disk.name, fragments=len(surplus))
 
-    async def _keeps(
-        self, keeper: Committer, source: Committer, segment: bytes, index: int, entry: FragmentEntry
-    ) -> bool:
-        """Return whether a disk has an intact and equal copy, in no worse a place."""
-        suitable = self._storage.disks_for(segment)
-        if source in suitable and keeper not in suitable:
-            return False  # the sorter removes that one
-        copy, damage = await keeper.read(keeper.disk.damage_of, segment, index)
-        return bool(copy and not damage and copy.stub == entry.stub and is_same(copy, entry))
+async def make_room(storage: StorageService, segment: bytes) -> bool:
+    """Drop a segment's duplicates, and return whether there were any. Hold the lock of moves."""
+    stored = await storage.held(segment)
+    counts = Counter(located.number for located in stored)
+    dropped = [
+        await _drop(storage, source, [(segment, index, entry)])
+        for source, index, entry in stored
+        if counts[index] > 1
+    ]
+    return any(dropped)
 
 
-def _suspects(disk: Disk, position: bytes, others: list[Disk]) -> tuple[bytes, int, list[_Row]]:
+async def _drop(storage: StorageService, source: Committer, rows: list[Row]) -> bool:
+    """Delete those of a disk's fragments that another disk keeps; return whether there were any."""
+    keepers: dict[Row, Committer] = {}
+    for keeper in (c for c in _working(storage) if c is not source and not c.draining):
+        if shared := [row for row in rows if row not in keepers and keeper.disk.may_hold(row[0])]:
+            await keeper.submit(Delete(segments=()))  # a deletion that has hung ends first
+        keepers |= {row: keeper for row in shared if await _keeps(storage, keeper, source, row)}
+    working = _working(storage)
+    if surplus := [row for row, keeper in keepers.items() if keeper in working]:
+        await delete_originals(source, surplus)
+        LOG.info("duplicates_dropped", disk=source.disk.name, fragments=len(surplus))
+    return bool(surplus)
+
+
+async def _keeps(storage: StorageService, keeper: Committer, source: Committer, row: Row) -> bool:
+    """Return whether a disk has an intact and equal copy, in no worse a place."""
+    segment, index, entry = row
+    suitable = storage.disks_for(segment)
+    if source in suitable and keeper not in suitable:
+        return False  # the sorter removes that one
+    copy, damage = await keeper.read(keeper.disk.damage_of, segment, index)
+    return bool(copy and not damage and copy.stub == entry.stub and is_same(copy, entry))
+
+
+def _working(storage: StorageService) -> list[Committer]:
+    return [committer for committer in storage.committers() if committer.disk.is_sound]
+
+
+def _suspects(disk: Disk, position: bytes, others: list[Disk]) -> tuple[bytes, int, list[Row]]:
     """Read a page; return its end, its length, and the fragments that other disks may have."""
     page = disk.index.following(position, PAGE)
     suspects = [row[1:] for row in page if any(other.may_hold(row[1]) for other in others)]

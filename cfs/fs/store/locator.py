@@ -3,18 +3,23 @@
 Only the disks whose filter admits the segment are asked (`presence`), each in its own threads. So a
 request usually touches one disk, and does not wait for another that hangs.
 
-Disks are asked in the order of `committers`, and the filters are consulted again after each answer.
-A fragment that moves from a draining disk meanwhile is therefore still found.
+A fragment may move between the disks during a search. Its original is deleted only after the
+searches that were running when its copy was stored (`searching`), so each finds one of the two.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
+
+import trio
 
 from cfs.core.errors import Unavailable
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.entry import FragmentEntry
+from cfs.fs.store.jobs import Delete
+from cfs.fs.store.verify import Row
 from cfs.net.tasks import run_all
 
 Committers = Callable[[], Sequence[Committer]]
@@ -41,12 +46,13 @@ async def locate(committers: Committers, segment: bytes, index: int) -> Located 
     if located := locate_now(committers, segment, index):
         return located
     failure: Unavailable | None = None
-    for committer in _candidates(committers, segment):
-        try:
-            if found := await committer.read(committer.disk.find, segment, index):
-                return Located(committer, *found)
-        except Unavailable as error:
-            failure = error
+    with searching(committers()):
+        for committer in _candidates(committers, segment):
+            try:
+                if found := await committer.read(committer.disk.find, segment, index):
+                    return Located(committer, *found)
+            except Unavailable as error:
+                failure = error
     if failure is not None:
         raise failure
     return None
@@ -57,21 +63,48 @@ async def held(committers: Committers, segment: bytes) -> list[Located]:
 
     Raises Unavailable.
     """
-    return [
-        Located(committer, index, entry)
-        for committer in _candidates(committers, segment)
-        for index, entry in await committer.read(committer.disk.index.of_segment, segment)
-    ]
+    if not any(committer.disk.may_hold(segment) for committer in committers()):
+        return []
+    with searching(committers()):
+        return [
+            Located(committer, index, entry)
+            for committer in _candidates(committers, segment)
+            for index, entry in await committer.read(committer.disk.index.of_segment, segment)
+        ]
 
 
 async def on_each(
     committers: Sequence[Committer], work: Callable[[Committer], Awaitable[None]]
 ) -> None:
-    """Work on all disks at once, but first on those whose fragments are moving to the others."""
-    moving = [committer for committer in committers if committer.draining or committer.leaving]
-    for committer in moving:
-        await work(committer)
-    await run_all(work, [committer for committer in committers if committer not in moving])
+    """Work on all disks at once, as one search."""
+    with searching(committers):
+        await run_all(work, committers)
+
+
+@contextmanager
+def searching(committers: Sequence[Committer]) -> Iterator[None]:
+    """Keep on some disks the fragments that are copied from them to others during the block."""
+    ended = trio.Event()
+    for committer in committers:
+        committer.searches[ended] = None
+    try:
+        yield
+    finally:
+        for committer in committers:
+            committer.searches.pop(ended, None)
+        ended.set()
+
+
+async def delete_originals(source: Committer, rows: Sequence[Row]) -> None:
+    """Delete fragments that another disk has, unless they have changed. Raises CfsError."""
+    for ended in list(source.searches):
+        await ended.wait()
+    try:
+        with trio.CancelScope(shield=True):  # it must not outlast the caller's lock
+            await source.submit(Delete(segments=(), moved=tuple(rows)))
+    except Unavailable:
+        await trio.lowlevel.checkpoint_if_cancelled()  # the node may be stopping
+        raise
 
 
 def _candidates(committers: Committers, segment: bytes) -> Iterator[Committer]:
@@ -83,5 +116,4 @@ def _candidates(committers: Committers, segment: bytes) -> Iterator[Committer]:
 
 def _is_last_resort(committer: Committer) -> tuple[bool, bool]:
     """Order the disks. A failed one keeps the fragments that were rebuilt on the others."""
-    is_moving = committer.draining or committer.leaving
-    return not committer.disk.is_sound, bool(committer.latency.slow_ms) and not is_moving
+    return not committer.disk.is_sound, bool(committer.latency.slow_ms)

@@ -8,8 +8,8 @@ from cfs.core.errors import CfsError
 from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import FragmentEntry
+from cfs.fs.store.locator import on_each
 from cfs.fs.store.verify import Row, runs_of
-from cfs.net.tasks import run_all
 
 Name = tuple[bytes, int]
 """A fragment's segment and index."""
@@ -32,7 +32,7 @@ async def read_back(
         except CfsError as error:
             errors.update(dict.fromkeys(own, error))
 
-    await run_all(read, committers)
+    await on_each(committers, read)
     return intact, errors
 
 

@@ -10,6 +10,7 @@ last until no put of that segment is in progress. A put that began later finds t
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -106,6 +107,20 @@ def device_of(committer: Committer) -> str:
     if isinstance(measured, OSError):
         return committer.disk.disk_id.hex()
     return measured.drive or measured.device
+
+
+def binding(disks: Iterable[Committer], count: int) -> set[str]:
+    """Return the devices whose free space is usable only if they get a part of every segment.
+
+    A segment has `count` fragments on the node.
+    """
+    if count < 2:
+        return set()
+    free: Counter[str] = Counter()
+    for committer in disks:
+        free[device_of(committer)] += 0 if committer.draining else max(0, committer.disk.space()[1])
+    writable = stacking.spread(free.values(), count)
+    return {device for device, space in free.items() if space >= writable}
 
 
 def refusal(barred: set[str], disks: Sequence[Committer]) -> CfsError:

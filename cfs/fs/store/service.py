@@ -2,7 +2,8 @@
 
 A fragment goes to the disk that already has it, or else to one chosen by a hash weighted by free
 space, so that disks fill evenly and work in parallel. Only the disks of the segment's storage class
-are considered, and none on a device that has another of its fragments (`separation`).
+are considered, and none on a device that has another of its fragments (`separation`). A device
+whose space is usable only if it gets a part of every segment comes first.
 
 The node accepts a fragment if it is in the placement group, or if the put is a repair (a move
 copies data before the map changes). A failed disk is fenced or left out and reported in the
@@ -76,7 +77,7 @@ from cfs.fs.store.ledger import Ledger
 from cfs.fs.store.locator import Located, held, locate, locate_now, on_each
 from cfs.fs.store.opener import DiskOpener
 from cfs.fs.store.record_image import RecordImage
-from cfs.fs.store.separation import Claims, Place, Stack, device_of, devices_of, refusal
+from cfs.fs.store.separation import Claims, Place, Stack, binding, device_of, devices_of, refusal
 from cfs.fs.store.stats import stat_of
 from cfs.fs.store.tier.heat import SegmentQueue
 from cfs.fs.store.volume_space import VolumeSpace
@@ -94,6 +95,8 @@ POLL_S = 5.0
 """How often to check whether a missing disk has appeared."""
 DRAINING_S = 60.0
 """How long a disk refuses new fragments after a step of its drain, whose job may have ended."""
+BALANCING_S = 20.0
+"""The longest pause between two steps of a balancing job that yields to clients, doubled."""
 READERS_S = 1.0
 """How long a removed disk stays open for the lookups that are in flight."""
 _Fragment = Buffer | RecordImage
@@ -125,13 +128,7 @@ class StorageService:
         `disk_threads` creates the threads of one disk; without it, all disks share `threads`.
         """
         self._disk_threads = disk_threads or (lambda: threads)
-        self.handlers: dict[str, Handler] = {
-            **handles(STORE_PUT, self._put),
-            **handles(STORE_GET, self._get),
-            **handles(STORE_DELETE, self._delete),
-            **handles(STORE_LIST, self._list),
-            **handles(STORE_STAT, lambda _context, _request, _payload: self.stat()),
-        }
+        self.handlers = self._handlers()
         self._node_id = node_id
         self._added_disks = added_disks
         self._threads, self._clock, self._entropy = threads, clock, entropy
@@ -158,6 +155,7 @@ class StorageService:
         self.space = VolumeSpace(lambda: self._committers)
         self.handlers.update(DedupeService(self.committers, self.space).handlers)
         self._draining_until = math.inf
+        self._balancing_until: float | None = None
         self.on_changed: Callable[[bytes], None] = lambda _segment: None
         """A callback for each segment that is written or deleted; set it before `run`."""
         self.on_written: Callable[[], None] = lambda: None
@@ -172,6 +170,8 @@ class StorageService:
         """A number that rises with the reads and writes of clients."""
         self.suspect: Callable[[bytes, int], object] = lambda *_: None
         """A callback for fragments that failed verification on a read."""
+        self.make_room: Callable[[bytes], Awaitable[object]] | None = None
+        """A callback that drops a segment's `duplicates`, which may bar a repair's only device."""
         self.may_replace: Callable[[Committer, bytes, int, str], Awaitable[None]] = _refuse
         """A callback that raises Refused unless another node may overwrite a local fragment.
 
@@ -196,7 +196,7 @@ class StorageService:
                 await self._opener.close()
 
     def committers(self) -> list[Committer]:
-        """Return the group commit queues of the disks that answer, that of a draining disk first.
+        """Return the group commit queues of the disks that answer.
 
         Raises Unavailable if there are none.
         """
@@ -205,13 +205,6 @@ class StorageService:
         if answering := [c for c in self._committers if not c.is_hung]:
             return answering
         raise Unavailable("no disk of this node answers")
-
-    @property
-    def has_all_disks(self) -> bool:
-        """Whether no disk is missing, hung or failed."""
-        return not self._opener.failed and all(
-            committer.disk.usable and not committer.is_hung for committer in self._committers
-        )
 
     def disks_for(self, segment: bytes) -> list[Committer]:
         """Return the usable disks of a segment's storage class, or all if those are too few."""
@@ -231,7 +224,10 @@ class StorageService:
     def stat(self) -> StoreStat:
         """Return the node's statistics, from memory."""
         stat = stat_of(self._committers, self._opener.failed.values())
-        return msgspec.structs.replace(stat, disks=self._removed + stat.disks)
+        is_balancing = self._balancing_until is not None
+        return msgspec.structs.replace(
+            stat, disks=self._removed + stat.disks, is_balancing=is_balancing
+        )
 
     def histories(self) -> list[list[DiskMark]]:
         """Return the marks of each open disk; see `Disk.marks`."""
@@ -269,21 +265,22 @@ class StorageService:
             committer.draining = committer is source
         self._removed = ()
         self._draining_until = trio.current_time() + DRAINING_S if source else math.inf
-        self._committers = sorted(self._committers, key=_order)
 
-    def mark_leaving(self, source: Committer | None) -> None:
-        """List a disk before the others while some of its fragments move to them, or list none."""
-        for committer in self._committers:
-            committer.leaving = committer is source
-        self._committers = sorted(self._committers, key=_order)
+    def mark_balancing(self) -> None:
+        """Report for `BALANCING_S` that moves between the disks are adding writable space."""
+        self._balancing_until = trio.current_time() + BALANCING_S
 
     async def relocate(
-        self, source: Committer, put: Put, span: int, stored: Sequence[Located]
+        self, source: Committer, put: Put, stored: Sequence[Located], target: Committer | None
     ) -> None:
-        """Store a fragment that leaves `source` on another disk. Raises NoSpace, Unavailable."""
+        """Store a fragment that leaves `source` on `target`, or else on any other disk.
+
+        Raises NoSpace, Unavailable.
+        """
         with self.claims.of(put.segment) as claimed:
             places = [p for p in (*_places(stored), *claimed) if p != (source, put.index)]
-            committer = self._choose(put, span, places, repair=False)
+            disks = [c for c in self.disks_for(put.segment) if target in (None, c)]
+            committer = self._choose(put, places, disks, repair=False)
             claimed.append((committer, put.index))
             await self._submit(committer, put)
 
@@ -305,6 +302,15 @@ class StorageService:
             self.on_removed()
 
     # --- handlers ------------------------------------------------------------------------------
+
+    def _handlers(self) -> dict[str, Handler]:
+        return {
+            **handles(STORE_PUT, self._put),
+            **handles(STORE_GET, self._get),
+            **handles(STORE_DELETE, self._delete),
+            **handles(STORE_LIST, self._list),
+            **handles(STORE_STAT, lambda _context, _request, _payload: self.stat()),
+        }
 
     def _put(
         self,
@@ -361,7 +367,6 @@ class StorageService:
             raise Refused("only a storage node may replace a fragment")
         if not request.repair or request.epoch:
             self._check_placement(segment, request.epoch)
-        span = aligned(record_length(len(payload)))
         if request.epoch and request.data > 1:
             total = request.data + request.parity
             self._stack(segment).require_devices(total, self.disks_for(segment))
@@ -384,8 +389,11 @@ class StorageService:
         )
         with self.claims.of(segment) as claimed:
             stored = await self.held(segment) if stub_beside is None else stub_beside
+            if self.make_room and request.repair and not put.stub and _has_duplicates(stored):
+                await self.make_room(segment)
+                stored = await self.held(segment)
             places = [*_places(stored), *claimed]
-            committer = self._choose(put, span, places, repair=request.repair)
+            committer = self._choose(put, places, self.disks_for(segment), repair=request.repair)
             self._check_queue(committer, len(payload))
             claimed.append((committer, put.index))
             return await self._stored(committer, put, request.epoch, requester)
@@ -500,6 +508,8 @@ class StorageService:
             await trio.sleep(POLL_S)
             if trio.current_time() >= self._draining_until:
                 self.mark_draining(None)
+            if trio.current_time() >= (self._balancing_until or math.inf):
+                self._balancing_until = None
             with suppress(CfsError, OSError):  # the configuration is being edited
                 self._opener.extend(await self._threads.run(self._added_disks))
             if self._opener.has_pending:
@@ -527,7 +537,7 @@ class StorageService:
             for disk in disks
         ]
         await self._begin_openings(opened)
-        self._committers = sorted([*self._committers, *opened], key=_order)
+        self._committers = sorted([*self._committers, *opened], key=lambda c: c.disk.disk_id)
         for committer in opened:
             nursery.start_soon(committer.serve)
 
@@ -586,22 +596,26 @@ class StorageService:
             raise Unavailable("this node has no cluster map yet")
         return cluster_map
 
-    def _choose(self, put: Put, span: int, places: Sequence[Place], *, repair: bool) -> Committer:
-        """Choose the disk that has the fragment, else one with free space. Raises NoSpace.
+    def _choose(
+        self, put: Put, places: Sequence[Place], disks: Sequence[Committer], *, repair: bool
+    ) -> Committer:
+        """Choose the disk that has the fragment, else one of `disks` with room. Raises NoSpace.
 
         `places` are the segment's fragments that this node has or is storing.
         """
-        segment = put.segment
+        segment, span = put.segment, aligned(record_length(len(put.payload)))
         for committer, index in places:
             if index == put.index and committer.disk.is_sound and not committer.is_hung:
                 return committer
-        barred = self._stack(segment).barred(put.index, put.data, places) if places else set()
+        stack = self._stack(segment)
+        barred = stack.barred(put.index, put.data, places) if places else set()
+        first = binding(disks, len(stack.positions))
         beside = devices_of(committer for committer, _ in places)
         best: Committer | None = None
-        best_score = True, True, math.inf
-        for committer in (disks := self.disks_for(segment)):
-            disk = committer.disk
-            if device_of(committer) in barred:
+        best_score = True, True, True, math.inf
+        for committer in disks:
+            disk, device = committer.disk, device_of(committer)
+            if device in barred:
                 continue
             free = disk.space()[1] - committer.queued_bytes - span
             if repair:
@@ -611,7 +625,7 @@ class StorageService:
             digest = blake2b(segment + disk.disk_id, digest_size=8).digest()
             chance = (int.from_bytes(digest, "big") + 1) / (1 << 64)
             is_slow = bool(committer.latency.slow_ms)
-            score = device_of(committer) in beside, is_slow, -math.log(chance) / (free + 1)
+            score = device in beside, is_slow, device not in first, -math.log(chance) / (free + 1)
             if best is None or score < best_score:
                 best, best_score = committer, score
         if best is None:
@@ -657,8 +671,8 @@ def _places(stored: Sequence[Located]) -> list[Place]:
     return [(committer, index) for committer, index, _ in stored]
 
 
-def _order(committer: Committer) -> tuple[bool, bool, bytes]:
-    return not committer.draining, not committer.leaving, committer.disk.disk_id
+def _has_duplicates(stored: Sequence[Located]) -> bool:
+    return len({located.number for located in stored}) < len(stored)
 
 
 async def _refuse(_committer: Committer, segment: bytes, index: int, _by: str) -> None:

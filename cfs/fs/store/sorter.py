@@ -13,9 +13,9 @@ from collections.abc import Callable
 import trio
 
 from cfs.core.api.cluster import ClusterMap
-from cfs.core.errors import Unavailable
+from cfs.core.errors import CfsError, Unavailable
 from cfs.fs.store.committer import Committer
-from cfs.fs.store.drainer import STEP_FRAGMENTS_MAX, Drainer
+from cfs.fs.store.drainer import STEP_FRAGMENTS_MAX, Drainer, Move, require_room
 from cfs.fs.store.service import StorageService
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
@@ -64,16 +64,13 @@ class DiskSorter:
         if len(usable) < 2 or basis == self._sorted:
             return
         for source in usable:
-            try:
-                if not await self._sort(source):
-                    return
-            finally:
-                self._storage.mark_leaving(None)
+            if not await self._sort(source):
+                return
         self._sorted = basis
 
     async def _sort(self, source: Committer) -> bool:
         """Move the misplaced fragments off one disk; return False if a drain has interrupted."""
-        storage, after, errors = self._storage, (b"", 0), list[str]()
+        storage, after, errors = self._storage, (b"", 0), list[CfsError]()
         while source in storage.committers() and not any(c.draining for c in storage.committers()):
             page = await source.call(source.disk.after, *after, STEP_FRAGMENTS_MAX)
             if not page and errors:
@@ -81,9 +78,9 @@ class DiskSorter:
             if not page:
                 return True
             after, moved = page[-1][:2], 0
-            if rows := [row for row in page if source not in storage.disks_for(row[0])]:
-                storage.mark_leaving(source)
-                moved, failed = await self._drainer.move(source, rows)
+            if moves := [Move(*row) for row in page if source not in storage.disks_for(row[0])]:
+                moved, failed = await self._drainer.move(source, moves)
+                require_room(source, failed)
                 errors = errors or failed
             await trio.sleep(PAGE_PAUSE_S + moved / BYTES_PER_S)
         return False

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Sequence
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.api.tier import TierStat
 from cfs.fs.store.committer import Committer
-from cfs.fs.store.engine import FULL_BYTES
+from cfs.fs.store.engine import FULL_BYTES, Measured
 
 
 def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat:
     """Aggregate the open disks' statistics; `failed` has the errors of the other disks."""
     warnings = [*failed]
-    disks: list[DiskStat] = []
+    disks = disk_stats(committers)
     allocated = index_bytes = 0
     full = True
     for committer in committers:
@@ -27,24 +27,6 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
         size, free = disk.space()
         allocated += measured.allocated
         index_bytes += measured.index_bytes
-        disks.append(
-            DiskStat(
-                name=disk.name,
-                disk_id=disk.disk_id,
-                device=measured.device,
-                size=size,
-                free=max(0, free),
-                reserve=disk.reserve_bytes,
-                usable=disk.usable,
-                stored=disk.counts().total.stored,
-                draining=committer.draining,
-                detected=measured.detected_class,
-                slow_ms=committer.latency.slow_ms,
-                hung=committer.is_hung,
-                lost_ms=disk.counts().lost_ms,
-                drive=measured.drive,
-            )
-        )
         if committer.draining:
             continue
         if disk.usable and free >= FULL_BYTES:
@@ -68,6 +50,36 @@ def stat_of(committers: Sequence[Committer], failed: Iterable[str]) -> StoreStat
         lost_ms=max((c.disk.counts().lost_ms for c in committers), default=0),
         queued_bytes=sum(c.client_peak() for c in committers),
         tier=_stubs_of(committers),
+    )
+
+
+def disk_stats(committers: Iterable[Committer]) -> list[DiskStat]:
+    """Return the statistics of those disks that can be measured."""
+    return [
+        _disk_stat(committer, measured)
+        for committer in committers
+        if not isinstance(measured := committer.disk.measured, OSError)
+    ]
+
+
+def _disk_stat(committer: Committer, measured: Measured) -> DiskStat:
+    disk = committer.disk
+    size, free = disk.space()
+    return DiskStat(
+        name=disk.name,
+        disk_id=disk.disk_id,
+        device=measured.device,
+        size=size,
+        free=max(0, free),
+        reserve=disk.reserve_bytes,
+        usable=disk.usable,
+        stored=disk.counts().total.stored,
+        draining=committer.draining,
+        detected=measured.detected_class,
+        slow_ms=committer.latency.slow_ms,
+        hung=committer.is_hung,
+        lost_ms=disk.counts().lost_ms,
+        drive=measured.drive,
     )
 
 

@@ -50,7 +50,7 @@ from cfs.fs.store.committer import Committer
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.entry import FragmentEntry
 from cfs.fs.store.jobs import Delete
-from cfs.fs.store.locator import held, locate, on_each
+from cfs.fs.store.locator import held, locate, on_each, searching
 from cfs.fs.store.peers import stub_among
 from cfs.fs.store.read_back import read_back
 from cfs.fs.store.separation import Stack
@@ -305,11 +305,12 @@ class Transfers:
         return payload
 
     async def _read_local(self, segment: bytes, index: int) -> Buffer:
-        if (located := await locate(self._committers, segment, index)) is None:
-            raise NotFound(f"fragment {segment.hex()}.{index} is not here")
-        committer, length = located.committer, located.entry.payload_length
-        async with committer.elevator.turn(located.entry):
-            return (await committer.read(committer.disk.read, segment, index, 0, length))[1]
+        with searching(self._committers()):
+            if (located := await locate(self._committers, segment, index)) is None:
+                raise NotFound(f"fragment {segment.hex()}.{index} is not here")
+            committer, length = located.committer, located.entry.payload_length
+            async with committer.elevator.turn(located.entry):
+                return (await committer.read(committer.disk.read, segment, index, 0, length))[1]
 
     # --- fencing and dropping
 

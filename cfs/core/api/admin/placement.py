@@ -42,6 +42,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """
     replicas: int
     """The number of metadata replicas to move."""
+    disk_bytes: dict[str, int] = {}
+    """The estimated bytes that would move between the disks of each storage node, by its name."""
 
 
 class RebalancePlan(Request[Plan], frozen=True, kw_only=True):

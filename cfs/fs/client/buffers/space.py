@@ -2,7 +2,7 @@
 
 A write is accepted only while the last known free space exceeds, by a margin, all dirty data plus
 the data stored since the statistics were taken. A full cluster therefore fails `write` with ENOSPC,
-not a later `fsync`.
+not a later `fsync`. A write waits instead for the space that the balancing of disks is adding.
 
 Free space (`cfs.core.place.capacity`) is fetched at most once a second, and only for writes and
 `statfs`.
@@ -73,6 +73,8 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
     """Whether every storage node has reported; unknown free space is not treated as zero."""
     age_s: float = 0.0
     """Age in seconds of the oldest storage node report in the free-space totals, on receipt."""
+    pending: int = 0
+    """The free space that running moves between disks will add."""
 
 
 def lifetime_factor(free: int) -> int:
@@ -167,12 +169,15 @@ class Space:
         while not (await self.totals()).known:
             if trio.current_time() >= deadline:
                 raise DeadlineExceeded(
-                    "too few storage nodes are online for writes: start the missing nodes"
+                    "too few storage nodes are online for writes, or too few of their disks: "
+                    "bring back what cfs status lists"
                 )
             await trio.sleep(UNKNOWN_RETRY_S)
         until = trio.current_time() + SETTLED_S
         while not (admitted := self.admits(count, storage_class)):
-            if trio.current_time() >= until or self._headroom(storage_class) < count:
+            pending = self.of_class(storage_class).pending
+            has_waited = trio.current_time() >= (deadline if pending else until)
+            if has_waited or self._headroom(storage_class) + pending < count:
                 break
             await trio.sleep(UNKNOWN_RETRY_S)
             await self.totals()
@@ -215,6 +220,7 @@ class Space:
                     inodes=space.inodes,
                     known=space.known,
                     age_s=space.age_ms / 1000,
+                    pending=space.pending,
                 )
                 if totals.known or not self._totals.known:
                     self._totals = totals

@@ -20,8 +20,8 @@ from cfs.core.api.cluster import Node, Role
 from cfs.core.api.disks import DrainDisk, DrainedDisk
 from cfs.core.api.methods import STORE_DRAIN_DISK
 from cfs.core.api.store import DiskStat, StoreStat
-from cfs.core.errors import CfsError, Malformed, NotFound, Refused, Unavailable
-from cfs.core.place import classes, stacking
+from cfs.core.errors import CfsError, Malformed, NoSpace, NotFound, Refused, Unavailable
+from cfs.core.place import balance, classes, stacking
 from cfs.core.root import commands, records
 from cfs.core.root.rates import default_rate
 from cfs.core.root.records import JobState
@@ -29,9 +29,8 @@ from cfs.core.root.settings import read_settings
 from cfs.fs.root.cluster.nodes import find_node
 from cfs.fs.root.runtime.feature import Feature
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
-from cfs.fs.root.runtime.jobs.runner import Jobs
-from cfs.fs.root.runtime.replica import RootReplica
-from cfs.net.ports import Calls
+from cfs.fs.root.runtime.runtime import Runtime
+from cfs.fs.root.storage.disk_balance import DiskBalance
 
 KIND = "drain-disk"
 STEP_BYTES_MAX = 32 << 20
@@ -45,20 +44,16 @@ class DiskDrains:
     """The disk drain feature. `store_of` returns a node's recent statistics, if there are any."""
 
     def __init__(
-        self,
-        replica: RootReplica,
-        jobs: Jobs,
-        calls: Calls,
-        store_of: Callable[[int], StoreStat | None],
+        self, runtime: Runtime, store_of: Callable[[int], StoreStat | None], disks: DiskBalance
     ) -> None:
-        self._replica, self._jobs, self._calls = replica, jobs, calls
-        self._store_of = store_of
+        self._replica, self._jobs, self._calls = runtime.replica, runtime.jobs, runtime.calls
+        self._store_of, self._disks = store_of, disks
         kind = JobKind(
             name=KIND,
             run=self._run,
             key=lambda spec: f"{KIND}/{spec.get('node', '')}",
             check=self._check,
-            rate=lambda: default_rate(replica.state, "move_rate"),
+            rate=lambda: default_rate(self._replica.state, "move_rate"),
         )
         self.feature = Feature(
             commands={admin.DiskDrain: self._start, admin.DiskDrainUndo: self._undo}, jobs=[kind]
@@ -98,23 +93,23 @@ class DiskDrains:
             raise Malformed(f"{node.name} has no disk with that id: use cfs node drain --disk")
         state = self._replica.state
         share_max = read_settings(state).critical_share
-        check_room(node.name, disk, [d for d in disks.values() if d.usable], share_max)
         placements = records.get_all(state, records.PlacementRecord, records.PLACEMENT_PREFIX)
-        depth = stacking.depths([record.members for record in placements]).get(node.node_id, 1)
-        if len({d.hardware for d in disks.values() if d.usable}) < depth:
-            raise Refused(
-                f"{node.name} holds {depth} fragments of some segments, each on another device, so "
-                f"it needs {disk.name}: add a disk first"
-            )
-        for each in self._replica.cluster().classes:
-            if each.disks and classes.disks_for(node, [disk], each):
-                if not (others := classes.disks_for(node, disks.values(), each)):
-                    raise Refused(
-                        f"{disk.name} is the last {each.disks} disk of {node.name}, and the "
-                        f"storage class {each.name} uses it: add another, or first move that class "
-                        f"to other nodes (cfs class label {node.name} spare --disk {disk.name})"
-                    )
-                check_room(node.name, disk, others, share_max)
+        lists = [record.members for record in placements]
+        working = [d for d in disks.values() if d.usable and not d.hung]
+        for each, groups in classes.pools(self._replica.cluster(), len(lists)):
+            if each.disks and not classes.disks_for(node, [disk], each):
+                continue
+            others = classes.disks_for(node, working, each)
+            if each.disks and not others:
+                raise Refused(
+                    f"{disk.name} is the last {each.disks} disk of {node.name}, and the "
+                    f"storage class {each.name} uses it: add another, or first move that class "
+                    f"to other nodes (cfs class label {node.name} spare --disk {disk.name})"
+                )
+            depth = stacking.depths(lists[groups.start : groups.stop]).get(node.node_id, 1)
+            if len({d.hardware for d in others}) < depth:  # the node then uses all its disks
+                others = working
+            check_room(node.name, disk, others, share_max, depth)
 
     async def _run(self, job: Job, context: JobContext) -> dict[str, Any]:
         node, disk_id = self._node(job.spec["node"]), bytes.fromhex(job.spec["disk_id"])
@@ -127,7 +122,12 @@ class DiskDrains:
                 after=step.after,
                 after_index=step.after_index,
             )
-            step = await self._call(node, request)
+            try:
+                step = await self._call(node, request)
+            except NoSpace:  # the disks that have room may all hold a part of the segment
+                if not (await self._disks.balance(node, context)).moved:
+                    raise
+                continue
             context.advance(step.moved)
             context.total = context.done + step.left
             context.last_error = error = step.error or error
@@ -184,17 +184,27 @@ class DiskDrains:
         return None
 
 
-def check_room(node: str, disk: DiskStat, others: list[DiskStat], share_max: float) -> None:
-    """Raise Refused unless a node's other disks can take a disk's data and stay below a share."""
+def check_room(
+    node: str, disk: DiskStat, others: list[DiskStat], share_max: float, depth: int = 1
+) -> None:
+    """Raise Refused unless a node's other disks can take a disk's data and stay below a share.
+
+    `depth` is the most fragments of one segment on the node.
+    """
     if not disk.usable:
         raise Refused(f"disk {disk.name} of {node} has failed: use cfs node replace-disk")
     if not others:
         raise Refused(
             f"{disk.name} is the only working disk of {node}: add another, or drain the node"
         )
-    room = {d.device: d.free - int((1 - share_max) * (d.size - d.reserve)) for d in others}
-    total = sum(max(0, free) for free in room.values())
-    if disk.stored > total and disk.device not in room:
+    spaces = balance.spaces_of(others, 1 - share_max)
+    if len(spaces) < depth:
+        raise Refused(
+            f"{node} holds {depth} fragments of some segments, each on another device, so it needs "
+            f"{disk.name}: add a disk first"
+        )
+    total = balance.room_for(disk.stored, spaces.values(), depth)
+    if disk.stored > total and all(disk.device != other.device for other in others):
         raise Refused(
             f"disk {disk.name} holds {disk.stored >> 20:,} MiB, but the other disks of {node} have "
             f"room for {total >> 20:,} MiB: add a disk, or move data to other nodes with a lower "

@@ -24,6 +24,7 @@ from cfs.fs.root.storage.checks.replicas import Replicas
 from cfs.fs.root.storage.checks.scrub import ScrubJob
 from cfs.fs.root.storage.checks.stripes import Stripes
 from cfs.fs.root.storage.classes.service import StorageClasses
+from cfs.fs.root.storage.disk_balance import DiskBalance
 from cfs.fs.root.storage.disk_drain import DiskDrains
 from cfs.fs.root.storage.node_commands import NodeCommands
 from cfs.fs.root.storage.placement.balancer import Balancer
@@ -98,6 +99,7 @@ class Storage:
             detector=detector,
             clock=runtime.time,
         )
+        self._disks = DiskBalance(runtime, detector, self.scheduler)
         self.stripes = Stripes(
             view=view,
             calls=calls,
@@ -140,7 +142,8 @@ class Storage:
             self._checks(scrub_days),
             self._losses(),
             self._placement(),
-            DiskDrains(replica, runtime.jobs, runtime.calls, self.scheduler.store_of).feature,
+            DiskDrains(runtime, self.scheduler.store_of, self._disks).feature,
+            self._disks.feature,
             Feature(
                 commands=CollectionCommands(replica, self.collector.wake).table,
                 workers=[Duty(collecting, self.collector.run, Scope.EITHER_SITE)],
@@ -235,6 +238,7 @@ class Storage:
             detector=detector,
             threads=threads,
             store_of=scheduler.store_of,
+            balance_disks=self._disks.rebalance,
         )
         shortener = Shortener(
             replica=replica, mover=mover, fragments=self._fragments, free=self.collector.free
@@ -242,7 +246,9 @@ class Storage:
         balancer = Balancer(replica=replica, plans=plans, scheduler=scheduler)
         splitter = Splitter(replica, jobs)
         processes = ProcessPlacer(replica, runtime.view, detector, runtime.calls)
-        commands = NodeCommands(replica, redundancy, plans, jobs, self.census, placer)
+        commands = NodeCommands(
+            replica, redundancy, plans, jobs, self.census, placer, self._disks.plan
+        )
         return Feature(
             commands={**commands.table, **splitter.table},
             jobs=[*redundancy.kinds, shortener.kind],

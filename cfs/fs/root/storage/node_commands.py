@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from cfs.core.api import admin
@@ -38,7 +40,9 @@ class NodeCommands:
         jobs: Jobs,
         census: Census,
         placer: Placer,
+        disk_moves: Callable[[], dict[str, int]],
     ) -> None:
+        self._disk_moves = disk_moves
         self._census = census
         self._placer = placer
         self._replica = replica
@@ -196,6 +200,7 @@ class NodeCommands:
                 domains.exposure(plan.lists[: self._replica.cluster().placement_count], paths)
             ),
             replicas=0 if changed is None else await self._plans.replicas(changed),
+            disk_bytes=self._disk_moves() if changed is None else {},
         )
 
     def _changed(self, wanted: int | str, request: admin.RebalancePlan) -> Node:

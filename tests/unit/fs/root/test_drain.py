@@ -48,6 +48,7 @@ class Cluster:
             detector=detector,
             threads=threads,
             store_of=lambda _node: None,
+            balance_disks=AsyncMock(),
         )
         self.context = cast("JobContext", SimpleNamespace(message="", done=0, total=0, rate=0))
 

@@ -170,7 +170,7 @@ class Root(Cluster):
 
     async def set(self, count, node="m1", **fields):
         jobs = Jobs(node="m1", replica=self.replica, clock=self.clock, busy=bool)
-        handler = NodeCommands(self.replica, None, None, jobs, None, None).table[
+        handler = NodeCommands(self.replica, None, None, jobs, None, None, dict).table[
             admin.NodeProcesses
         ]
         return (await handler(admin.NodeProcesses(node=node, count=count, **fields), "")).processes

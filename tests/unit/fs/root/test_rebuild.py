@@ -74,8 +74,10 @@ class Rig:
             "threads": InlineThreads(),
         }
         self.mover, plans = parts["mover"], Plans(**parts)
-        self.jobs = Redundancy(**parts, fragments=self.fragments, plans=plans, store_of=None)
-        self.commands = NodeCommands(self.replica, self.jobs, plans, None, census, None).table
+        self.jobs = Redundancy(
+            **parts, fragments=self.fragments, plans=plans, store_of=None, balance_disks=None
+        )
+        self.commands = NodeCommands(self.replica, self.jobs, plans, None, census, None, dict).table
         self.commands = {**self.commands, **SettingCommands(self.replica).table}
 
     async def _unreferred(self, _segments):

@@ -124,7 +124,7 @@ def test_everything_moves_and_stays_visible_while_clients_write_and_delete():
             node.source.disk.note_loss(77)
             held = len(node.held())
             await node.step()
-            assert [disk.draining for disk in node.service.stat().disks] == [True, False, False]
+            assert [disk.name for disk in node.service.stat().disks if disk.draining] == ["m0"]
             await node.fill(range(25, 40))
             assert 0 < len(node.held()) == held - 2
             await node.call("delete", DeleteSegments(segments=(segment_of(1),), round_number=1))
@@ -270,11 +270,23 @@ def test_a_removed_disks_path_is_neither_missed_nor_taken_for_a_new_disk(tmp_pat
     trio.run(main)
 
 
-def test_a_drain_is_refused_unless_the_other_disks_have_room():
-    def disk(device, *, free=0, stored=0, usable=True):
-        sizes = {"size": 1000, "reserve": 0, "free": free, "stored": stored}
-        return DiskStat(name=device, disk_id=b"", device=device, usable=usable, **sizes)
+def disk(device, *, free=0, stored=0, usable=True):
+    sizes = {"size": 1000, "reserve": 0, "free": free, "stored": stored}
+    return DiskStat(name=device, disk_id=b"", device=device, usable=usable, **sizes)
 
+
+def test_a_drain_counts_only_the_room_of_disks_that_lack_a_part_of_the_segment():
+    source = disk("a", stored=500)
+    roomy, full = ([disk(name, stored=500, free=free) for name in "bc"] for free in (500, 0))
+    with pytest.raises(Refused, match="have room for"):
+        check_room("n", source, [*roomy, disk("d", free=550)], 0.9, 3)
+    with pytest.raises(Refused, match="add a disk first"):
+        check_room("n", source, roomy, 0.9, 3)
+    check_room("n", source, [*full, disk("d", free=600)], 0.9, 3)
+    check_room("n", source, [*roomy, disk("d", free=350), disk("e", free=350)], 0.9, 3)
+
+
+def test_a_drain_is_refused_unless_the_other_disks_have_room():
     source = disk("a", stored=500)
     check_room("n", source, [disk("b", free=400), disk("c", free=400)], 0.9)
     check_room("n", source, [disk("a")], 0.9)  # the move frees as much as it takes

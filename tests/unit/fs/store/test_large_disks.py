@@ -573,9 +573,9 @@ def test_no_duplicate_is_dropped_while_fragments_move_between_disks(monkeypatch)
 
     async def body():
         before = node.counts()
-        node.service.mark_leaving(node.committer(1))
+        node.service.mark_draining(node.committer(1))
         await node.keep_up()
-        node.service.mark_leaving(None)
+        node.service.mark_draining(None)
         async with trio.open_nursery() as nursery, node.drainer.moving:
             nursery.start_soon(node.keep_up)
             await trio.sleep(30)

@@ -4,7 +4,8 @@
                 rebuilds that node's lost fragments, in place as far as its disks have room
     drain       empties a node: a storage node of its positions and of every fragment in use, a
                 metadata node of its replicas
-    rebalance   moves as few positions as possible from overloaded to underloaded nodes
+    rebalance   moves as few positions as possible from overloaded to underloaded nodes, and then
+                balances the disks of each (`cfs.fs.root.storage.disk_balance`)
     tidy        drops a returned node's obsolete fragments after verifying them on their new nodes
 
 Each job gets its moves from `Plans`, based on the current state, and runs them through the `Mover`
@@ -13,7 +14,7 @@ in `batches` until none are left. There is no cursor, so any leader can resume.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from hashlib import blake2b
 from typing import Any
 
@@ -80,7 +81,9 @@ class Redundancy:
         detector: Detector,
         threads: Threads,
         store_of: Callable[[int], StoreStat | None],
+        balance_disks: Callable[[JobContext], Awaitable[None]],
     ) -> None:
+        self._balance_disks = balance_disks
         self._replica = replica
         self._mover = mover
         self._fragments = fragments
@@ -155,8 +158,9 @@ class Redundancy:
         return {"node": node.name, "groups": moved, "bytes": context.done}
 
     async def rebalance(self, _job: Job, context: JobContext) -> dict[str, Any]:
-        """Distribute placement groups evenly across the storage nodes."""
+        """Even out the placement groups of the storage nodes, and then the data on their disks."""
         moved = await self._move_all(context, self._plans.even)
+        await self._balance_disks(context)
         return {"groups": moved, "bytes": context.done}
 
     async def tidy(self, job: Job, context: JobContext) -> dict[str, Any]:
