@@ -111,6 +111,8 @@ class Peer:
         self.closed = trio.Event()
         self.hung_up_at = math.inf
         """The trio time at which the other side closed the connection; a reset does not count."""
+        self.trickled_at = -math.inf
+        """The trio time at which a frame that arrives slowly last made progress."""
         self.counters = counters
         self._connection = connection
         self._service = service
@@ -322,7 +324,8 @@ class Peer:
         return (call.began if is_overtaken else max(call.began, self._moved_at)) + limit_s
 
     def _trickling(self) -> None:
-        self._congestion.note(trio.current_time())
+        self.trickled_at = trio.current_time()
+        self._congestion.note(self.trickled_at)
         self._outbox.push(encode(_PONG, request=PROGRESS, epoch=self._service.epoch()))
 
     async def _wait_credit(self, size: int, method: str, timeout_s: float) -> None:

@@ -12,6 +12,7 @@ step is a tagged array. `Shard.apply` returns one result per command: the type l
     DropLeases         Done            drop recalled WRITE leases
     RevokeLeases       Done            take leases from a silent session, which stays open
     RevokeLocks        Done            take its locks on one file too
+    RecordChanges      Done            record the changes of directories that it is about to lose
     ParkSession        Done            record a long silence, so that no leader waits for a session
     ResumeSession      Done            record that the session's client is back
     Replay             Done            apply a client's journalled writes to their file
@@ -316,6 +317,20 @@ class RevokeLocks(msgspec.Struct, frozen=True, array_like=True, kw_only=True, ta
     ino: int
 
 
+class RecordChanges(
+    msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="record_changes"
+):
+    """Start the histories of the directories among `inos` that are delegated to a session.
+
+    It precedes their revocation in the same entry; see `lost_delegations`.
+    """
+
+    LEVEL: ClassVar[int] = levels.LOST_DELEGATIONS
+
+    session: int
+    inos: tuple[int, ...]
+
+
 class ParkSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True, tag="park"):
     """Take all READ leases from a session that has long been silent, and store its pins."""
 
@@ -540,6 +555,7 @@ Command: TypeAlias = (
     | DropLeases
     | RevokeLeases
     | RevokeLocks
+    | RecordChanges
     | ParkSession
     | ResumeSession
     | Replay

@@ -14,6 +14,7 @@
     w ino8                          holder of the WRITE lease
     W session8 ino8                 the same, by session
     Z session8 block8               which of its leases on 256 consecutive inodes are suspended
+    X ino8                          changes since delegations were revoked; see `lost_delegations`
     k ino8 flavour1 session8 owner8 one owner's locks on a file
     K session8 ino8 flavour1 owner8 the same, by session
     R request16                     receipt of a gateway client's request; see `receipts`
@@ -97,6 +98,7 @@ PLACES = b"p"
 BACKLOGS = b"B"
 UNANNOUNCED = b"U"
 WALKS = b"J"
+LOST_DELEGATIONS = b"X"
 KEPT_PAGES = (b"he", b"ve")
 """Key prefixes of the extent map pages that only snapshots use: replicated, then site-local."""
 
@@ -220,6 +222,11 @@ def leases_range(session_id: int) -> tuple[bytes, bytes]:
 def suspended(session_id: int, block: int) -> bytes:
     """Return the database key of a session's suspended leases in one block of inode numbers."""
     return b"Z" + session_id.to_bytes(8, "big") + block.to_bytes(8, "big")
+
+
+def lost_delegations(ino: int) -> bytes:
+    """Key of a directory's changes since sessions have lost their delegation of it."""
+    return LOST_DELEGATIONS + ino.to_bytes(8, "big")
 
 
 def file_lock(ino: int, session_id: int, owner: int, *, flock: bool) -> bytes:

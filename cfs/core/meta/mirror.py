@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from cfs.core.errors import Refused
 from cfs.core.kv import Reader, prefix_end
-from cfs.core.meta import collection, keys, local_snapshots
+from cfs.core.meta import collection, keys, local_snapshots, lost_delegations
 from cfs.core.meta.chunk_search import MISSING
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.mirror_commands import (
@@ -173,6 +173,7 @@ def lead(draft: Draft, _command: Lead) -> Done:
     if is_secondary(draft.kv):
         assert not showing(draft.kv)
         _discard_staged(draft)
+        lost_delegations.forget_all(draft)
         draft.kv.delete(keys.FOLLOWS)
         draft.state.serial += SERIAL_LEAP
     return Done()

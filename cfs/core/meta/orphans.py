@@ -12,7 +12,16 @@ import stat
 from msgspec.structs import replace
 
 from cfs.core.errors import FsError
-from cfs.core.meta import file_locks, keys, leases, locks, name_index, pages, trimming
+from cfs.core.meta import (
+    file_locks,
+    keys,
+    leases,
+    locks,
+    lost_delegations,
+    name_index,
+    pages,
+    trimming,
+)
 from cfs.core.meta.commands import Reclaim
 from cfs.core.meta.draft import Draft
 from cfs.core.meta.links import BARE
@@ -52,6 +61,7 @@ def reclaim(draft: Draft, command: Reclaim) -> Reclaimed:
         trimming.forget(draft, ino)
     if stat.S_ISDIR(inode.mode):
         name_index.drop(draft, ino)
+        lost_delegations.forget(draft, ino)
     file_locks.drop_inode(draft, ino)
     draft.drop_inode(ino)
     draft.delete(keys.orphan(ino))

@@ -234,6 +234,15 @@ class Suspended(msgspec.Struct, frozen=True, array_like=True):
     """A little-endian number, whose lowest bit stands for the block's first inode."""
 
 
+class LostDelegations(msgspec.Struct, frozen=True, array_like=True):
+    """The changes of a directory since sessions have lost their delegation of it."""
+
+    LEVEL: ClassVar[int] = levels.LOST_DELEGATIONS
+
+    histories: tuple[tuple[int, bytes], ...]
+    """Each session, oldest loss first, with an 8-byte `keys.name_hash` of each change."""
+
+
 class Range(msgspec.Struct, frozen=True, array_like=True):
     """An inclusive locked byte range; see `LockKind`."""
 
@@ -505,6 +514,7 @@ XATTR = Codec(Xattr)
 SESSION = Codec(Session)
 HOLDER = Codec(Holder)
 SUSPENDED = Codec(Suspended)
+LOST_DELEGATIONS = Codec(LostDelegations)
 RANGES = Codec(Ranges)
 CHECKPOINT = Codec(Checkpoint)
 PRESENT = Codec(Present)

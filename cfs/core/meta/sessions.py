@@ -41,6 +41,7 @@ from cfs.core.meta import (
     file_locks,
     keys,
     leases,
+    lost_delegations,
     receipts,
     reservations,
     watching,
@@ -280,6 +281,7 @@ def _apply(draft: Draft, session: int, seq: int, op: ClientOp) -> OpResult:
             receipts.store(draft, request_id)
         outcome = OPERATIONS[type(op)].apply(draft, session, op)
         result = OpResult(ino=outcome) if isinstance(outcome, int) else OpResult(attrs=outcome)
+        lost_delegations.observe(draft, session, op, result.attrs)
         if draft.state.event_clock:
             watching.observe(draft, session, op, result.attrs)
         draft.put(key, ANSWER.encode(result, since))

@@ -23,7 +23,17 @@ import stat
 from typing import assert_never
 
 from cfs.core.errors import FsError, Unavailable
-from cfs.core.meta import change, keys, limiting, links, locks, namespace, protection, trash
+from cfs.core.meta import (
+    change,
+    keys,
+    limiting,
+    links,
+    locks,
+    lost_delegations,
+    namespace,
+    protection,
+    trash,
+)
 from cfs.core.meta.commands import (
     Adjust,
     Attach,
@@ -129,6 +139,7 @@ def apply(draft: Draft, step: Step, new_ino: int) -> int | None:
             slot = find(draft, step.parent, step.name)
             assert slot is not None
             remove_entry(draft, step.parent, step.name)
+            lost_delegations.removed(draft, step.parent, step.name)
             subdirectories = -int(slot.kind == stat.S_IFDIR)
             links.change_entries(draft, step.parent, entries=-1, subdirectories=subdirectories)
             return step.parent

@@ -18,6 +18,7 @@ The table only passes events to each inode's state machine, `cfs.core.leases.lea
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -65,6 +66,9 @@ class Session:
         "renewed_at",
         "restarts",
         "session",
+        "stored_at",
+        "stored_ops",
+        "stored_seq",
         "unpinned",
     )
 
@@ -85,6 +89,16 @@ class Session:
         self.lapsed = False
         self.restarts = False
         self.reconnected = trio.Event()
+        self.stored_at = -math.inf
+        """When the shard last stored a change that the client had buffered or queued."""
+        self.stored_ops = self.stored_seq = 0
+        """The number of those changes in this term, and the sequence number after the last."""
+
+    def note_stored(self, first_seq: int, count: int) -> None:
+        """Count buffered or queued changes as progress, unless they are a repetition."""
+        self.stored_ops += count
+        if first_seq + count > self.stored_seq:
+            self.stored_seq, self.stored_at = first_seq + count, trio.current_time()
 
     def bind(self, peer: Peer) -> None:
         """Attach the client session to a connection, which must come from the session's owner.

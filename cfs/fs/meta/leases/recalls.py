@@ -6,8 +6,9 @@ READ and suspended leases until they must have expired on its own clock, and its
 for the grace period; `revocations` then takes them.
 
 A client that renews its session keeps the WRITE lease on a file for as long as it needs, because
-its data may be waiting for storage nodes. It loses any other lease that it has not returned within
-`RECALL_S_MAX`. That time counts from the first attempt, because a recall outlives the request that
+its data may be waiting for storage nodes. It keeps any other WRITE lease while its changes arrive,
+and for the grace period after that. It loses a READ lease that it has not returned within
+`RECALL_S_MAX`. These times count from the first attempt, because a recall outlives the request that
 caused it, and later requests for the lease join it.
 
 Time during which this leader was suspended is not counted, since no client could renew or reply.
@@ -17,7 +18,7 @@ from __future__ import annotations
 
 import contextlib
 import stat
-from collections.abc import Awaitable, Callable, Container, Iterable
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from typing import Any
 
 import trio
@@ -38,6 +39,15 @@ from cfs.fs.meta.replicas.ticks import TICK_S
 from cfs.net.tasks import open_tasks
 
 RECALL_S_MAX = 20.0
+PROGRESS_OPS_MAX = 16_384
+"""The most operations that count as progress in one recall; far more than a client queues.
+
+A client that has stored more is busy with later work, and does not answer for another reason.
+"""
+OVERDUE_FILE_S = 1.0
+"""The age from which the recall of a file is overdue; longer than any turn."""
+OVERDUE_S = 5.0
+"""The same for a directory; longer than a client on a slow link needs for its queue."""
 TRY_RECALL_S_MAX = 4.0
 """The time after which a snapshot's recall is not repeated, so that it holds no file for long."""
 SPECULATIVE_S_MAX = 1.0
@@ -55,7 +65,7 @@ AWAKE_S = 3 * TICK_S
 class _Recall:
     """A lease recall that awaits the client's reply, with its start time and optional timeout."""
 
-    __slots__ = ("began", "done", "grants_turn", "soft_timeout_s")
+    __slots__ = ("began", "done", "grants_turn", "soft_timeout_s", "stored_ops")
 
     def __init__(self, began: float, soft_timeout_s: float, *, grants_turn: bool) -> None:
         self.began = began
@@ -64,11 +74,8 @@ class _Recall:
         self.soft_timeout_s = soft_timeout_s
         """Seconds after which to abandon a lease recall; 0 waits for a reply or a revocation."""
         self.done = trio.Event()
-
-    @property
-    def limit_s(self) -> float:
-        """The time in seconds that the client has to answer this lease recall."""
-        return self.soft_timeout_s or RECALL_S_MAX
+        self.stored_ops = 0
+        """`Session.stored_ops` when the recall began."""
 
 
 class Recalls:
@@ -183,6 +190,30 @@ class Recalls:
                         self._recall_session, session, held, keep, 0, SPECULATIVE_S_MAX
                     )
 
+    def overdue(self, inos: Iterable[int], but: int) -> dict[int, list[int]]:
+        """Return the inodes on which other sessions are silent or slow to answer, by session."""
+        now = trio.current_time()
+
+        def is_overdue(session: int, ino: int) -> bool:
+            entry, recall = self._table.sessions.get(session), self._running.get((session, ino))
+            age_s = 0.0 if recall is None else now - recall.began - self._stopped_s
+            if age_s >= OVERDUE_S or (age_s >= OVERDUE_FILE_S and _is_file(self._group.state, ino)):
+                return True
+            return now >= (self.term_over_at if entry is None else entry.trusted_until())
+
+        return {
+            session: late
+            for session, held in self._holders(inos, but, readers=True).items()
+            if (late := [ino for ino in held if is_overdue(session, ino)])
+        }
+
+    async def recall_overdue(self, inos: Sequence[int], but: int) -> None:
+        """Wait until no other session's lease on these inodes is `overdue`."""
+        while holders := self.overdue(inos, but):
+            async with open_tasks() as nursery:
+                for session, held in holders.items():
+                    nursery.start_soon(self._recall_session, session, held, Lease.NONE, but)
+
     def running(self, session: int, ino: int) -> bool:
         """Return whether a client session's lease on the inode is being recalled."""
         return self._table.of(ino).is_recalled(session)
@@ -243,6 +274,8 @@ class Recalls:
         recall = _Recall(
             trio.current_time() - self._stopped_s, soft_timeout_s, grants_turn=grants_turn
         )
+        if (entry := self._table.sessions.get(session)) is not None:
+            recall.stored_ops = entry.stored_ops
         for ino in inos:
             self._running[session, ino] = recall
             self._table.begin_recall(session, ino)
@@ -272,7 +305,7 @@ class Recalls:
         try:
             if await self._recall_until_done(recall, session, inos, keep):
                 self.on_recalled(session, inos)
-            elif forfeited := await restarting(self._forfeited, session, inos):
+            elif forfeited := await restarting(self._forfeited, recall, session, inos):
                 await self._revocations.revoke(session, forfeited)
                 self.on_recalled(session, forfeited)
             else:
@@ -280,19 +313,37 @@ class Recalls:
         finally:
             self._ended(recall, session, inos)
 
-    def _forfeited(self, session: int, inos: list[int]) -> list[int]:
+    def _forfeited(self, recall: _Recall, session: int, inos: list[int]) -> list[int]:
         """Return the inodes whose leases a client loses now that it has not answered a recall."""
         state, entry = self._group.state, self._table.sessions.get(session)
         if not self._revocations.keeps_writes(state, session, self.term_over_at):
             return inos
-        is_silent = entry is None or trio.current_time() >= entry.trusted_until()
 
         def keeps(ino: int) -> bool:
             if read.write_lease(state, ino) != session:
                 return False
-            return not read.is_suspended(state, session, ino) if is_silent else _is_file(state, ino)
+            if entry is None or trio.current_time() >= entry.trusted_until():
+                return not read.is_suspended(state, session, ino)
+            return is_in_time or _is_file(state, ino)
 
+        is_in_time = entry is not None and not self._is_late(recall, entry, inos)
         return [ino for ino in inos if not keeps(ino)]
+
+    def _is_late(self, recall: _Recall, entry: Session, inos: list[int]) -> bool:
+        """Return whether a client has had enough time to answer a recall."""
+        now, began = trio.current_time(), recall.began + self._stopped_s
+        if now < began + (recall.soft_timeout_s or RECALL_S_MAX):
+            return False
+        state, session = self._group.state, entry.session
+        has_grace = self._revocations.keeps_writes(state, session, self.term_over_at)
+        if recall.soft_timeout_s or not any(
+            read.write_lease(state, ino) == session and not (has_grace and _is_file(state, ino))
+            for ino in inos
+        ):
+            return True  # no WRITE lease is at stake
+        if entry.stored_ops - recall.stored_ops <= PROGRESS_OPS_MAX:
+            began = max(began, entry.stored_at, entry.peer.trickled_at)
+        return now >= began + max(RECALL_S_MAX, self._revocations.grace_s() if has_grace else 0.0)
 
     def _ended(self, recall: _Recall, session: int, inos: list[int]) -> None:
         if not recall.done.is_set():
@@ -322,7 +373,7 @@ class Recalls:
                 with trio.move_on_after(self.term_over_at - now):
                     await asserted.wait()
                 continue
-            late = now >= recall.began + recall.limit_s + self._stopped_s
+            late = self._is_late(recall, entry, inos)
             if recall.soft_timeout_s and late:
                 return True
             if late or now >= entry.trusted_until():

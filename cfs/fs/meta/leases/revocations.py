@@ -127,7 +127,8 @@ class Revocations:
             return session in self._table.parked or (could_return and now >= term_over_at + grace_s)
         if now < entry.trusted_until():
             return False
-        if could_return and now >= entry.renewed_at + grace_s:
+        # On a slow link, the renewals wait behind a large request.
+        if could_return and now >= max(entry.renewed_at, entry.peer.trickled_at) + grace_s:
             return True
         return now >= entry.peer.hung_up_at + reconnect_s
 
@@ -163,12 +164,14 @@ class Revocations:
 
     async def _take(self, session: int, inos: Sequence[int], command: commands.Command) -> None:
         """Propose a revocation once the client has stopped trusting its leases."""
-        entry = self._table.sessions.get(session)
+        entry, batch = self._table.sessions.get(session), [command]
+        if inos and self._level() >= levels.LOST_DELEGATIONS:
+            batch.insert(0, commands.RecordChanges(session=session, inos=tuple(inos)))
         with self._deciding(session):
             if entry is not None:
                 self._table.lapse(entry, inos)
                 await trio.sleep_until(entry.trusted_until())
-            await self._propose(command)
+            await self._propose(*batch)
             if entry is not None:
                 self._table.drop_reads(entry)
             self._table.settle(session)

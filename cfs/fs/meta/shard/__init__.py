@@ -2,6 +2,7 @@
 
 leader         lease handling around the replicated state machine
 mutation       executes a client's numbered operations
+exclusion      takes the latches of a change, and recalls the leases in its way
 readers        restricts read-only clients and secondary sites
 confinement    confines requests to the caller's volume
 confined_operations  does the same for mutations

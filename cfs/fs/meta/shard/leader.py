@@ -13,6 +13,8 @@ A read never waits for stage 3 of another session's mutation: it is served from 
 without a lease. It does wait for another session's WRITE lease to be recalled, and for a
 cross-shard transaction that locks the records it reads.
 
+A mutation of several inodes holds none of them while a recall is overdue (`exclusion`).
+
 A request for a WRITE lease lets those reads pass between stages 1 and 2 (`turns`).
 
 A new leader does not know the READ leases. Mutations wait until every session in the replicated

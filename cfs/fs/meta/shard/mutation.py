@@ -26,7 +26,7 @@ from cfs.core.errors import FsError, Locked, NotLeader, PlanAgain, Unavailable, 
 from cfs.core.ids import Ino, shard_of
 from cfs.core.kv import Reader
 from cfs.core.leases.leader import needs_latch
-from cfs.core.meta import commands, mirror, read, results, visibility
+from cfs.core.meta import commands, lost_delegations, mirror, read, results, visibility
 from cfs.core.meta.conflict import touched
 from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.xattrs import VALUE_BYTES_MAX
@@ -36,6 +36,7 @@ from cfs.fs.meta.leases.leases import Session
 from cfs.fs.meta.replicas.host import Group
 from cfs.fs.meta.shard import confinement, tentative
 from cfs.fs.meta.shard.confined_operations import ConfinedOperations, check_request
+from cfs.fs.meta.shard.exclusion import Exclusion
 from cfs.fs.meta.shard.full_disk import needs_space
 from cfs.fs.meta.shard.leader import ShardLeader
 from cfs.fs.meta.shard.readers import check_secondary
@@ -271,54 +272,46 @@ class Mutations:
         ]
         if not request.chained:
             _join_queues(leader, own, inos, wanted)
-        await leader.latches.take(keys)
-        try:
-            await _wait_for_turns(leader, own, wanted)
-            leader.table.mark_pending(own, inos)
-            try:
-                await leader.recalls.clear(own, inos)
-                if protected:  # the sender's own buffered writes are committed first, too
-                    await leader.recalls.recall(protected, but=NO_SESSION, keep=Lease.READ)
-                await _pass_freeze(leader, ops)
-                if leader.group.applied != planned_at and not request.chained:
-                    self._check_unchanged(leader, own, ops, [i for i in inos if ino_key(i) in keys])
-                if request.versions and keys and leader.level >= levels.WRITE_GRACE:
-                    await _refuse_outdated(leader, own, request.versions, first_seq, ops)
-                    await _pass_freeze(leader, ops)  # a refusal waits for the log
-                if not leader.group.is_leader:
-                    raise NotLeader(f"shard {leader.shard} moved", leader=leader.group.leader)
-                session.check_not_lapsed()  # a new WRITE lease would vouch for its stale cache
-                lock = (
-                    unfinished(leader, acquired)
-                    or in_doubt(leader, _removed_directories(state, ops))
-                    if leader.open_parts
-                    else None
-                )
-                if lock is not None:
-                    return leader.group.applied, [OpResult(error=lock.to_wire())]
-                last_names = _last_names(leader, ops)
-                command = commands.ClientOps(
-                    session=own,
-                    first_seq=first_seq,
-                    acked=request.acked,
-                    ops=tuple(leader.locks.in_order(own, ops)),
-                    chained=request.chained,
-                    volume=session.peer.scope.volume if leader.level >= levels.VOLUMES else None,
-                )
-                with leader.freezer.proposing(), leader.reaping_now(last_names) as unnamed:
-                    # Under a quota, small files are reclaimed with their last link. The reaper does
-                    # the rest.
-                    index, (answers, *removed) = await leader.propose(command, *reclaims(unnamed))
-            finally:
-                leader.table.clear_pending(own, inos)
-        finally:
-            leader.latches.release(keys)
+        async with Exclusion(leader, keys, inos, session=own, changer=own, wanted=wanted):
+            if protected:  # the sender's own buffered writes are committed first, too
+                await leader.recalls.recall(protected, but=NO_SESSION, keep=Lease.READ)
+            await _pass_freeze(leader, ops)
+            if leader.group.applied != planned_at and not request.chained:
+                self._check_unchanged(leader, own, ops, [i for i in inos if ino_key(i) in keys])
+            if request.versions and keys and leader.level >= levels.WRITE_GRACE:
+                await _refuse_outdated(leader, own, request.versions, first_seq, ops)
+                await _pass_freeze(leader, ops)  # a refusal waits for the log
+            if not leader.group.is_leader:
+                raise NotLeader(f"shard {leader.shard} moved", leader=leader.group.leader)
+            session.check_not_lapsed()  # a new WRITE lease would vouch for its stale cache
+            lock = (
+                unfinished(leader, acquired) or in_doubt(leader, _removed_directories(state, ops))
+                if leader.open_parts
+                else None
+            )
+            if lock is not None:
+                return leader.group.applied, [OpResult(error=lock.to_wire())]
+            last_names = _last_names(leader, ops)
+            command = commands.ClientOps(
+                session=own,
+                first_seq=first_seq,
+                acked=request.acked,
+                ops=tuple(leader.locks.in_order(own, ops)),
+                chained=request.chained,
+                volume=session.peer.scope.volume if leader.level >= levels.VOLUMES else None,
+            )
+            with leader.freezer.proposing(), leader.reaping_now(last_names) as unnamed:
+                # Under a quota, small files are reclaimed with their last link. The reaper does the
+                # rest.
+                index, (answers, *removed) = await leader.propose(command, *reclaims(unnamed))
         gone = {
             i
             for i, r in zip(unnamed, removed, strict=True)
             if isinstance(r, results.Reclaimed) and r.done
         }
         self._after(leader, session, ops, answers, gone)
+        if request.chained or type(ops[0]) is meta.Commit:
+            session.note_stored(first_seq, len(ops))
         return index, answers
 
     def _check_local(self, leader: ShardLeader, ops: Sequence[Any]) -> None:
@@ -397,16 +390,6 @@ def _join_queues(
         turns.note_writer(session, ino, wants_turn=ino in wanted)
 
 
-async def _wait_for_turns(leader: ShardLeader, session: int, wanted: Sequence[int]) -> None:
-    """Recall the writers of inodes and let waiting reads pass."""
-    shared = [ino for ino in wanted if leader.turns.is_shared(ino)]
-    if not shared:
-        return
-    await leader.recalls.recall(shared, but=session, keep=Lease.READ)
-    for ino in shared:
-        await leader.turns.let_others_pass(ino)
-
-
 def _note_for_turns(leader: ShardLeader, session: int, op: Any, answer: OpResult) -> None:
     """Record the entries that an operation has changed, or the outcome of a lock request."""
     if not isinstance(op, meta.Lock):
@@ -430,8 +413,9 @@ async def _refuse(leader: ShardLeader, session: int, seq: int, error: FsError) -
 async def _refuse_outdated(
     leader: ShardLeader, session: int, versions: dict[int, int], first_seq: int, ops: Sequence[Any]
 ) -> None:
-    """Refuse the first operation on an inode that has changed since its client lost the lease.
+    """Refuse the first operation that conflicts with a change since its client lost a lease.
 
+    Every change of a file does; `lost_delegations` decides for a directory.
     The operations are chained, so the shard skips those behind it. The caller has recalled the
     other clients' leases.
     """
@@ -439,11 +423,15 @@ async def _refuse_outdated(
     for seq, op in enumerate(ops, first_seq):
         if read.answer(state, session, seq) is not None:
             continue
-        for ino in touched(state, op).inos:
+        affected = touched(state, op)
+        for ino in affected.inos:
             if ino not in versions or leader.owns(session, ino):
                 continue
             inode = read.inode(state, ino)
-            if inode is not None and inode.version != versions[ino]:
+            if inode is None or inode.version == versions[ino]:
+                continue
+            names = [name for parent, name in affected.names if parent == ino]
+            if not lost_delegations.is_unaffected(state, session, ino, op, names):
                 error = FsError(errno.ESTALE, f"inode {ino} has changed since its lease was lost")
                 await _refuse(leader, session, seq, error)
                 return

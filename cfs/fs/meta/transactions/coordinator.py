@@ -134,6 +134,7 @@ class Transactions:
             if leader.level >= levels.NOTIFICATIONS:
                 await _add_relinks(space, op, home, txn_plan)
             await leader.recalls.rehearse(inos_of(txn_plan.steps.get(leader.shard, ())))
+            await space.wait_for_writers(txn_plan)
             result = await self._begin(leader, session, seq, txn_plan, request_id)
         except FsError as error:
             if _is_impossible(op, error) or await space.changed():
@@ -382,6 +383,15 @@ class _NamespaceReader:
         except FsError:
             return True  # it is gone
         return False
+
+    async def wait_for_writers(self, txn_plan: Plan) -> None:
+        """Recall the WRITE leases for which a part would wait while an earlier one is prepared."""
+        leader = self._leader
+        for shard in sorted(txn_plan.steps.keys() - {leader.shard})[1:]:
+            for ino in filter(None, inos_of(txn_plan.steps[shard])):
+                await self._attr(ino)
+        here = inos_of(txn_plan.steps.get(leader.shard, ()))
+        await leader.recalls.recall(here, but=self._session, keep=Lease.READ)
 
     async def _read_entry(self, parent: int, name: bytes) -> DirectoryEntry | None:
         shard = shard_of(Ino(parent))

@@ -18,6 +18,7 @@ from cfs.core.errors import Locked, PlanAgain
 from cfs.core.meta import commands, intents, results
 from cfs.core.meta.conflict import inos_of, names_of
 from cfs.fs.meta.leases.latch import ino_key, name_key
+from cfs.fs.meta.shard.exclusion import Exclusion
 from cfs.fs.meta.shard.leader import ShardLeader
 
 NO_SESSION = 0
@@ -34,23 +35,14 @@ async def prepare(leader: ShardLeader, command: commands.TxnPrepare) -> results.
     if not leader.latches.try_take(names):
         return results.failed(PlanAgain("a directory entry is busy; try again"))
     inos = inos_of(command.steps)
-    keys = {ino_key(i): False for i in inos}
-    prepared = False
-    leader.table.mark_pending(NO_SESSION, inos)
     try:
-        await leader.latches.take(keys)
-        try:
-            await leader.recalls.clear(command.session, inos)
+        async with _exclusion(leader, inos, session=command.session, changer=NO_SESSION):
             result = _waits(leader, command) or await _propose(leader, command)
-            prepared = isinstance(result, results.Prepared)
-            if prepared:
+            if isinstance(result, results.Prepared):
                 leader.open_parts[command.txid] = inos
-        finally:
-            leader.latches.release(keys)
+                leader.table.mark_pending(NO_SESSION, inos)
     finally:
         leader.latches.release(names)
-        if not prepared:
-            leader.table.clear_pending(NO_SESSION, inos)
     return result
 
 
@@ -59,17 +51,8 @@ async def mark(
 ) -> results.Result:
     """Recall the leases and delegations of inodes, then set their quota tree or storage class."""
     inos = command.inos if isinstance(command, commands.InheritClass) else (command.ino,)
-    keys = {ino_key(ino): False for ino in inos}
-    leader.table.mark_pending(NO_SESSION, inos)
-    try:
-        await leader.latches.take(keys)
-        try:
-            await leader.recalls.clear(NO_SESSION, inos)
-            return await _propose(leader, command)
-        finally:
-            leader.latches.release(keys)
-    finally:
-        leader.table.clear_pending(NO_SESSION, inos)
+    async with _exclusion(leader, inos, session=NO_SESSION, changer=NO_SESSION):
+        return await _propose(leader, command)
 
 
 async def decide(leader: ShardLeader, command: commands.TxnDecide) -> results.Result:
@@ -80,17 +63,15 @@ async def decide(leader: ShardLeader, command: commands.TxnDecide) -> results.Re
             await driver.wait()
         return await _decided(leader, command)
     inos = inos_of(command.steps)
-    keys = {ino_key(i): False for i in inos}
-    leader.table.mark_pending(command.session, inos)
-    try:
-        await leader.latches.take(keys)
-        try:
-            await leader.recalls.clear(command.session, inos)
-            return _waits(leader, command) or await _decided(leader, command)
-        finally:
-            leader.latches.release(keys)
-    finally:
-        leader.table.clear_pending(command.session, inos)
+    async with _exclusion(leader, inos, session=command.session, changer=command.session):
+        return _waits(leader, command) or await _decided(leader, command)
+
+
+def _exclusion(
+    leader: ShardLeader, inos: Sequence[int], *, session: int, changer: int
+) -> Exclusion:
+    keys = {ino_key(ino): False for ino in inos}
+    return Exclusion(leader, keys, inos, session=session, changer=changer)
 
 
 def in_doubt(leader: ShardLeader, inos: Iterable[int], but: bytes = b"") -> Locked | None:

@@ -47,6 +47,7 @@ KEYS = {
     "answer": (keys.answer(7, 8), "6100000000000000070000000000000008"),
     "lease": (keys.lease(4), "770000000000000004"),
     "lease_of": (keys.lease_of(7, 4), "5700000000000000070000000000000004"),
+    "lost delegations": (keys.lost_delegations(258), "580000000000000102"),
     "suspended": (keys.suspended(7, 4), "5a00000000000000070000000000000004"),
     "file_lock": (
         keys.file_lock(4, 7, 9, flock=True),
@@ -144,6 +145,14 @@ RECORDS = {
     ),
     "mark": (records.MARK.encode(records.Mark(1, 2, 3, 4), 0), "01000000009401020304"),
     "suspended": (records.SUSPENDED.encode(records.Suspended(b"\5\0"), 0), "010000000091c4020500"),
+    "lost delegations": (
+        records.LOST_DELEGATIONS.encode(records.LostDelegations(((7, b"12345678"),)), 0),
+        "010000000091919207c4083132333435363738",
+    ),
+    "record changes": (
+        commands.encode_batch(commands.Batch(5, (commands.RecordChanges(session=7, inos=(9,)),))),
+        "92059193ae7265636f72645f6368616e676573079109",
+    ),
     "count": (records.COUNT.encode(records.Count(3), 0), "01000000009103"),
     "session": (
         records.SESSION.encode(records.Session("n", True, 1, 2, 3), 0),

@@ -492,7 +492,8 @@ def test_a_session_that_expired_replays_its_queue() -> None:
 
 
 @pytest.mark.parametrize(
-    ("level", "kept"), [(levels.STALLS - 1, {b"one"}), (levels.newest(), set())]
+    ("level", "kept"),
+    [(levels.STALLS - 1, {b"one"}), (levels.WRITE_GRACE, set()), (levels.newest(), {b"one"})],
 )
 def test_conflicting_replay_fails_all_later_operations(level: int, kept: set[bytes]) -> None:
     async def scenario(world: World) -> None:

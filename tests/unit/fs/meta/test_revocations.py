@@ -22,7 +22,9 @@ class Leader:
 
     def __init__(self, level):
         self.table, self.log, self.unpinned = LeaseTable(), [], []
-        self.peer = SimpleNamespace(role="client", name="a", hung_up_at=math.inf)
+        self.peer = SimpleNamespace(
+            role="client", name="a", hung_up_at=math.inf, trickled_at=-math.inf
+        )
         self.entry = self.table.open(SESSION, self.peer, ())
         self.revocations = Revocations(
             shard=0,

@@ -1,0 +1,213 @@
+"""Tests that only a real conflict loses a queued operation whose delegation was revoked."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Awaitable, Callable
+
+import pytest
+import trio
+
+from cfs.core import levels
+from cfs.core.errors import FsError
+from cfs.core.meta import commands, keys, lost_delegations
+from cfs.fs.client.files import Files
+from tests.unit.fs.client.world import World, run
+
+ANN, BOB = 1001, 1002
+FILE = stat.S_IFREG | 0o644
+Change = Callable[[Files, int], Awaitable[object]]
+
+
+async def clients(world: World) -> tuple[Files, Files, int]:
+    """Return two clients, and Bob's open directory, which is delegated to the first."""
+    a, b = await world.client("a", batch_ops=2), await world.client("b")
+    await a.getattr(1)  # a reply that opens the session grants no lease
+    work = (await a.mkdir(1, b"work", 0o777, uid=BOB, gid=BOB)).ino
+    for name in b"old", b"spare":
+        await a.mknod(work, name, FILE)
+    await a.mkdir(work, b"empty", 0o755)
+    await a.sync()
+    return a, b, work
+
+
+async def names(files: Files) -> set[bytes]:
+    return {entry.name for entry in await files.list_directory("/work")}
+
+
+async def create(files: Files, work: int, name: bytes = b"new", uid: int = ANN) -> None:
+    await files.mknod(work, name, FILE, uid=uid, gid=uid)
+
+
+async def use(files: Files, work: int, name: bytes = b"new") -> None:
+    await create(files, work, name)
+    await files.unlink(work, name)
+
+
+async def move_and_return(files: Files, work: int) -> None:
+    await files.rename(work, b"empty", work, b"away")
+    await files.rename(work, b"away", work, b"empty")
+
+
+async def fill(files: Files, work: int) -> None:
+    await create(files, (await files.lookup(work, b"empty")).ino)
+
+
+CHANGES: dict[str, Change] = {
+    "create": create,
+    "create as the owner": lambda f, work: create(f, work, uid=BOB),
+    "create another": lambda f, work: create(f, work, b"note"),
+    "use the name": use,
+    "use another name": lambda f, work: use(f, work, b"note"),
+    "rename": lambda f, work: f.rename(work, b"old", work, b"new"),
+    "rename another": lambda f, work: f.rename(work, b"spare", work, b"note"),
+    "unlink": lambda f, work: f.unlink(work, b"old"),
+    "unlink another": lambda f, work: f.unlink(work, b"spare"),
+    "rmdir": lambda f, work: f.rmdir(work, b"empty"),
+    "rename the subdirectory": lambda f, work: f.rename(work, b"empty", work, b"new"),
+    "move it and back": move_and_return,
+    "fill it": fill,
+    "close": lambda f, work: f.setattr(work, mode=0o755),
+    "hide": lambda f, work: f.setattr(work, mode=0o773),
+    "make sticky": lambda f, work: f.setattr(work, mode=0o1777),
+    "chown": lambda f, work: f.setattr(work, uid=ANN),
+    "touch": lambda f, work: f.setattr(work, mtime_ns=5),
+    "setxattr": lambda f, work: f.setxattr(work, b"user.a", b"1"),
+    "set another xattr": lambda f, work: f.setxattr(work, b"user.b", b"1"),
+}
+UNRELATED = [
+    ("create", "create another"),
+    ("create", "use another name"),
+    ("create", "hide"),
+    ("create", "make sticky"),
+    ("create as the owner", "close"),
+    ("use the name", "create another"),
+    ("rename", "rename another"),
+    ("rename", "touch"),
+    ("unlink", "unlink another"),
+    ("rename the subdirectory", "fill it"),
+    ("touch", "create another"),
+    ("hide", "create another"),
+    ("setxattr", "set another xattr"),
+]
+CONFLICTS = [
+    ("create", "create"),
+    ("create", "use the name"),
+    ("create", "close"),
+    ("rename", "use the name"),
+    ("rename", "unlink"),
+    ("unlink", "make sticky"),
+    ("unlink", "chown"),
+    ("rmdir", "fill it"),
+    ("rename the subdirectory", "move it and back"),
+    ("close", "hide"),
+    ("setxattr", "setxattr"),
+]
+
+
+@pytest.mark.parametrize(("queued", "rival"), UNRELATED + CONFLICTS)
+def test_a_prefix_is_stored_up_to_the_first_conflict(queued: str, rival: str) -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        world.cut.add("a")
+        await create(a, work, b"before", BOB)
+        await CHANGES[queued](a, work)
+        await create(a, work, b"after", BOB)
+        assert a.client.queue.length >= 3
+        await CHANGES[rival](b, work)
+        await b.sync()
+        world.lead(2)
+        world.cut.clear()
+        if (queued, rival) in UNRELATED:
+            await a.sync()
+        else:
+            with pytest.raises(FsError, match="were lost"):
+                await a.sync()
+        stored = await names(b)
+        assert (b"before" in stored, b"after" in stored) == (True, (queued, rival) in UNRELATED)
+
+    run(scenario, seeds=1)
+
+
+async def is_stored(world: World, a: Files) -> bool:
+    """Let the client return, and say whether it has stored its queue."""
+    world.cut.discard(a.client.name)
+    try:
+        await a.sync()
+    except FsError:
+        return False
+    return True
+
+
+def test_the_clients_own_removals_are_no_conflict() -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        world.cut.add("a")
+        for _ in range(3):
+            await use(a, work)
+        await a.setattr(work, mode=0o700)
+        await a.setattr(work, mode=0o770)
+        await a.unlink(work, b"old")
+        await create(b, work, b"note")
+        assert await is_stored(world, a)
+        assert await names(b) == {b"empty", b"note", b"spare"}
+
+    run(scenario, seeds=1)
+
+
+def test_each_loss_has_its_own_history() -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        world.cut.add("a")
+        await create(a, work)
+        await use(b, work)
+        await names(b)
+        for name in b"1", b"2", b"3":
+            await create(b, work, name)
+        await b.sync()
+        world.cut.add("b")
+        await create(b, work)
+        assert b.client.queue.length
+        await create(await world.client("c"), work, b"note")
+        assert not await is_stored(world, a)
+        assert await is_stored(world, b)
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("why", ["too many changes", "an older level", "a failback"])
+def test_without_a_history_every_change_is_a_conflict(
+    why: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lost_delegations, "CHANGES_MAX", 2)
+
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        world.cut.add("a")
+        await create(a, work)
+        for name in b"1", b"2", b"1", b"3" if why == "too many changes" else b"2":
+            assert name != b"3" or world.shared.state.get(keys.lost_delegations(work))
+            await use(b, work, name)
+            await b.sync()
+        if why == "a failback":
+            await world.services[1].shard_leader(0).propose(commands.Follow(), commands.Lead())
+        assert not await is_stored(world, a)
+
+    run(scenario, seeds=1, level=levels.LOST_DELEGATIONS - 1 if "level" in why else levels.newest())
+
+
+def test_a_history_ends_with_its_directory() -> None:
+    async def scenario(world: World) -> None:
+        a, b, work = await clients(world)
+        empty = (await a.lookup(work, b"empty")).ino
+        await a.release((await a.create_file(empty, b"new", 0o644, os.O_WRONLY))[0])
+        world.cut.add("a")
+        await b.getattr(empty)
+        assert world.shared.state.get(keys.lost_delegations(empty))
+        await b.rmdir(work, b"empty")
+        assert not await is_stored(world, a)
+        await trio.sleep(10)
+        assert world.shared.state.get(keys.lost_delegations(empty)) is None
+
+    run(scenario, seeds=1)

@@ -1,0 +1,132 @@
+"""Tests what a recall takes from a slow or dead client, and whom it delays meanwhile."""
+
+from __future__ import annotations
+
+import math
+import stat
+
+import pytest
+import trio
+
+from cfs.core.api.locking import LOCK_GRACE_S
+from cfs.core.errors import Unavailable
+from cfs.fs.client.files import Files
+from cfs.fs.meta.leases import recalls
+from tests.unit.fs.client.test_write_grace import LARGE
+from tests.unit.fs.client.world import World, run
+
+FILE = stat.S_IFREG | 0o644
+
+
+async def client_with(
+    world: World, *directories: bytes, **limits: object
+) -> tuple[Files, list[int]]:
+    """Return a client, and new directories that are delegated to it."""
+    a = await world.client("a", wait_s=math.inf, **limits)
+    await a.getattr(1)  # a reply that opens the session grants no lease
+    inos = [(await a.mkdir(1, name, 0o777)).ino for name in directories]
+    await a.mknod(inos[0], b"first", FILE)
+    await a.sync()
+    return a, inos
+
+
+def test_a_client_keeps_its_delegation_while_its_queue_drains() -> None:
+    async def scenario(world: World) -> None:
+        a, (other, work) = await client_with(world, b"other", b"work", batch_ops=1)
+        b = await world.client("b", wait_s=math.inf)
+        world.reply_delay = lambda method, _: 3.0 * (method == "meta.mutate")
+        await a.mknod(work, b"early", FILE)
+        for number in range(30):
+            await a.mknod(other if number < 25 else work, b"%d" % number, FILE)
+        began = trio.current_time()
+        assert (await b.getattr(work)).size == 6
+        assert trio.current_time() - began > 1.5 * LOCK_GRACE_S
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("activity", ["none", "repetitions", "new work"])
+def test_a_client_that_renews_without_progress_loses_it_after_the_grace_period(
+    activity: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recalls, "PROGRESS_OPS_MAX", 1000 if activity == "repetitions" else 5)
+
+    async def scenario(world: World) -> None:
+        a, (work,) = await client_with(world, b"work")
+        b = await world.client("b", wait_s=math.inf)
+        await b.getattr(1)
+        a.on_recall = lambda *_: trio.Event().wait()
+        if activity == "repetitions":
+            world.reply_delay = lambda method, _: 1000.0 * (method == "meta.mutate")
+
+        async def keep_busy() -> None:
+            for number in range(150):
+                await a.setattr(work, mtime_ns=number)
+                await trio.sleep(0.5)
+
+        if activity == "none":
+            world.call_delay = lambda method, _: 1000.0 * (method == "meta.mutate")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_busy)
+            await trio.sleep(0.1)
+            began = trio.current_time()
+            await b.getattr(work)
+            assert LOCK_GRACE_S <= trio.current_time() - began < LOCK_GRACE_S + 12
+            nursery.cancel_scope.cancel()
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("holder", ["dead", "unable to store"])
+@pytest.mark.parametrize("change", ["rename", "replace", "unlink", "link"])
+def test_a_change_that_waits_for_a_file_does_not_hold_its_directory(
+    holder: str, change: str
+) -> None:
+    async def scenario(world: World) -> None:
+        a, (logs,) = await client_with(world, b"logs")
+        b, c = await world.client("b", wait_s=math.inf), await world.client("c")
+        world.data.fail = [Unavailable("too few storage nodes")] * 100_000
+        ino = (await a.write_file("/logs/log", LARGE)).ino
+        await trio.sleep(3)  # the idle delegation is returned
+        await c.mknod(logs, b"early", FILE)
+        if holder == "dead":
+            world.cut.add("a")
+        changes = {
+            "rename": lambda: b.rename(logs, b"log", logs, b"log.1"),
+            "replace": lambda: b.rename(logs, b"early", logs, b"log"),
+            "unlink": lambda: b.unlink(logs, b"log"),
+            "link": lambda: b.link(ino, logs, b"log.1"),
+        }
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(changes[change])
+            await trio.sleep(25)
+            for number in range(5):
+                await trio.sleep(2.3)
+                with trio.fail_after(recalls.OVERDUE_FILE_S + 0.5):
+                    assert [page async for page in c.pages(logs, plain=True)]
+                    for name in b"a", b"b", b"c":
+                        await c.mknod(logs, b"%s%d" % (name, number), FILE)
+                assert c.client.delegations.is_delegated(logs)
+            assert nursery.child_tasks
+            world.data.fail.clear()
+
+    run(scenario, seeds=1)
+
+
+def test_a_move_that_waits_for_one_directory_does_not_hold_the_other() -> None:
+    async def scenario(world: World) -> None:
+        a, (source, target) = await client_with(world, b"source", b"target")
+        b, c = await world.client("b", wait_s=math.inf), await world.client("c")
+        await c.list_directory("/source")
+        await a.mknod(target, b"queued", FILE)
+        world.cut.add("a")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(b.rename, source, b"first", target, b"moved")
+            await trio.sleep(9)
+            with trio.fail_after(1):
+                for name in b"a", b"b", b"c":
+                    await c.mknod(source, name, FILE)
+            assert c.client.delegations.is_delegated(source)
+        assert {entry.name for entry in await c.list_directory("/target")} == {b"moved"}
+
+    run(scenario, seeds=1)
