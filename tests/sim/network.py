@@ -42,6 +42,8 @@ class SimPipe(memory.Pipe):
         self.dropping = False
         """Whether this direction of a simulated network connection silently drops all data."""
         self.last_due = 0.0
+        self.unsent: deque[bytes] = deque()
+        """The packets that wait for the source's `Uplink`."""
 
     @property
     def room(self) -> int:
@@ -50,14 +52,25 @@ class SimPipe(memory.Pipe):
     def put(self, piece: Any) -> None:
         piece = bytes(piece)
         self.network.sent(self, piece)
-        step = PACKET_BYTES if self.network.rate_of(self) else max(1, len(piece))
+        is_limited = self.network.rate_of(self) or self.source in self.network.uplinks
+        step = PACKET_BYTES if is_limited else max(1, len(piece))
         for at in range(0, max(1, len(piece)), step):
             self._send(piece[at : at + step])
 
     def end(self) -> None:
         self._send(END)
 
-    def _send(self, piece: bytes | None) -> None:
+    def _send(self, piece: bytes) -> None:
+        if self.dropping:
+            return
+        self.flight_bytes += len(piece)
+        if (uplink := self.network.uplinks.get(self.source)) is None:
+            self.depart(piece)
+        else:
+            uplink.queue(self, piece)
+
+    def depart(self, piece: bytes) -> None:
+        """Put data that has left its host on its way."""
         if self.dropping:
             return
         due = max(self.last_due, self.network.now() + self.network.delay(self.source, self.target))
@@ -65,7 +78,6 @@ class SimPipe(memory.Pipe):
             due += len(piece) / rate
         self.last_due = due
         self.flight.append((due, piece))
-        self.flight_bytes += len(piece or b"")
         self.network.clock.at(due, self.arrive)
 
     def arrive(self) -> None:
@@ -90,6 +102,36 @@ class SimPipe(memory.Pipe):
     def drop_all(self) -> None:
         self.dropping = True
         self.flight.clear()
+
+
+class Uplink:
+    """A host's limited outgoing bandwidth, which its connections share packet by packet."""
+
+    def __init__(self, clock: Any, rate: float) -> None:
+        self.rate = rate
+        """Bytes per second; it may change at any time."""
+        self._clock = clock
+        self._turns: deque[SimPipe] = deque()
+
+    def queue(self, pipe: SimPipe, packet: bytes) -> None:
+        pipe.unsent.append(packet)
+        if len(pipe.unsent) == 1:
+            self._turns.append(pipe)
+            if len(self._turns) == 1:
+                self._begin_packet()
+
+    def _begin_packet(self) -> None:
+        pipe = self._turns[0]
+        size = 0 if pipe.dropping else len(pipe.unsent[0])
+        self._clock.at(self._clock.now + size / self.rate, self._end_packet)
+
+    def _end_packet(self) -> None:
+        pipe = self._turns.popleft()
+        pipe.depart(pipe.unsent.popleft())
+        if pipe.unsent:
+            self._turns.append(pipe)
+        if self._turns:
+            self._begin_packet()
 
 
 class SimConnection(memory.MemoryConnection):
@@ -188,6 +230,7 @@ class Network:
         """Injected network latency in seconds, by (source host, target host)."""
         self.rates: dict[tuple[str, str], float] = {}
         """The bytes per second of each connection, by (source host, target host)."""
+        self.uplinks: dict[str, Uplink] = {}
         self.base_s = 0.0003
         self.jitter_s = 0.0005
         self.bytes = 0
@@ -213,6 +256,10 @@ class Network:
             await self.opened.park()
 
     # --- faults
+
+    def limit_uplink(self, host: str, rate: float) -> None:
+        """Limit the bytes per second that a host sends on all its connections together."""
+        self.uplinks.setdefault(host, Uplink(self.clock, rate)).rate = rate
 
     def is_blocked(self, source: str, target: str) -> bool:
         return (source, target) in self.blocked

@@ -27,6 +27,7 @@ class ScriptedRun:
         module, _, name = options.script.partition(".")
         scripts = importlib.import_module(f"tests.sim.{module}")
         self._scene, self._script = scripts.Scene, getattr(scripts, name)
+        self._limit_s = getattr(scripts, "SCRIPT_S", SCRIPT_S)
         shape = Shape(**{"shards": 1} | getattr(scripts, "SHAPES", {}).get(name, {}))
         self.cluster = Cluster(seed=f"{options.seed}", shape=shape, clock=clock, trace=trace)
 
@@ -36,7 +37,7 @@ class ScriptedRun:
         async with trio.open_nursery() as nursery:
             await cluster.make(nursery)
             try:
-                with trio.fail_after(SCRIPT_S):
+                with trio.fail_after(self._limit_s):
                     await self._script(self._scene(cluster))
                 await trio.sleep(SETTLE_S)  # the watches see the last step's effects
             except AssertionError as error:

@@ -133,7 +133,7 @@ class Client:
             self.router, self.replies, drops, self, self.queue, self.limits, self.pacer
         )
         self.leases = Leases(self.inodes, self.session, self.replies, self._prepare_release)
-        self.buffer = Buffer(self.limits.dirty)
+        self.buffer = Buffer(self.limits.dirty, self.queue.backlog, lambda: self.ownership.unclean)
         self.space = Space(self.router, self.buffer, self.limits, uploader.spare)
         self.volume_space = VolumeSpace(self.router, lambda: self.ownership.unclean)
         self.cache = Cache(

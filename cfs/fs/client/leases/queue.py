@@ -51,6 +51,7 @@ from cfs.fs.client.leases.in_flight import InFlight, Touched
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import CLAIMS, Program, Programs
 from cfs.fs.client.recovery_log import RecoveryLog
+from cfs.fs.client.shards.backlog import Backlog
 from cfs.fs.client.shards.dependencies import describe
 from cfs.fs.client.shards.lane import Lane, PendingOp
 from cfs.net.log import LOG
@@ -103,6 +104,8 @@ class Queue:
         self._line = trio.StrictFIFOLock()
         self.length = 0
         """Number of queued metadata operations."""
+        self._bytes = 0
+        self.backlog = Backlog()
         self.lost_count = 0
         """Number of operations that failed after they were acknowledged to the application."""
 
@@ -110,7 +113,7 @@ class Queue:
 
     def admits(self, lane: Lane, inos: Iterable[int]) -> bool:
         """Return whether an asynchronous metadata change to these inodes may be queued now."""
-        if self.length >= self._limits.queue_ops or not self._pacer.admits_operation():
+        if self._is_full() or not self._pacer.admits_operation():
             return False
         if lane is not self._lane:
             if self.length or self._line.locked():
@@ -129,12 +132,14 @@ class Queue:
             deadline = self._pacer.extend(deadline, self._limits.timeout_s)
         with trio.move_on_at(deadline):
             async with self._line:
-                most = self._limits.queue_ops
-                while self.length and (self.length >= most or lane is not self._lane):
+                while self.length and (self._is_full() or lane is not self._lane):
                     await self.wait_for(self._newest, deadline)
                 self._begin_turn(lane)
             return
         raise DeadlineExceeded("timed out waiting for earlier queued operations")
+
+    def _is_full(self) -> bool:
+        return self.length >= self._limits.queue_ops or not self.backlog.admits(self._bytes)
 
     def _begin_turn(self, lane: Lane) -> None:
         self._lane, self._turn_ends = lane, trio.current_time() + TURN_S
@@ -149,6 +154,7 @@ class Queue:
             self._begin_turn(lane)
         self._newest = self.newest_of[waiting.program] = waiting
         self.length += 1
+        self._bytes += waiting.size
         self._pacer.count_operation()
         for ino in inos:
             inode = self._inodes[ino]
@@ -192,6 +198,7 @@ class Queue:
 
     def _on_reply(self, waiting: PendingOp) -> None:
         self.length -= 1
+        self._bytes -= waiting.size
         if waiting is self._newest:
             self._newest = None
         if self.newest_of.get(waiting.program) is waiting:

@@ -18,9 +18,9 @@ order, with new sequence numbers. Only chained operations may be *lazy*: sent wh
 when a caller waits (`hurry`), or after a short delay.
 
 An operation may outlive the leases under which it was acknowledged. It carries the versions of its
-inodes, so the shard refuses it if another client has changed one. All later operations from before
-the loss then fail too, so that a prefix remains, as after a crash. A commit needs the lease
-itself, so it is sent again behind an `Acquire` that carries the file's version (`Reclaim`).
+inodes, so the shard refuses it if it conflicts with another client's change. All later operations
+from before the loss then fail too, so that a prefix remains, as after a crash. A commit needs the
+lease itself, so it is sent again behind an `Acquire` that carries the file's version (`Reclaim`).
 
 When a whole request is refused, its operations are retried one at a time with the same sequence
 numbers, so the error reaches only the operation that caused it.
@@ -56,6 +56,7 @@ from cfs.core.meta.operations import OPERATIONS
 from cfs.core.meta.sessions import SKIPPED
 from cfs.fs.client.limits import Limits
 from cfs.fs.client.programs import CHANGES, Program, Programs
+from cfs.fs.client.shards.backlog import Backlog
 from cfs.fs.client.shards.dependencies import depends_on, describe, may_remove_original
 from cfs.fs.client.shards.queue_log import LoggedOp, QueueLog
 from cfs.fs.client.shards.shapes import checked
@@ -244,7 +245,9 @@ class Lane:
         committed: Callable[[meta.Attr, Iterable[PendingOp]], None],
         programs: Programs,
         log: QueueLog,
+        backlog: Backlog,
     ) -> None:
+        self._backlog = backlog
         self._log = log
         self._programs = programs
         self._shard = shard
@@ -453,6 +456,7 @@ class Lane:
         return batch
 
     def _take(self, batch: list[PendingOp], size: int) -> list[PendingOp]:
+        bytes_max = min(self._limits.batch_bytes, self._backlog.request_bytes())
         while self._queue and len(batch) < self._limits.batch_ops:
             if self._queue[0].error is not None:
                 if batch:
@@ -460,7 +464,7 @@ class Lane:
                 self._settle(self._queue.popleft())  # only now: operations are settled in order
                 continue
             size += self._queue[0].size
-            if batch and size > self._limits.batch_bytes:
+            if batch and size > bytes_max:
                 break
             if batch and self._queue[0].chained != batch[0].chained:
                 break

@@ -82,11 +82,17 @@ class Router:
         return self._leaders.known.get(group)
 
     async def call_node(
-        self, node: int, method: Method[RequestT, ReplyT], request: RequestT, *, timeout_s: float
+        self,
+        node: int,
+        method: Method[RequestT, ReplyT],
+        request: RequestT,
+        payload: bytes = b"",
+        *,
+        timeout_s: float,
     ) -> ReplyT:
         """Call a specific node, without retries."""
         self.sent[method] += 1
-        reply, _ = await self._calls.call(node, method, request, timeout_s=timeout_s)
+        reply, _ = await self._calls.call(node, method, request, payload, timeout_s=timeout_s)
         return reply
 
     def start_call(

@@ -129,6 +129,8 @@ class Session:
         self._now = trio.lowlevel.current_clock().current_time
         self._nursery = nursery
         nursery.start_soon(self._renew_forever)
+        if self._limits.serves_programs:
+            self._queue.backlog.start(nursery, self._probe)
 
     # --- trust
 
@@ -374,6 +376,7 @@ class Session:
                     LOG.warning("mutation_repeat", shard=shard, seq=request.first_seq)
                 else:
                     assert isinstance(reply, meta.MutateReply)
+                    self._queue.backlog.count_stored(request.ops)
                     state.limits = max(state.limits, reply.limits)
                     state.at = max(state.at, reply.at)
                     state.full, state.loaded = reply.full, reply.loaded
@@ -394,6 +397,7 @@ class Session:
                 committed=self._queue.count_commit,
                 programs=self._queue.programs,
                 log=self.queue_log,
+                backlog=self._queue.backlog,
             )
 
         state = ShardSession(shard, lane(overtake=False), lane(overtake=True))
@@ -529,6 +533,16 @@ class Session:
                 by_node.setdefault(node, []).append(state)
         for node, states in by_node.items():
             self._nursery.start_soon(self._renew, node, states)
+
+    async def _probe(self, padding: bytes) -> None:
+        """Send padding to a metadata node, in a renewal of no shard. Raises CfsError."""
+        leaders = (self._router.leader(group_of(ShardId(shard))) for shard in self._shards)
+        if (node := next(filter(None, leaders), None)) is None:
+            raise Unavailable("no shard's leader is known")
+        request = meta.Renew(session=self.id, shards=())
+        await self._router.call_node(
+            node, META_RENEW, request, padding, timeout_s=self._limits.attempt_s
+        )
 
     async def end(self) -> None:
         """End the session in every shard, best effort: a shard that misses the end parks it.

@@ -1,0 +1,233 @@
+"""One client writes over a slow or failing link, while another uses the same directories.
+
+    python -m tests.sim.slow_links [NAME...] [drawn:SEED...]
+
+The two never change the same name or file, so every acknowledged change must be stored.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import math
+import random
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import trio
+
+from cfs.core.errors import FsError
+from cfs.core.ids import ROOT_INO
+from tests.sim import stage
+from tests.sim.command import run_all
+from tests.sim.run import Options
+from tests.sim.stage import Mount
+
+SCRIPT_S = 600.0
+MBIT = 125_000
+GRACE_S = 10
+WAIT_S_MAX = 12.0
+"""The longest wait for a client whose link has been slow since before it began to write."""
+
+
+class Scene(stage.Scene):
+    """A laptop and an office machine that share two directories."""
+
+    def __init__(self, cluster: Any) -> None:
+        super().__init__(cluster)
+        self.rng = random.Random(cluster.network.rng.random())
+        self.directories: dict[str, int] = {}
+        self.expected: dict[str, bytes] = {}
+        """The contents of every file, by path."""
+
+    async def prepare(self, rate: float) -> None:
+        await self.raise_level(lock_grace_s=GRACE_S)
+        self.office = await self.mount(wait_s=math.inf)
+        self.laptop = await self.mount(wait_s=math.inf)
+        for name in "scans", "other":
+            made = await self.office.mkdir(ROOT_INO, name.encode(), 0o777)
+            self.directories[f"/{name}"] = made.ino
+        await self.office.sync()
+        self.limit(rate)
+
+    def limit(self, rate: float) -> None:
+        self.cluster.network.limit_uplink(self.laptop.machine.name, rate)
+
+    async def write(self, mount: Mount, path: str, size: int) -> None:
+        self.expected[path] = data = self.rng.randbytes(size)
+        await mount.write_file(path, data)
+
+    async def remove(self, mount: Mount, path: str) -> None:
+        del self.expected[path]
+        await mount.unlink(*self._entry(path))
+
+    async def rename(self, mount: Mount, path: str, new_path: str) -> None:
+        self.expected[new_path] = self.expected.pop(path)
+        await mount.rename(*self._entry(path), *self._entry(new_path))
+
+    def _entry(self, path: str) -> tuple[int, bytes]:
+        directory, _, name = path.rpartition("/")
+        return self.directories[directory], name.encode()
+
+    async def move_in(self, count: int, size: int) -> None:
+        """Write files on the laptop as `mv` does, which sets the times of each."""
+        for number in range(count):
+            await self.write(self.laptop, f"/scans/{number}", size)
+            await self.laptop.setattr((await self.laptop.walk(f"/scans/{number}")).ino, mtime_ns=1)
+
+    async def check(self) -> None:
+        """Require that neither client has lost anything, and that a new one reads it all."""
+        for mount in self.laptop, self.office:
+            assert await self.outcome(mount.sync()) == "ok", "acknowledged changes were lost"
+        reader = await self.mount()
+        found = {
+            f"{directory}/{entry.name.decode()}"
+            for directory in self.directories
+            for entry in await reader.list_directory(directory)
+        }
+        assert found == self.expected.keys(), f"differing names: {found ^ self.expected.keys()}"
+        for path, data in self.expected.items():
+            assert await reader.read_file(path) == data, f"{path} has other contents"
+
+
+@contextlib.contextmanager
+def _prompt(action: str) -> Iterator[None]:
+    began = trio.current_time()
+    yield
+    took_s = trio.current_time() - began
+    assert took_s < WAIT_S_MAX, f"{action} took {took_s:.0f} s"
+
+
+async def small_files_are_moved_in(scene: Scene) -> None:
+    """The slow link must delay the writer, and not the client that creates one more file."""
+    await scene.prepare(MBIT)
+    moving = scene.begin(scene.move_in(300, 16_000))
+    await trio.sleep(5)
+    with _prompt("a create"):
+        await scene.write(scene.office, "/scans/note", 5)
+    assert await moving.outcome() == "ok"
+    await scene.check()
+
+
+async def a_large_file_is_watched(scene: Scene) -> None:
+    """A reader waits only for the dirty data that the link can carry in a few seconds."""
+    await scene.prepare(2 * MBIT)
+    copying = scene.begin(scene.write(scene.laptop, "/scans/video", 8 << 20))
+    for _ in range(2):
+        await trio.sleep(3)
+        with _prompt("a stat"):
+            await scene.office.walk("/scans/video")
+    assert await copying.outcome() == "ok"
+    await scene.check()
+
+
+async def the_link_slows_down_under_a_full_queue(scene: Scene) -> None:
+    """The laptop keeps its leases, although a single request outlasts the grace period."""
+    await scene.prepare(math.inf)
+    await scene.write(scene.laptop, "/other/first", 4 << 20)
+    await scene.laptop.sync()
+    scene.limit(MBIT / 2)
+    await scene.move_in(150, 16_000)
+    await trio.sleep(1)
+    names = {entry.name for entry in await scene.office.list_directory("/scans")}
+    assert len(names) == 150, f"the office sees {len(names)} files"
+    await scene.write(scene.office, "/scans/note", 5)
+    await scene.check()
+
+
+async def the_laptop_returns_to_a_changed_directory(scene: Scene) -> None:
+    """It has lost its delegation, and the shard has had another leader since."""
+    await scene.prepare(MBIT)
+    await scene.move_in(10, 16_000)
+    with scene.cut_off(scene.laptop.machine):
+        await scene.write(scene.office, "/scans/draft", 5)
+        await scene.rename(scene.office, "/scans/draft", "/scans/note")
+        await scene.elect(scene.followers()[0])
+    await scene.check()
+
+
+# --- drawn histories
+
+
+async def _work(scene: Scene, mount: Mount, steps: int, pause_s: float) -> None:
+    """Create, rename and remove the mount's own files, and look at the other's."""
+    rng, own = random.Random(scene.rng.random()), []
+    for step in range(steps):
+        directory = rng.choice(("/scans", "/scans", "/other"))
+        path, kind = f"{directory}/{mount.machine.name}.{step}", rng.random()
+        if kind < 0.6 or not own:
+            await scene.write(mount, path, rng.choice((0, 300, 16_000, 16_000, 16_000, 100_000)))
+            own.append(path)
+        elif kind < 0.75:
+            await scene.rename(mount, own.pop(rng.randrange(len(own))), path)
+            own.append(path)
+        elif kind < 0.85:
+            await scene.remove(mount, own.pop(rng.randrange(len(own))))
+        elif mount is scene.office:
+            await _look(mount, directory, rng)
+        await trio.sleep(pause_s * rng.random())
+
+
+async def _look(mount: Mount, directory: str, rng: random.Random) -> None:
+    entries = await mount.list_directory(directory)
+    for entry in rng.sample(entries, min(3, len(entries))):
+        try:
+            await mount.read_file(f"{directory}/{entry.name.decode()}")
+        except FsError as error:
+            if error.errno != errno.ENOENT:
+                raise
+
+
+async def _disturb(scene: Scene) -> None:
+    """Change the link's rate, cut it for longer than the grace period, and change the leader."""
+    rng = scene.rng
+    for _ in range(rng.randrange(4)):
+        await trio.sleep(rng.choice((0.1, 1.0, 5.0)) * rng.random())
+        kind = rng.random()
+        if kind < 0.4:
+            scene.limit(rng.choice((0.25, 1, 20)) * MBIT)
+        elif kind < 0.8:
+            with scene.cut_off(scene.laptop.machine):
+                await trio.sleep(GRACE_S + 6)
+        else:
+            await scene.elect(rng.choice(scene.followers()))
+
+
+async def drawn(scene: Scene) -> None:
+    """Both clients work at random while the link changes."""
+    await scene.prepare(scene.rng.choice((0.5, 1, 4, 1000)) * MBIT)
+    calls = (
+        scene.begin(_work(scene, scene.laptop, 200, scene.rng.choice((0.002, 0.05)))),
+        scene.begin(_work(scene, scene.office, 20, 2.0)),
+        scene.begin(_disturb(scene)),
+    )
+    outcomes = [await call.outcome() for call in calls]
+    assert set(outcomes) == {"ok"}, f"the laptop and the office ended with {outcomes[:2]}"
+    await scene.check()
+
+
+SCRIPTS = (
+    small_files_are_moved_in,
+    a_large_file_is_watched,
+    the_link_slows_down_under_a_full_queue,
+    the_laptop_returns_to_a_changed_directory,
+)
+
+
+def main() -> bool:
+    """Run the named scripts, or all that are not drawn; return whether one has failed."""
+    names = sys.argv[1:] or [script.__name__ for script in SCRIPTS]
+    jobs = [
+        Options(seed=int(seed or 1), script=f"slow_links.{name}")
+        for name, _, seed in (name.partition(":") for name in names)
+    ]
+    has_failed = False
+    for name, report in zip(names, run_all(jobs), strict=True):
+        print("failed:" if report.violations else "held:", name, *report.violations, flush=True)
+        has_failed |= bool(report.violations)
+    return has_failed
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,95 @@
+"""Tests that a slow link limits a client's unsent work, and that nothing else does."""
+
+from __future__ import annotations
+
+import math
+import os
+import stat
+from typing import Any
+
+import msgspec
+import pytest
+import trio
+
+from cfs.core.errors import Unavailable
+from cfs.fs.client.files import Files
+from cfs.fs.client.shards import backlog
+from tests.unit.fs.client.world import World, run
+
+MIB = 1 << 20
+MBIT = 125_000
+
+
+def is_probe(method: str, request: Any) -> bool:
+    return method == "meta.renew" and not request.shards
+
+
+async def client_on(world: World, rate: float) -> tuple[Files, int]:
+    """Return a client whose requests take their time on a link, and its directory."""
+
+    def delay(method: str, request: Any) -> float:
+        padding = backlog.PROBE_BYTES * is_probe(method, request)
+        return (len(msgspec.msgpack.encode(request)) + padding) / rate
+
+    a = await world.client("a", wait_s=math.inf, attempt_s=100)
+    await a.getattr(1)  # a reply that opens the session grants no lease
+    work = (await a.mkdir(1, b"work", 0o755)).ino
+    world.call_delay = delay
+    return a, work
+
+
+@pytest.mark.parametrize("rate", [MBIT, 3 * MBIT])
+@pytest.mark.parametrize("work", ["files", "xattrs"])
+def test_unsent_work_lasts_seconds_and_keeps_the_link_busy(rate: int, work: str) -> None:
+    async def scenario(world: World) -> None:
+        a, directory = await client_on(world, rate)
+        began, size = trio.current_time(), 16_000 if work == "files" else 4000
+        for number in range(20 * rate // size):
+            if work == "files":
+                await a.write_file(f"/work/{number}", bytes(size))
+            else:
+                ino = (await a.mknod(directory, b"%d" % number, stat.S_IFREG)).ino
+                await a.setxattr(ino, b"user.a", bytes(size))
+        acknowledged = trio.current_time()
+        await a.sync()
+        assert trio.current_time() - acknowledged < backlog.BACKLOG_S + 1.5
+        assert trio.current_time() - began < 25
+
+    run(scenario, seeds=1)
+
+
+def test_a_fast_link_buffers_as_much_as_its_memory_holds() -> None:
+    async def scenario(world: World) -> None:
+        a, work = await client_on(world, 10_000 * MBIT)
+        world.data.fail = [Unavailable("too few storage nodes")] * 100_000
+        fh, _ = await a.create_file(work, b"large", 0o644, os.O_WRONLY)
+        for number in range(20):
+            with trio.fail_after(0.01):
+                await a.write(fh, number * MIB, bytes(MIB))
+            await trio.sleep(0.5)
+        probes = sum(is_probe(method, request) for method, _, request in world.log)
+        assert 0 < probes <= 10 / backlog.VALID_S_MIN
+
+    run(scenario, seeds=1)
+
+
+def test_a_fast_link_stores_a_file_in_one_piece() -> None:
+    async def scenario(world: World) -> None:
+        a, _ = await client_on(world, 1000 * MBIT)
+        await a.write_file("/work/file", bytes(3 * MIB))
+        assert not world.data.chunks
+
+    run(scenario, seeds=1)
+
+
+def test_data_that_cannot_be_stored_stops_no_other_file_on_a_slow_link() -> None:
+    async def scenario(world: World) -> None:
+        a, _ = await client_on(world, MBIT)
+        world.data.fail = [Unavailable("too few storage nodes")] * 100_000
+        await a.write_file("/work/stuck", bytes(MIB))
+        with trio.fail_after(15):
+            for number in range(30):
+                await a.write_file(f"/work/{number}", bytes(16_000))
+        assert a.client.buffer.used >= MIB
+
+    run(scenario, seeds=1)
