@@ -398,6 +398,23 @@ def test_an_import_spares_what_was_written_in_cfs(move, cluster):
     assert "MINIO_ROOT_USER" in move.shell(wrong, exit_code=1)
 
 
+def test_objects_that_minio_stops_listing_keep_their_copies(move):
+    command = "cfs s3 import http://minio:9000 --root-user admin --bucket nested <password.txt"
+    old, bucket = move.old, {"Bucket": "nested"}
+    old.create_bucket(**bucket)
+    old.put_bucket_versioning(**bucket, VersioningConfiguration={"Status": "Enabled"})
+    keys = ("a/current", "a/gone", "a/marked")
+    ids = {key: old.put_object(**bucket, Key=key, Body=b"x")["VersionId"] for key in keys}
+    move.shell(command)
+    old.delete_object(**bucket, Key="a/gone", VersionId=ids["a/gone"])
+    old.delete_object(**bucket, Key="a/marked")
+    old.put_object(**bucket, Key="a", Body=b"")
+    printed = move.shell(f"{command} --delete", exit_code=1)
+    kept = [key for key in keys if outcome(move.new.head_object, **bucket, Key=key) != 404]
+    assert kept == ["a/current", "a/marked"]
+    assert printed.count("MinIO has it but does not list it") == 2
+
+
 def test_health_checks_notice_a_dead_storage_node(move, cluster):
     def status(path):
         return http_request(f"{move.urls[1]}/minio/health/{path}")[0]

@@ -67,7 +67,7 @@ class BucketImport:
             bucket = await self._directory(name)
             await self._write(bucket, {"ownership": ENFORCED, **await self._policy(name)})
             await self._write(bucket, await self._settings(name))
-            await self._copier.copy_bucket(bucket)
+            await self._report_unlisted(name, await self._copier.copy_bucket(bucket))
             # Last, since a rule may act on a version whose newer or older ones are still missing.
             await self._write(bucket, {"expiry": await self._expiry(name)})
             await self._report_others(name)
@@ -155,6 +155,20 @@ class BucketImport:
                 if unknown:
                     self._tally.omit(f"{where}: only its {', '.join(unknown)}")
         return rules
+
+    async def _report_unlisted(self, name: str, listed: int) -> None:
+        """Compare a listing with the count of MinIO's scanner, which finds every key, but late."""
+        try:
+            usage = json.loads(await self._copier.ask(self._source.admin, "datausageinfo"))
+        except (Rejected, ValueError) as error:
+            self._tally.omit(f"any objects that MinIO does not list; their count failed: {error}")
+            return
+        counted = (usage.get("bucketsUsageInfo") or {}).get(name, {}).get("objectsCount", 0)
+        if counted > listed:
+            self._tally.omit(
+                f"bucket {name}: possibly objects below the key of another object; MinIO lists "
+                f"{listed} keys, but counted {counted} at {usage.get('lastUpdate', '')[:19]} UTC"
+            )
 
     async def _report_others(self, name: str) -> None:
         omit = self._tally.omit

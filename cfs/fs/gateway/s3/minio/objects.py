@@ -6,6 +6,10 @@ versions keep their order in whichever order they arrive. The newest is copied f
 that dies never leaves an older one current.
 
 A key that has a version which no import has stored was written in CFS, and is left alone.
+
+A listing is no evidence for a deletion: MinIO serves `a/b` beside an object `a`, but omits it.
+The copy of a key goes when MinIO answers that the key does not exist. The copy of one version goes
+when a listing of just its key has other versions, but not that one.
 """
 
 from __future__ import annotations
@@ -84,12 +88,18 @@ class Copier:
         attempt = partial(self._threads.run, call, *arguments)
         return await retry(attempt, pause_s=PAUSE_S, deadline=trio.current_time() + RETRY_S)
 
-    async def copy_bucket(self, bucket: Admitted) -> None:
-        """Copy all keys; a key's failure goes to the tally. Raises CfsError if a listing fails."""
+    async def copy_bucket(self, bucket: Admitted) -> int:
+        """Copy all keys, and return how many MinIO has listed. Raises CfsError if a listing fails.
+
+        A key's failure goes to the tally.
+        """
         send, receive = trio.open_memory_channel[tuple[bytes, list[Version] | None]](0)
+        listed = 0
 
         async def work() -> None:
+            nonlocal listed
             async for key, history in receive:
+                listed += history is not None
                 await self._try_key(bucket, key, history)
 
         async with open_tasks() as workers:
@@ -99,6 +109,7 @@ class Copier:
         await self.files.sync_names()
         if failure is not None:
             raise failure
+        return listed
 
     # --- listing
 
@@ -153,7 +164,7 @@ class Copier:
             query = query._replace(after=page.last, continued=True)
 
     async def _history(self, bucket: Admitted, key: bytes) -> list[Version]:
-        """Ask for one key, so that no deletion rests on the order of two listings."""
+        """List the versions of one key."""
         prefix = {"prefix": key.decode("utf-8", "surrogateescape")}
         async with aclosing(self._histories(bucket, prefix)) as histories:
             first = await anext(histories, None)
@@ -166,11 +177,11 @@ class Copier:
             if history is None:
                 if not any(one.metadata.imported for one in await self._held(bucket, key)):
                     return
-                history = await self._history(bucket, key)
+                history = []
             attempt = partial(self._copy_key, bucket, key, history)
             await retry(attempt, pause_s=PAUSE_S, deadline=trio.current_time() + RETRY_S)
         except CfsError as error:
-            if isinstance(error, Rejected) and error.status in {404, 412}:
+            if isinstance(error, Rejected) and error.status in {404, 412} and history:
                 self.tally.counts.postponed += 1
             else:
                 self.tally.fail(f"{bucket.name}/{key.decode(errors='replace')}: {error}")
@@ -198,9 +209,24 @@ class Copier:
                 counts.copied_bytes += version.size
             if is_newest and version.is_marker:
                 await self._versions.retire(bucket, key)
-        for gone in sorted(by_origin.values(), key=lambda one: one.latest) if self._delete else ():
-            await self._remove(bucket, gone)
-            counts.deleted += 1
+        if self._delete and by_origin:
+            await self._remove_deleted(bucket, key, by_origin)
+
+    async def _remove_deleted(
+        self, bucket: Admitted, key: bytes, unlisted: dict[str, Held]
+    ) -> None:
+        """Remove those versions of a key, given by origin, whose deletion MinIO confirms."""
+        history = await self._history(bucket, key)
+        if not history and not await self.ask(self.source.is_gone, bucket.name, key):
+            raise Refused(
+                "MinIO has it but does not list it, as happens below the key of another object; "
+                "its copy stays, and may be outdated. Rename that other object in MinIO"
+            )
+        kept = {origin_of(version_id or NULL) for version_id in self._ids(history)}
+        for origin, held in sorted(unlisted.items(), key=lambda item: item[1].latest):
+            if origin not in kept:
+                await self._remove(bucket, held)
+                self.tally.counts.deleted += 1
 
     async def _held(self, bucket: Admitted, key: bytes) -> list[Held]:
         file = await self._tree.lookup(bucket, key)

@@ -33,11 +33,15 @@ _DETAIL = r"<{0}>([^<]*)</{0}>|\"{0}\":\s*\"([^\"]*)\""
 class Rejected(Refused):
     """MinIO has answered a request with an error that a repetition would not cure."""
 
-    def __init__(self, message: str, status: int, name: str = "") -> None:
+    def __init__(
+        self, message: str, status: int, name: str = "", *, is_marker: bool = False
+    ) -> None:
         super().__init__(message)
         self.status = status
         self.name = name
         """The S3 error code."""
+        self.is_marker = is_marker
+        """Whether the key exists, and its newest version is a delete marker."""
 
 
 class Version(NamedTuple):
@@ -166,6 +170,16 @@ class Source:
             raise Refused(f"{self.url} repeats a page of the listing of {bucket}")
         return VersionPage(versions, following)
 
+    def is_gone(self, bucket: str, key: bytes) -> bool:
+        """Return whether MinIO says that a key has no version. Any other error is raised."""
+        try:  # the answer to HEAD would not tell a missing key from a missing bucket
+            self._open("GET", _path(bucket, key), {}).close()
+        except Rejected as error:
+            if error.name != "NoSuchKey":
+                raise
+            return not error.is_marker
+        return False
+
     def described(self, bucket: str, version: Version) -> Version:
         """Return a version with the headers and tags that its listing did not have."""
         path, query = _path(bucket, version.key), {"versionId": version.id}
@@ -220,7 +234,8 @@ class Source:
         answer += f": {message.rstrip('.')}" if message else ""
         if response.status in {408, 429} or (response.status >= 500 and response.status != 501):
             raise Unavailable(answer)
-        raise Rejected(answer, response.status, code)
+        is_marker = response.headers.get("x-amz-delete-marker") == "true"
+        raise Rejected(answer, response.status, code, is_marker=is_marker)
 
     def _send(self, method: str, target: str, headers: Mapping[str, str]) -> Download:
         while True:

@@ -103,6 +103,7 @@ class FakeSource:
 
     def __init__(self):
         self.stored, self.data, self.faults, self.documents = [], {}, {}, {}
+        self.unlisted, self.skipped, self.usage = set(), set(), {}
         self.documents["versioning"] = (
             b"<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>"
         )
@@ -118,11 +119,17 @@ class FakeSource:
     def setting(self, _bucket, subresource):
         return self.documents.get(subresource, b"")
 
-    def admin(self, *_, **__):
-        return b"{}"
+    def admin(self, name, **_):
+        return json.dumps({"bucketsUsageInfo": self.usage} if name == "datausageinfo" else {})
+
+    def is_gone(self, _bucket, key):
+        if fault := self.faults.pop(key, None):
+            raise fault
+        return all(version.key != key for version in self.stored)
 
     def versions(self, _bucket, after):
-        listed = sorted(self.stored, key=lambda version: version.key)
+        hidden = self.unlisted | (set() if "prefix" in after else self.skipped)
+        listed = sorted((one for one in self.stored if one.id not in hidden), key=lambda v: v.key)
         listed = [one for one in listed if one.key.decode().startswith(after.get("prefix", ""))]
         at = int(after.get("at", 0))
         following = {**after, "at": at + 2} if at + 2 < len(listed) else None
@@ -188,6 +195,30 @@ def test_passes_converge_in_spite_of_faults(moved):
     counts, messages = moved.run(delete=True)
     assert (counts.copied, counts.deleted, counts.failures) == (0, 1, 1)
     assert moved.contents() == [b"a3", b"a2", b"a1", b"ours", b"c", b"d", b"d"]
+
+
+def test_a_copy_is_deleted_only_when_minio_says_that_it_is_gone(moved):
+    minio, data = moved.minio, [b"gone", b"hidden", b"paged2", b"paged1", b"unknown"]
+    added = {one: minio.add(one.rstrip(b"12"), one) for one in reversed(data)}
+    assert moved.run()[1] == []
+    minio.stored = [one for one in minio.stored if one.key not in {b"gone", b"unknown"}]
+    minio.unlisted, minio.skipped = {added[b"hidden"].id}, {added[b"paged1"].id}
+    minio.faults[b"unknown"] = Rejected("no such bucket", 404, "NoSuchBucket")
+    counts, messages = moved.run(delete=True)
+    assert (counts.deleted, counts.failures, moved.contents()) == (1, 2, data[1:])
+    assert "/hidden: MinIO has it but does not list it" in min(messages)
+
+    minio.stored.remove(added[b"paged1"])
+    assert moved.run(delete=True)[0].deleted == 2
+    assert moved.contents() == [b"hidden", b"paged2"]
+
+
+@pytest.mark.parametrize(("counted", "reports"), [(1, 0), (2, 0), (3, 1)])
+def test_a_bucket_with_more_keys_than_its_listing_is_reported(moved, counted, reports):
+    for key in (b"a", b"a", b"b"):
+        moved.minio.add(key, key)
+    moved.minio.usage[moved.bucket] = {"objectsCount": counted}
+    assert ["lists 2 keys, but counted 3" in one for one in moved.run()[1]] == [True] * reports
 
 
 def test_a_lifecycle_rule_never_deletes_more_than_it_did(moved):
