@@ -1,6 +1,7 @@
 """An `fsync` of a directory returns when its changes are committed, or in a durable record."""
 
 import errno
+from unittest import mock
 
 import outcome
 import pytest
@@ -12,9 +13,12 @@ from cfs.core.errors import FsError, Refused, Unavailable
 from cfs.core.meta import entries
 from cfs.fs.client.buffers.journal import AGE_S_MAX
 from cfs.fs.client.leases.queue_journal import SKIPS_MAX
+from cfs.fs.client.limits import Limits
 from tests.unit.fs.client.test_programs import JOB, running
 from tests.unit.fs.client.test_recovery import Mount, errors_of, memory  # noqa: F401 - a fixture
 from tests.unit.fs.client.world import Group, Pool, run
+
+LINGERING = Limits(linger_s=1000.0)
 
 
 class Scene:
@@ -134,6 +138,27 @@ def test_a_journal_ends_when_another_request_takes_a_number(play):
         await scene.files.client.session.mutate(0, Release(inos=(999,)), deadline=1e9)
         await scene.change(b"two")
         assert (scene.sent, scene.is_committed(b"one")) == (1, True)
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("has_rival", [False, True])
+def test_no_record_acknowledges_an_operation_whose_lease_was_lost(play, has_rival):
+    async def scenario(scene):
+        world, client = scene.world, scene.files.client
+        rival = await world.client("b")
+        with mock.patch.object(client.session.data_lane_of(0), "_limits", LINGERING):
+            await scene.files.mknod(scene.top, b"name", 0o644)
+            world.cut.add("a")
+            await trio.sleep(15)
+            if has_rival:
+                await rival.mknod(scene.top, b"name", 0o644)
+            world.cut.clear()
+            await trio.sleep(15)
+            assert client.session.trusted(0)
+            assert client.queue.length == 1
+            errors = await errors_of(scene.files.fsyncdir(scene.handle))
+        assert (errors, scene.sent) == (([errno.EIO], 0) if has_rival else ([0], 1))
 
     play(scenario)
 
