@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from cfs.core.errors import CfsError, cause_of
+from cfs.fs.disk.whole import write_whole
 from cfs.fs.node.address import is_free
 from cfs.net.log import LOG
 
@@ -33,7 +34,7 @@ def prepare(state: Path, host: str, port: int) -> None:
     """Configure the cluster's mount daemon to serve S3 from its next start."""
     file = state / "client" / ADDRESS
     if not file.exists():
-        file.write_text(f"{host}:{port}\n")
+        write_whole(file, f"{host}:{port}\n".encode(), mode=0o644)
 
 
 def url(state: Path) -> str:

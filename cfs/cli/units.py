@@ -12,7 +12,7 @@ import typer
 from cfs.cli.output.report import report
 from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused
-from cfs.fs.disk.whole import write_whole
+from cfs.fs.disk.whole import make_directory, write_whole
 from cfs.fs.node.control_groups import groups_of, unit_of
 from cfs.fs.node.processes import ProcessError
 
@@ -65,7 +65,7 @@ def start_command(role: Role, directory: Path) -> str:
 def preset_options(unit: str, options: str) -> None:
     """Set a unit's options before `start`. Those from `systemctl edit` take precedence."""
     path = DROP_INS / f"{unit}.service.d" / "10-setup.conf"
-    path.parent.mkdir(exist_ok=True)
+    make_directory(path.parent, mode=0o755)
     write_whole(path, f'[Service]\nEnvironment="OPTIONS={options}"\n'.encode(), mode=0o644)
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from cfs.cli import up_smb
 from cfs.cli.calls import call_admin
 from cfs.core.api import admin
+from cfs.fs.disk.whole import write_whole
 from cfs.fs.gateway.smb.samba import check_machine
 from cfs.fs.node import processes
 from cfs.fs.node.quantity import parse_address
@@ -68,10 +69,10 @@ def start(
         if "smb" in new:
             up_smb.prepare(state)
         ports |= {protocol: free_port() for protocol in new}
-        file.write_text(json.dumps(ports))
+        write_whole(file, json.dumps(ports).encode(), mode=0o644)
         processes.stop(directory, timeout_s=STOP_S)
     if s3 not in ("", _s3_address(state)):
-        (directory / S3_FILE).write_text(f"{s3}\n")
+        write_whole(directory / S3_FILE, f"{s3}\n".encode(), mode=0o644)
         processes.stop(directory, timeout_s=STOP_S)
     addresses = [(HOST, port) for port in ports.values()]
     options, hints = ["--metrics", metrics] if metrics else [], []

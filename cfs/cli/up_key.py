@@ -13,6 +13,7 @@ from pathlib import Path
 from cfs.cli.calls import call_admin
 from cfs.core.api import admin
 from cfs.core.errors import CfsError, NotFound
+from cfs.fs.disk.whole import write_whole
 from cfs.fs.node.configuration import ConfigurationError
 from cfs.fs.node.s3_identity import identity_of
 
@@ -67,7 +68,5 @@ def _saved(state: Path) -> admin.S3Secret | None:
 
 
 def _save(state: Path, url: str, key: admin.S3Secret) -> None:
-    new = (state / FILE).with_suffix(".new")
-    with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as sink:
-        json.dump({"address": url, "access": key.access, "secret": key.secret}, sink)
-    new.replace(state / FILE)
+    fields = {"address": url, "access": key.access, "secret": key.secret}
+    write_whole(state / FILE, json.dumps(fields).encode(), mode=0o600)

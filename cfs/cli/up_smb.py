@@ -5,12 +5,12 @@ The password is kept in STATE/admin/smb-password (0600), so that every `cfs up` 
 
 from __future__ import annotations
 
-import os
 import secrets
 from pathlib import Path
 
 from cfs.cli.calls import call_admin
 from cfs.core.api import admin
+from cfs.fs.disk.whole import write_whole
 from cfs.fs.gateway.smb.passwords import nt_hash
 
 SHARE = "cfs"
@@ -28,9 +28,7 @@ def prepare(state: Path) -> None:
         call_admin(directory, admin.SmbShareAdd(name=SHARE, path="/"))
     if all(user.uid for user in call_admin(directory, admin.SmbUserList()).users):
         password = secrets.token_hex(10)
-        descriptor = os.open(state / PASSWORD_FILE, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        with os.fdopen(descriptor, "w") as file:
-            file.write(password)
+        write_whole(state / PASSWORD_FILE, password.encode(), mode=0o600)
         call_admin(directory, admin.SmbUserAdd(name=USER, uid=0, gid=0, secret=nt_hash(password)))
 
 

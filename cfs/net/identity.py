@@ -1,8 +1,6 @@
 """A process identity: private key, certificate and trusted CAs.
 
 On disk these are `identity.pem` (key, then certificate) and `ca.pem` (the bundle), both mode 0600.
-Each is replaced atomically by write, sync and rename. The bundle goes first, so a crash between the
-two leaves an identity that its bundle still covers.
 """
 
 from __future__ import annotations
@@ -45,16 +43,16 @@ class Identity(NamedTuple):
         """Return whether half of the certificate's lifetime has passed."""
         return now_s >= self.subject.renew_at_s
 
-    def save(self, directory: Path) -> None:
-        """Write the identity and CA bundle files; both are durable on return."""
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _replace(directory / _BUNDLE, self.ca_bundle)
-        _replace(directory / _IDENTITY, self.key + self.certificate)
-        _sync_directory(directory)
+    def files(self) -> dict[str, bytes]:
+        """Return the names and contents of the files, in the order in which they must be written.
+
+        The bundle goes first, so a crash between the two leaves an identity that it still covers.
+        """
+        return {_BUNDLE: self.ca_bundle, _IDENTITY: self.key + self.certificate}
 
     @classmethod
     def load(cls, directory: Path) -> Identity:
-        """Load an identity. Raises NotFound for a missing file, Refused for an unsafe mode."""
+        """Load an identity. Raises NotFound, or Refused for an unsafe mode or damage."""
         try:
             mode = (directory / _IDENTITY).stat().st_mode
             if mode & 0o077:
@@ -69,7 +67,15 @@ class Identity(NamedTuple):
                 f"{directory / _IDENTITY} holds no key and certificate; restore it, or "
                 "rejoin the cluster"
             )
-        return cls(content[:at], content[at:], bundle)
+        identity = cls(content[:at], content[at:], bundle)
+        try:
+            identity.context(server=False)
+        except (ssl.SSLError, ValueError) as error:
+            raise Refused(
+                f"{directory} holds a damaged key or certificate ({error}); restore it, or "
+                "rejoin the cluster"
+            ) from error
+        return identity
 
     def context(self, *, server: bool) -> ssl.SSLContext:
         """Return a TLS 1.3 context that presents this identity and requires the peer's."""
@@ -103,25 +109,3 @@ def memory_file(name: bytes) -> int:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))
     return descriptor
-
-
-def _replace(path: Path, content: bytes) -> None:
-    temporary = path.with_name(f"{path.name}.{os.getpid()}.new")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    try:
-        os.fchmod(descriptor, 0o600)
-        view = memoryview(content)
-        while view:
-            view = view[os.write(descriptor, view) :]
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-    temporary.replace(path)
-
-
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

@@ -20,6 +20,7 @@ from cfs.fs.disk.real import IOV_MAX, RealDirectory, RealFile
 from cfs.fs.disk.whole import RealStateFile, StateFile
 from cfs.fs.meta.log.wal import LogFailed, Wal
 from cfs.fs.meta.log.wal_format import Kind, Record
+from tests.power_failure import needs_loop
 
 
 @pytest.fixture(params=["real", "memory"])
@@ -288,13 +289,6 @@ class FailingMemory:
 def _run(*words: object) -> str:
     done = subprocess.run(list(map(str, words)), capture_output=True, text=True, check=True)
     return done.stdout.strip()
-
-
-def _has_loop_devices() -> bool:
-    return os.geteuid() == 0 and Path("/dev/loop-control").exists()
-
-
-needs_loop = pytest.mark.skipif(not _has_loop_devices(), reason="needs root and loop devices")
 
 
 @pytest.fixture(params=[pytest.param(FailingDisk, marks=needs_loop), FailingMemory])

@@ -5,6 +5,7 @@ As on a real disk, every file is replaced atomically and is durable immediately.
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import msgspec
@@ -39,9 +40,8 @@ class MemoryPath:
         except KeyError:
             raise FileNotFoundError(self.full) from None
 
-    def unlink(self, *, missing_ok: bool = False) -> None:
-        if self._files.pop(self.full, None) is None and not missing_ok:
-            raise FileNotFoundError(self.full)
+    def remove(self) -> None:
+        self._files.pop(self.full, None)
 
     def put(self, data: bytes) -> None:
         self._files[self.full] = data
@@ -83,27 +83,15 @@ def install() -> None:
 
     The file helpers of `NodeDirectory` then take a `MemoryPath`.
     """
-    write_whole, make, sync = (
-        directory.write_whole,
-        directory._make_directory,
-        directory.sync_directory,
-    )
-
-    def write(path: Any, data: bytes, *, mode: int) -> None:
-        if isinstance(path, MemoryPath):
-            path.put(data)
-        else:
-            write_whole(path, data, mode=mode)
-
-    directory.write_whole = write
-    for name, original in (("_make_directory", make), ("sync_directory", sync)):
-        setattr(
-            directory,
-            name,
-            lambda path, original=original: (
-                None if isinstance(path, MemoryPath) else original(path)
-            ),
-        )
+    for name, in_memory in (
+        ("write_whole", lambda path, data, **_: path.put(data)),
+        ("remove_file", MemoryPath.remove),
+        ("make_directory", lambda _path: None),
+    ):
+        real = getattr(directory, name)
+        either = functools.singledispatch(real)
+        either.register(MemoryPath, in_memory)
+        setattr(directory, name, either)
 
 
 install()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import Annotated
 
@@ -17,6 +16,7 @@ from cfs.core import levels
 from cfs.core.api.methods import ROOT_KEYS
 from cfs.core.api.root import GetVolumeKeys
 from cfs.core.errors import Refused
+from cfs.fs.disk.whole import make_directory, move_directory
 from cfs.fs.display.escaping import one_line, quoted
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node import address
@@ -209,9 +209,7 @@ def create(
     admin_dir = directory / "admin"
     write_configuration(admin_dir, Configuration(node=NodeSection(name="admin", role="admin")))
     if admin is not None:
-        admin.parent.mkdir(parents=True, exist_ok=True, mode=0o755)
-        if admin.exists():
-            admin.rmdir()  # otherwise the move would create a subdirectory
-        shutil.move(admin_dir, admin)
+        make_directory(admin.parent, mode=0o755)
+        move_directory(admin_dir, admin)
         admin_dir = admin
     return admin_dir

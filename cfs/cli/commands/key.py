@@ -12,7 +12,6 @@ a wrongly reconstructed key.
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
@@ -29,6 +28,7 @@ from cfs.cli.output.report import Events, Json, report
 from cfs.cli.propagation import wait_for_clients
 from cfs.core.api import admin
 from cfs.core.errors import Malformed, Refused
+from cfs.fs.disk.whole import make_directory, write_whole
 from cfs.fs.display.escaping import one_line
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.node.saved_text import read_secret
@@ -62,10 +62,10 @@ def split(
     if out is None:
         report("split", "\n".join(shares), as_json=as_json, shares=shares, threshold=threshold)
         return
-    out.mkdir(parents=True, exist_ok=True, mode=0o700)
+    make_directory(out)
     files = [out / f"share-{number + 1}-of-{keepers}" for number in range(keepers)]
     for file, share in zip(files, shares, strict=True):
-        _write_private(file, share + "\n")
+        write_whole(file, f"{share}\n".encode(), mode=0o600)
     message = (
         f"{keepers} shares in {out}: give each to a different person, and store them separately"
     )
@@ -82,7 +82,7 @@ def combine(
     if out.exists():
         raise Refused(f"{out} exists already; choose another file with --out")
     key = combine_key([read_secret(path.read_bytes()) for path in shares])
-    _write_private(out, key)
+    write_whole(out, key, mode=0o600)
     message = f"the master key is in {out}: a metadata node keeps it as master.key"
     report("combined", message, as_json=as_json, file=out)
 
@@ -205,11 +205,3 @@ def combine_key(shares: list[str]) -> bytes:
 
 def _fingerprint(key: bytes) -> str:
     return blake2b(key, digest_size=4).hexdigest()
-
-
-def _write_private(path: Path, content: str | bytes) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with os.fdopen(descriptor, "wb") as file:
-        file.write(content.encode() if isinstance(content, str) else content)
-        file.flush()
-        os.fsync(descriptor)

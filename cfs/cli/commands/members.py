@@ -24,6 +24,7 @@ from cfs.core.api import root
 from cfs.core.api.cluster import Role
 from cfs.core.api.methods import ROOT_RENEW
 from cfs.core.errors import NotFound, Refused
+from cfs.fs.disk.whole import make_directory
 from cfs.fs.display.escaping import one_line
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.node import address
@@ -370,7 +371,7 @@ def create_admin(directory: Path, admin: Path, name: str) -> None:
         cluster_id=reply.cluster_id,
         authority=reply.map.authority,
     )
-    admin.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_directory(admin)
     admin_home.save_map(reply.map)
     write_configuration(admin, Configuration(node=NodeSection(name=name, role="admin")))
     admin_home.write_identity(member, identity)

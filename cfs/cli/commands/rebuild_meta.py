@@ -22,6 +22,7 @@ from cfs.cli.waiting import poll_while
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import Status
 from cfs.core.errors import Refused
+from cfs.fs.disk.whole import move_directory, remove_file
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.process_directory import ProcessDirectory
 from cfs.fs.meta.log.log_owner import NOTE_NAME
@@ -80,12 +81,12 @@ def _rebuild(directory: Path, *, discard: bool, as_json: bool) -> None:
 def _empty(node_directory: NodeDirectory, terms: dict[int, int], *, discard: bool) -> None:
     """Mark the replicas of one process for a rebuild, and move its log and state aside."""
     node_directory.write_rebuilding(terms, begins_empty=True)
-    (node_directory.path / NOTE_NAME).unlink(missing_ok=True)  # identifies the discarded log
+    remove_file(node_directory.path / NOTE_NAME)  # identifies the discarded log
     for part in _PARTS:
         path, damaged = node_directory.path / part, node_directory.path / f"{part}.damaged"
         shutil.rmtree(damaged, ignore_errors=True)
         if path.exists():
-            path.rename(damaged)
+            move_directory(path, damaged)
         if discard:
             shutil.rmtree(damaged, ignore_errors=True)
 

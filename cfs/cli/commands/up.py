@@ -36,6 +36,7 @@ from cfs.core.api.root import Status
 from cfs.core.errors import CfsError, DeadlineExceeded, Refused
 from cfs.core.ids import ROOT_INO
 from cfs.fs.console import launcher
+from cfs.fs.disk.whole import write_whole
 from cfs.fs.display.escaping import quoted
 from cfs.fs.gateway.fuse.attachment import device_of
 from cfs.fs.gateway.fuse.mount_table import resolved
@@ -496,7 +497,7 @@ def _plan(state: Path, metas: int, storages: int) -> list[tuple[str, str]]:
         names = [f"{role}{i + 1}" for i in range(count)]
         wanted += [(role, name) for name in names or before if name.startswith(role)]
     if (names := [name for _, name in wanted]) != before:
-        file.write_text("".join(f"{name}\n" for name in names))
+        write_whole(file, "".join(f"{name}\n" for name in names).encode(), mode=0o644)
     return wanted
 
 

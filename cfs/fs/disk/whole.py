@@ -1,9 +1,15 @@
-"""Atomic, durable replacement of small files."""
+"""Durable changes to files and directories that are named by their paths.
+
+Each change is durable on return, so a power failure preserves the order of the calls.
+"""
 
 from __future__ import annotations
 
+import errno
 import os
+import shutil
 import threading
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -25,9 +31,54 @@ def write_whole(path: Path, data: bytes, *, mode: int) -> None:
     sync_directory(path.parent)
 
 
+def make_directory(path: Path, *, mode: int = 0o700) -> None:
+    """Create a directory if it is missing. Missing parents get the default mode."""
+    if not path.parent.exists():
+        make_directory(path.parent, mode=0o777)
+    path.mkdir(mode=mode, exist_ok=True)
+    with suppress(PermissionError):  # only a readable directory can be synced
+        sync_directory(path.parent)  # even if it existed: its creator may not have synced it
+
+
+def remove_file(path: Path) -> None:
+    """Remove a file if it exists."""
+    path.unlink(missing_ok=True)
+    sync_directory(path.parent)
+
+
+def move_directory(source: Path, target: Path) -> None:
+    """Move a directory to a path that is free or holds an empty directory.
+
+    Between file systems, the source is removed only after its copy is durable.
+    """
+    try:
+        source.rename(target)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        with suppress(FileNotFoundError):
+            target.rmdir()
+        target.mkdir(mode=0o700)  # a copied file gets its mode only after its contents
+        shutil.copytree(source, target, symlinks=True, dirs_exist_ok=True)
+        for path in (*target.rglob("*"), target, target.parent):
+            if not path.is_symlink():
+                sync_file(path)
+        shutil.rmtree(source)
+    for parent in dict.fromkeys((target.parent, source.parent)):
+        sync_directory(parent)
+
+
+def sync_file(path: Path) -> None:
+    """Make a file's contents durable, but not its name."""
+    _sync(os.open(path, os.O_RDONLY))
+
+
 def sync_directory(path: Path) -> None:
     """Make a directory's entries durable."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    _sync(os.open(path, os.O_RDONLY | os.O_DIRECTORY))
+
+
+def _sync(descriptor: int) -> None:
     try:
         os.fsync(descriptor)
     finally:

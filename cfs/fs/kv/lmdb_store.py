@@ -47,6 +47,7 @@ from crc32c import crc32c
 from cfs.core.errors import Corrupt, NoSpace, Unavailable
 from cfs.fs.disk.real import RealFile
 from cfs.fs.disk.reserve import Reserve
+from cfs.fs.disk.whole import make_directory, sync_directory
 from cfs.fs.kv.examine import PROGRESS, STARTUP_WAIT_S, IntegrityCheck
 from cfs.fs.kv.pages import truncation_of
 from cfs.fs.kv.prefetch import Prefetcher
@@ -90,7 +91,7 @@ class LmdbStore:
         reserve_bytes: int = 0,
         prefetches: bool = False,
     ) -> None:
-        path.mkdir(parents=True, exist_ok=True, mode=0o700)
+        make_directory(path)
         path.chmod(0o700)  # whatever the umask was when it was made
         self._path = path
         self._file = path / "data.mdb"
@@ -131,6 +132,8 @@ class LmdbStore:
                 self._examination.stop()
             self._raise_if_disk_error(error)
             raise
+        if sync:
+            sync_directory(path)  # LMDB syncs only the contents of its file
         self._reserve = Reserve(self._usage, reserve_bytes)
         self._blocks = RealFile(os.open(self._file, os.O_RDWR)) if reserve_bytes else None
         self._bytes_used = 0
@@ -234,7 +237,8 @@ class LmdbStore:
             if self._suspect or self._damage:
                 (self._path / PROGRESS).unlink(missing_ok=True)
             elif examination is None or examination.complete:
-                self._in_use.unlink(missing_ok=True)
+                with suppress(OSError):  # on a failed disk the mark stays, as it should
+                    self._in_use.unlink()
 
     def _usage(self) -> tuple[int, int]:
         usage = shutil.disk_usage(self._path)

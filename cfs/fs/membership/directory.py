@@ -38,7 +38,7 @@ from cfs.core.api.cluster import ClusterMap
 from cfs.core.errors import CfsError, Corrupt, NotFound, Refused, Unavailable
 from cfs.core.formats import CHECK_BYTES, UNREADABLE, Format, has_check, with_check
 from cfs.core.session_numbers import session_key
-from cfs.fs.disk.whole import sync_directory, write_whole
+from cfs.fs.disk.whole import make_directory, remove_file, write_whole
 from cfs.fs.display.escaping import quoted
 from cfs.fs.membership import moves
 from cfs.fs.membership.moves import Move
@@ -97,6 +97,7 @@ class NodeDirectory:
             )
         levels.require_supported(_level_of(data), f"the cluster of {self.path}")
         try:
+            _verify_member(data)
             return _MEMBER_DECODER.decode(data[1:])
         except UNREADABLE as error:
             raise Corrupt(
@@ -110,10 +111,12 @@ class NodeDirectory:
 
     def write_identity(self, membership: Membership, identity: Identity) -> None:
         """Durably write a node's key, certificate and membership, the `member` file last."""
-        _make_directory(self.path)
-        identity.save(self.identity_path)
+        make_directory(self.path)
+        make_directory(self.identity_path)
+        for name, data in identity.files().items():
+            write_whole(self.identity_path / name, data, mode=0o600)
         self.write_membership(membership)
-        (self.identity_path / "pending.pem").unlink(missing_ok=True)
+        remove_file(self.identity_path / "pending.pem")
 
     def write_membership(self, membership: Membership) -> None:
         """Durably replace the membership record."""
@@ -132,8 +135,8 @@ class NodeDirectory:
 
         Call this before using the join token.
         """
-        _make_directory(self.path)
-        _make_directory(self.identity_path)
+        make_directory(self.path)
+        make_directory(self.identity_path)
         write_whole(self.identity_path / "pending.pem", key, mode=0o600)
 
     # --- other node state
@@ -150,14 +153,16 @@ class NodeDirectory:
         """
         with suppress(CfsError):  # an unreadable map is simply replaced
             if cluster_map.held and (old := self.load_map()) is not None and not old.held:
-                _make_directory(self.path / BEFORE_RESTORE)
+                make_directory(self.path / BEFORE_RESTORE)
                 NodeDirectory(self.path / BEFORE_RESTORE).save_map(old)
         write_whole(
             self.path / "map", _MAP_VERSION + msgspec.msgpack.encode(cluster_map), mode=0o644
         )
         member = _read(self.identity_path / "member")
         if member and member[0] != (level := max(_level_of(member), cluster_map.level)):
-            self._write_member(level, member[1:])
+            with suppress(*UNREADABLE):  # damage must not get a valid checksum
+                _verify_member(member)
+                self._write_member(level, member[1:])
         if (self.path / "moves").exists():
             self.write_moves(moves.pending(self.moves(), cluster_map))
 
@@ -179,7 +184,7 @@ class NodeDirectory:
         if changes:
             write_whole(self.path / "moves", moves.encode(changes), mode=0o644)
         else:
-            (self.path / "moves").unlink(missing_ok=True)
+            remove_file(self.path / "moves")
 
     def _write_member(self, level: int, membership: bytes) -> None:
         data = bytes([level]) + membership
@@ -198,7 +203,7 @@ class NodeDirectory:
 
     def write_master_key(self, key: bytes) -> None:
         """Store the master key, readable only by this user."""
-        _make_directory(self.path)
+        make_directory(self.path)
         write_whole(self.path / "master.key", key, mode=0o600)
 
     def settled_master_key(self) -> bytes:
@@ -222,8 +227,7 @@ class NodeDirectory:
         """Overwrite the current master key with the new one."""
         self.write_session_key(self.session_key())
         self.write_master_key(self.next_master_key())
-        (self.path / "master.next").unlink(missing_ok=True)
-        sync_directory(self.path)
+        remove_file(self.path / "master.next")
 
     def session_key(self) -> bytes:
         """Return the key that authenticates client session ids.
@@ -242,18 +246,22 @@ class NodeDirectory:
 
     def write_genesis(self, command: bytes) -> None:
         """Store the command that creates the cluster."""
-        _make_directory(self.path)
+        make_directory(self.path)
         write_whole(self.path / "genesis", command, mode=0o600)
 
     def remove_genesis(self) -> None:
         """Delete the stored cluster bootstrap command, once the cluster has been created."""
-        (self.path / "genesis").unlink(missing_ok=True)
-        sync_directory(self.path)
+        remove_file(self.path / "genesis")
 
     def rebuilding(self) -> dict[int, int]:
         """Return the term of each Raft group whose replica must be rebuilt from its peers."""
         data = _read(self.path / "rebuild")
-        return {} if data is None else msgspec.msgpack.decode(data, type=dict[int, int])
+        try:
+            return {} if data is None else msgspec.msgpack.decode(data, type=dict[int, int])
+        except UNREADABLE as error:
+            raise Corrupt(
+                f"{self.path}/rebuild cannot be read ({error}): run cfs node rebuild-meta again"
+            ) from error
 
     def begins_empty(self) -> bool:
         """Return whether this metadata node is marked for rebuild, and so may lack its Raft log."""
@@ -267,8 +275,7 @@ class NodeDirectory:
         if terms or begins_empty:
             write_whole(self.path / "rebuild", msgspec.msgpack.encode(terms), mode=0o644)
         else:
-            (self.path / "rebuild").unlink(missing_ok=True)
-            sync_directory(self.path)
+            remove_file(self.path / "rebuild")
 
     def disks(self) -> list[Path]:
         """Return the directories of a storage node's disks."""
@@ -277,7 +284,7 @@ class NodeDirectory:
 
     def write_disks(self, disks: list[Path]) -> None:
         """Store the list of a storage node's disks."""
-        _make_directory(self.path)
+        make_directory(self.path)
         lines = "".join(f"{disk.absolute()}\n" for disk in disks)
         write_whole(self.path / "disks", lines.encode(), mode=0o644)
 
@@ -292,6 +299,14 @@ def decode_map(data: bytes, name: str) -> ClusterMap:
         raise Corrupt(f"{name} cannot be read: {error}; remove it") from error
 
 
+def _verify_member(member: bytes) -> None:
+    """Raise DecodeError if a membership file fails its checksum, apart from its first byte."""
+    fields = msgspec.msgpack.decode(member[1:], type=list)
+    marked = (bytes([level]) + member[1:] for level in range(256))
+    if len(fields) > len(Membership.__struct_fields__) and not any(map(has_check, marked)):
+        raise msgspec.DecodeError("it fails its checksum")
+
+
 def _level_of(member: bytes) -> int:
     """Return the cluster feature level in a node's membership file; the oldest if corrupt."""
     if member and (member[0] <= levels.newest() or has_check(member)):
@@ -304,8 +319,3 @@ def _read(path: Path) -> bytes | None:
         return path.read_bytes()
     except FileNotFoundError:
         return None
-
-
-def _make_directory(path: Path) -> None:
-    path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    sync_directory(path.parent)

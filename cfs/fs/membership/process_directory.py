@@ -12,7 +12,7 @@ import msgspec
 
 from cfs.core.api.cluster import ClusterMap, Node
 from cfs.core.errors import NotFound
-from cfs.fs.disk.whole import sync_directory
+from cfs.fs.disk.whole import make_directory
 from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.fs.membership.moves import Move
 from cfs.net.identity import Identity
@@ -31,8 +31,7 @@ class ProcessDirectory(NodeDirectory):
     def create(self, cluster_map: ClusterMap) -> None:
         """Durably create the directory if it is missing, and store a cluster map in it."""
         for path in (self.path.parent, self.path):
-            path.mkdir(mode=0o700, exist_ok=True)
-            sync_directory(path.parent)
+            make_directory(path)
         self.save_map(cluster_map)
 
     def node(self) -> Node:

@@ -7,9 +7,9 @@ so the next daemon knows that its predecessor is gone, and tells them (`meta.Ren
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
+from cfs.fs.disk.whole import write_whole
 from cfs.net.log import LOG
 
 FILE_NAME = "run.session"
@@ -25,9 +25,7 @@ def succeed(directory: Path, session: int) -> int:
     if earlier == session:  # this daemon continues it
         return 0
     try:
-        with path.open("w") as file:
-            print(session, file=file, flush=True)
-            os.fsync(file.fileno())
+        write_whole(path, b"%d\n" % session, mode=0o644)
     except OSError as error:
         LOG.warning("session_not_recorded", path=str(path), error=str(error))
     return earlier if 0 < earlier < 1 << 63 else 0

@@ -16,7 +16,7 @@ import trio
 
 from cfs.fs.disk.port import Directory
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.disk.whole import RealStateFile, StateFile
+from cfs.fs.disk.whole import RealStateFile, StateFile, make_directory
 from cfs.fs.membership.directory import NodeDirectory
 from cfs.fs.membership.heartbeat import rss_anon_bytes
 from cfs.fs.node.address import NodeTransport
@@ -172,7 +172,7 @@ class SystemPorts:
 
         path = self.directory / "state"
         member = self.node_directory.membership()
-        path.mkdir(parents=True, exist_ok=True)
+        make_directory(path)
         require_own_state(
             RealStateFile(path / STATE_NAME),
             owner=(member.cluster_id, member.node_id),

@@ -36,7 +36,7 @@ from cfs.fs.client.files import Files
 from cfs.fs.data.fragment_client import FragmentClient
 from cfs.fs.data.fragments import Fragments, ReadCounters
 from cfs.fs.data.nodes import Nodes
-from cfs.fs.disk.whole import write_whole
+from cfs.fs.disk.whole import make_directory, write_whole
 from cfs.fs.membership.directory import NodeDirectory, decode_map
 from cfs.fs.membership.join import join
 from cfs.fs.node.client_node import connect
@@ -246,8 +246,8 @@ class SiteLinks:
                 del wanted["map"]
         for name, data in wanted.items():
             path = self._directory / name
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             if not path.exists() or path.read_bytes() != data:
+                make_directory(path.parent)
                 write_whole(path, data, mode=0o600)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from cfs.core.errors import NotFound, Unavailable
-from cfs.fs.disk.whole import write_whole
+from cfs.fs.disk.whole import make_directory, write_whole
 from cfs.fs.recovery.port import check_size
 
 
@@ -21,7 +21,7 @@ class Directory:
         """Store a backup object as a file, atomically and durably."""
         path = self._path / name
         try:
-            path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            make_directory(path.parent)
             write_whole(path, data, mode=0o600)
         except OSError as error:
             raise Unavailable(f"{path} cannot be written: {error.strerror}") from error

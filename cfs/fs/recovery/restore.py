@@ -35,7 +35,7 @@ from cfs.core.root.map import read_map
 from cfs.core.root.records import CertificateRecord, NodeRecord, TokenRecord
 from cfs.core.root.rollback import COUNTER_SKIP
 from cfs.fs.disk.real import RealDirectory
-from cfs.fs.disk.whole import RealStateFile, write_whole
+from cfs.fs.disk.whole import RealStateFile, make_directory, write_whole
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.membership.directory import AWAITS_MAP, Membership, NodeDirectory
 from cfs.fs.meta.log.wal import Wal
@@ -153,7 +153,7 @@ def restore_node(
         state.delete(records.TOKEN_PREFIX + token.token_id)  # it may be used or revoked by now
     retained.end_backup(state, Vault(master, SystemEntropy()))
     config = Config(voters=(replaced.node_id,))
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_directory(directory)
     write_whole(directory / _MARK, b"%d" % manifest["groups"]["0"]["index"], mode=0o644)
     store = LmdbStore(directory / "state")
     log = Wal(RealDirectory(directory / "wal"))

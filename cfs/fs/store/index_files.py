@@ -21,6 +21,7 @@ from pathlib import Path
 
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.kv import Store
+from cfs.fs.disk.whole import make_directory, remove_file, sync_directory, sync_file
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.kv.sqlite_store import SqliteStore, files_of
 
@@ -58,7 +59,9 @@ class IndexFiles:
         if self.is_lmdb:
             self.remove_successor()
             return LmdbStore(self._directory)
-        self._directory.mkdir(mode=0o700, exist_ok=True)
+        make_directory(self._directory)
+        self._sqlite.touch(mode=0o600)
+        sync_directory(self._directory)
         return SqliteStore(self._sqlite)
 
     def create_successor(self) -> Store:
@@ -74,9 +77,8 @@ class IndexFiles:
     def remove_lmdb(self) -> None:
         """Durably make the complete successor the fragment index."""
         self.is_lmdb = False
-        _sync(self._directory)  # the successor's name first
-        self._lmdb.unlink()
-        _sync(self._directory)
+        sync_directory(self._directory)  # the successor's name first
+        remove_file(self._lmdb)
         self._remove_all_but(_DEDUPE, self._sqlite.name)
 
     def open_dedupe(self, disk_id: bytes, fresh: bool) -> Store:  # noqa: FBT001 - as above
@@ -107,7 +109,8 @@ def _copy(source: Path, target: Path) -> None:
     try:
         target.touch(mode=0o600)
         shutil.copyfile(source, target)
-        _sync(target)
+        sync_file(target)
+        sync_directory(target.parent)
     except OSError:
         _remove(target)
 
@@ -115,11 +118,3 @@ def _copy(source: Path, target: Path) -> None:
 def _remove(store: Path) -> None:
     for file in files_of(store):
         file.unlink(missing_ok=True)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

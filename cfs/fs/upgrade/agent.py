@@ -16,7 +16,7 @@ import trio
 
 from cfs.core.api.rollout import BUSY_POLL_S, IDLE_POLL_S, SETTLED, Order, Report, State
 from cfs.core.errors import CfsError, Refused
-from cfs.fs.disk.whole import RealStateFile
+from cfs.fs.disk.whole import RealStateFile, make_directory
 from cfs.fs.node import logs
 from cfs.fs.node.configuration import LogSection
 from cfs.fs.node.version import VERSION
@@ -44,7 +44,7 @@ def serve(base: Path) -> None:
             "the upgrade agent needs root and the Debian package or the RPM; install it and "
             f"{KEY}, then run systemctl enable --now cfs-upgrade"
         )
-    STATE_DIRECTORY.mkdir(mode=0o700, exist_ok=True)
+    make_directory(STATE_DIRECTORY)
     with (STATE_DIRECTORY / "lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

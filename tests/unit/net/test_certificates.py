@@ -5,6 +5,7 @@ import trio
 from networld import AUTHORITY, HOST, NOW_S, World, identity, running, statfs, until
 
 from cfs.core.errors import CfsError, Corrupt, Malformed, NotFound, Refused
+from cfs.fs.membership.directory import Membership, NodeDirectory
 from cfs.net.certificates import (
     LEAF_VALID_S,
     SKEW_S,
@@ -197,23 +198,29 @@ def test_a_renewed_identity_is_used_without_restart():
     trio.run(main)
 
 
+def save(own, directory):
+    member = Membership(node_id=0, name="c", role="client", cluster_id=bytes(16))
+    NodeDirectory(directory.parent).write_identity(member, own)
+
+
 def test_an_identity_is_saved_and_loaded(tmp_path):
     own = identity("client", "c")
-    directory = tmp_path / "deep" / "pki"
-    own.save(directory)
+    directory = tmp_path / "deep" / "identity"
+    save(own, directory)
     assert Identity.load(directory) == own
     for name in ("identity.pem", "ca.pem"):
         assert (directory / name).stat().st_mode & 0o777 == 0o600
     renewed = identity("client", "c")
-    renewed.save(directory)
+    save(renewed, directory)
     assert Identity.load(directory) == renewed
-    assert sorted(p.name for p in directory.iterdir()) == ["ca.pem", "identity.pem"]
+    assert sorted(p.name for p in directory.iterdir()) == ["ca.pem", "identity.pem", "member"]
 
 
 def test_an_unsafe_or_missing_identity_is_reported(tmp_path):
+    tmp_path /= "identity"
     with pytest.raises(NotFound, match="identity"):
         Identity.load(tmp_path)
-    identity("client", "c").save(tmp_path)
+    save(identity("client", "c"), tmp_path)
     (tmp_path / "identity.pem").chmod(0o640)
     with pytest.raises(Refused, match="chmod 600"):
         Identity.load(tmp_path)

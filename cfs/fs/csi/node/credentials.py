@@ -16,6 +16,7 @@ from pathlib import Path
 from cfs.core.errors import CfsError
 from cfs.fs.csi.node import errands
 from cfs.fs.csi.node.state import Lock, VolumeState
+from cfs.fs.disk.whole import move_directory
 from cfs.fs.gateway.unstored_query import query_unstored
 from cfs.net.log import LOG
 
@@ -88,8 +89,8 @@ class Credentials:
                 with contextlib.suppress(FileNotFoundError):
                     shutil.rmtree(volume.former)
                 with contextlib.suppress(FileNotFoundError):
-                    volume.client.rename(volume.former)
-                volume.successor.rename(volume.client)
+                    move_directory(volume.client, volume.former)
+                move_directory(volume.successor, volume.client)
         if doubt == Doubt.UNUSABLE:
             self._enrol_again_at = time.monotonic() + ENROL_AGAIN_S
         self.is_checked, self._is_conclusive, self.problem = True, True, ""

@@ -21,6 +21,7 @@ from cfs.core.errors import CfsError
 from cfs.fs.csi.link import Link
 from cfs.fs.csi.node.credentials import BAD_TOKEN, Doubt
 from cfs.fs.csi.node.state import VolumeState
+from cfs.fs.disk.whole import make_directory, move_directory
 from cfs.fs.membership.directory import NodeDirectory
 
 
@@ -43,12 +44,12 @@ async def prepare(link: Link, volume: VolumeState, node: str, doubt: Doubt) -> N
     replaced = newest or former
     new = volume.client.with_suffix(".new")
     shutil.rmtree(new, ignore_errors=True)
-    new.mkdir(mode=0o700)
+    make_directory(new)
     await link.enrol(
         new, node=node, volume=volume.name, replaces=replaced.serial if replaced else 0
     )
     shutil.rmtree(volume.successor, ignore_errors=True)
-    new.rename(volume.successor)
+    move_directory(new, volume.successor)
 
 
 async def _is_usable(link: Link, certificate: _Certificate, doubt: Doubt) -> bool:

@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from cfs.core.errors import CfsError, NoSpace, NotFound, Unavailable
+from cfs.fs.disk import whole
 from cfs.fs.kv import lmdb_store, sqlite_store
-from cfs.fs.store import engine, index, index_files, open_files, presence, tidying
+from cfs.fs.store import engine, index, open_files, presence, tidying
 from cfs.fs.store.engine import Disk
 
 from .rig import delete, listing, make_put, read, segment_of, store
@@ -143,7 +144,7 @@ def test_a_conversion_may_fail_or_crash_at_each_of_its_file_operations(
         return call
 
     failure = OSError(errno.EIO, "failed")
-    monkeypatch.setattr(index_files, "_sync", failing(index_files._sync, failure))
+    monkeypatch.setattr(whole, "_sync", failing(whole._sync, failure))
     for name in ("__init__", "write"):
         function = getattr(sqlite_store.SqliteStore, name)
         monkeypatch.setattr(sqlite_store.SqliteStore, name, failing(function, error))

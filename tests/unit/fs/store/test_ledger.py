@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 from pathlib import Path
 
@@ -10,7 +11,8 @@ import pytest
 import trio
 
 from cfs.core.api.cluster import Node, NodeState, Role
-from cfs.core.errors import Refused, cause_of
+from cfs.core.errors import CfsError, Refused, cause_of
+from cfs.fs.disk.memory import MemoryDirectory, MemoryStateFile
 from cfs.fs.disk.whole import RealStateFile
 from cfs.fs.store.layout import path_of
 from cfs.fs.store.ledger import FILE_NAME, DiskProbe, Ledger, OwnedDisk, check_disks
@@ -50,6 +52,34 @@ def test_only_a_listed_disk_is_accepted_at_a_listed_path():
         )
         assert "".join(sorted(verdict.refused)) == refused, name
         assert "".join(disk.disk_id for disk in verdict.lost) == lost, name
+
+
+def test_no_fault_of_the_list_lets_an_empty_mount_point_pass_for_a_disk():
+    """The list suffers a power failure, each flipped bit, and its loss, while `/b` is unmounted."""
+    probes = [DiskProbe(path="/a", disk_id="0a"), DiskProbe(path="/b")]
+    disk = MemoryDirectory()
+    ledger = Ledger(MemoryStateFile(disk, FILE_NAME), "/node")
+
+    def check():
+        with contextlib.suppress(CfsError):
+            verdict = check_disks(ledger.read(), probes, served=True, directory="/node")
+            assert "/b" in verdict.refused
+            assert not verdict.lost
+
+    ledger.write([owned("0a", "/a"), owned("0b", "/b")])
+    disk.crash()
+    assert len(ledger.read()) == 2
+    image = disk.image()
+    for bit in range(8 * disk.open(FILE_NAME).size()):
+        disk.flip(FILE_NAME, bit // 8, 1 << bit % 8)
+        check()
+        disk.revert(image)
+    disk.vanish()
+    with pytest.raises(OSError, match="Input/output"):
+        ledger.read()
+    disk.reappear()
+    disk.remove(FILE_NAME)
+    check()
 
 
 def test_a_disk_with_io_errors_is_not_abandoned():
