@@ -2,6 +2,8 @@
 
 `HYPOTHESIS_SEARCH=1` lets it look further, for a developer who hunts.
 
+Tests inside one process run on virtual time (`idle_clock.py`).
+
 No test finds a cluster that was there before, such as that of `make up` or one in /var/lib/cfs.
 """
 
@@ -15,8 +17,10 @@ from hypothesis import settings
 
 from cfs.fs.node import discovery
 from cfs.fs.node.process import GC_THRESHOLDS
-from tests import work_queue
+from tests import idle_clock, work_queue
 from tools.ci.results import pytest_runtest_logreport  # noqa: F401 - a hook
+
+IN_PROCESS_TESTS = ("tests/unit/", "tests/contract/", "tests/model/")
 
 settings.register_profile("seeded", derandomize=True, deadline=None)
 settings.register_profile("search", deadline=None)
@@ -31,6 +35,12 @@ def pytest_make_collect_report(collector):
     with collector.path.open() as source:
         fcntl.flock(source, fcntl.LOCK_EX)
         return (yield)
+
+
+def pytest_itemcollected(item):
+    """Keep the rotation's tests out of every run that leaves out `acceptance`."""
+    if item.get_closest_marker("rotation"):
+        item.add_marker(pytest.mark.acceptance)
 
 
 def pytest_collection_finish():
@@ -50,6 +60,14 @@ def pytest_xdist_make_scheduler(config, log):
 def pytest_runtest_setup(item):
     if hasattr(item.config, "workerinput"):
         work_queue.set_priority(item.nodeid)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    if not item.nodeid.startswith(IN_PROCESS_TESTS):
+        return (yield)
+    with idle_clock.as_default():
+        return (yield)
 
 
 def pytest_configure():

@@ -31,6 +31,7 @@ FAULTS = {
     "unreachable",  # closes the connection before doing anything
     "lost_reply",  # closes it after carrying out the request
     "slow",  # waits for `delay_s`, or until healed
+    "hang",  # waits until healed
     "cut",  # closes it in the middle of the body
     "short",  # sends half the bytes as a complete response
     "wrong",  # flips a bit in the bytes that it sends or stores
@@ -129,8 +130,8 @@ class _Handler(BaseHTTPRequestHandler):
         self.close_connection = fault in ("unreachable", "lost_reply", "cut") or len(body) < length
         if fault == "unreachable" or len(body) < length:
             return
-        if fault == "slow":
-            bucket.healed.wait(bucket.delay_s)
+        if fault in ("slow", "hang"):
+            bucket.healed.wait(bucket.delay_s if fault == "slow" else 600)
         if f"Credential={bucket.key_id}/" not in self.headers.get("Authorization", ""):
             fault = "expired"
         with bucket.lock:

@@ -13,14 +13,14 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 
 import lmdb
 import pytest
 
-from cfs.fs.gateway.fuse import bound_files
 from cfs.fs.meta.shard.leader import LINGER_S
 from tests.system import kernel_io
-from tests.system.cluster import cfs, full, run, until
+from tests.system.cluster import LENIENT, cfs, full, run, until
 from tests.system.overlay import overlay
 from tests.unit.seeds import rare
 
@@ -223,10 +223,12 @@ def test_a_copy_has_the_dirty_pages_of_a_sparse_file(views, tmp_path, copy):
             copier.communicate(b"\n", timeout=120)
             assert (tmp_path / "copy").read_bytes() == view[:]
             assert os.lseek(file.fileno(), 0, os.SEEK_DATA) == len(data)
-    until(lambda: path.stat().st_blocks * 512 == len(data), seconds=10, what="exact blocks")
+    until(
+        lambda: path.stat().st_blocks * 512 == len(data), seconds=10 * LENIENT, what="exact blocks"
+    )
 
 
-def test_a_bind_mounted_file_outlives_its_name(views, tmp_path):
+def test_a_bind_mounted_file_outlives_its_name(cluster, views, tmp_path):
     """One file is replaced on this mount, and one, in another namespace, on the other mount."""
     for name in ("here", "there"):
         (views[0] / name).write_text(name)
@@ -237,11 +239,22 @@ def test_a_bind_mounted_file_outlives_its_name(views, tmp_path):
         echo; read go; cat "$1"
     """
     command = ("unshare", "-m", "sh", "-c", script, views[0] / "there", tmp_path / "there")
+    daemon = Path(f"/proc/{cluster.pid('client')}/stat")
+
+    def faults_of_ended_children():  # the daemon examines each new bind mount in a child
+        return daemon.read_text().rpartition(") ")[2].split()[8]
+
+    def until_examined(before):
+        until(lambda: faults_of_ended_children() != before, seconds=60, what="the daemon looks")
+        return faults_of_ended_children()
+
+    faults = faults_of_ended_children()
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as container:
         container.stdout.readline()
+        faults = until_examined(faults)
         run("mount", "--bind", views[0] / "here", tmp_path / "here")
         try:
-            time.sleep(3 * bound_files.POLL_S)
+            until_examined(faults)
             run("sed", "-i", "s/.*/new/", views[0] / "here", views[1] / "there")
             time.sleep(LINGER_S + 2)
             assert (tmp_path / "here").read_text() == "here"
@@ -277,7 +290,11 @@ def test_a_polled_mapping_and_a_reader_follow_another_mounts_writes(views):
         for count in counting():
             for at in (0, 1000 * count):
                 os.pwrite(writer.fileno(), struct.pack("Q", count), at)
-            until(lambda n=count: struct.unpack("Q", view) == (n,), seconds=10, what="a new page")
+            until(
+                lambda n=count: struct.unpack("Q", view) == (n,),
+                seconds=10 * LENIENT,
+                what="a new page",
+            )
             assert os.pread(file.fileno(), 9, 1000 * count) == struct.pack("Q", count)
 
 

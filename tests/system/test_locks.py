@@ -17,7 +17,7 @@ import time
 
 import pytest
 
-from tests.system.cluster import full, until
+from tests.system.cluster import LENIENT, full, until
 
 ADDS = full(100, 15)
 PUNCH_KEEP, ZERO_KEEP, ZERO = 3, 0x11, 0x10
@@ -101,7 +101,7 @@ def test_flocks_and_ofd_locks_are_released_by_the_last_close(files):
                     return False
                 return True
 
-            until(taken, seconds=5, what="the lock is kept after the last close")
+            until(taken, seconds=5 * LENIENT, what="the lock is kept after the last close")
 
 
 def test_a_flock_is_free_on_another_mount_when_close_returns(files):
@@ -111,7 +111,7 @@ def test_a_flock_is_free_on_another_mount_when_close_returns(files):
 
 
 def test_a_blocked_lock_is_granted_when_the_holder_dies_and_interrupted_by_a_signal(files):
-    hold = "import fcntl,sys,time;f=open(sys.argv[1],'r+b');fcntl.{};print('held');time.sleep(60)"
+    hold = "import fcntl,sys,time;f=open(sys.argv[1],'r+b');fcntl.{};print('held');time.sleep(600)"
     for lock in ("flock(f,2)", "lockf(f,2)"):
         holder = script(hold.format(lock), files[0])
         assert holder.stdout.readline() == "held\n"
@@ -119,20 +119,20 @@ def test_a_blocked_lock_is_granted_when_the_holder_dies_and_interrupted_by_a_sig
         interrupted = script(
             "import fcntl,signal,sys\n"
             "def stop(*_): raise TimeoutError\n"
-            "signal.signal(signal.SIGALRM, stop); signal.alarm(1)\n"
-            f"f=open(sys.argv[1],'r+b')\ntry: fcntl.{lock}\n"
+            "signal.signal(signal.SIGALRM, stop)\n"
+            f"f=open(sys.argv[1],'r+b')\ntry: signal.alarm(1); fcntl.{lock}\n"
             "except TimeoutError: print('interrupted')",
             files[0],
         )
         start = time.monotonic()
         assert interrupted.stdout.readline() == "interrupted\n"
-        assert time.monotonic() - start < 10
+        assert time.monotonic() - start < 10 * LENIENT
         interrupted.wait(timeout=10)
         start = time.monotonic()
         holder.send_signal(signal.SIGKILL)
         holder.wait(timeout=10)
         assert waiter.stdout.readline() == "held\n"
-        assert time.monotonic() - start < 10
+        assert time.monotonic() - start < 10 * LENIENT
         waiter.kill()
         waiter.wait(timeout=10)
 

@@ -210,7 +210,7 @@ def test_certificates_renewed_during_a_revocation_are_revoked_too(cluster):
     """
 
     async def scenario(thief):
-        issued = []
+        issued, in_progress = [], trio.Event()
 
         async def renew():
             with contextlib.suppress(CfsError):
@@ -219,11 +219,13 @@ def test_certificates_renewed_during_a_revocation_are_revoked_too(cluster):
                     request = root.RenewCertificate(csr=make_request(key))
                     reply = await thief.root("root.renew", request)
                     issued.append(Identity(key, reply.certificate, reply.ca_bundle))
+                    in_progress.set()
 
         async with trio.open_nursery() as nursery:
             for _ in range(8):
                 nursery.start_soon(renew)
-            await trio.sleep(0.5)
+            with trio.fail_after(60):
+                await in_progress.wait()
             args = ("--name", "thief", "--role", "client", "--dir", cluster.state / "admin")
             await trio.to_thread.run_sync(cfs, "node", "revoke", *args)
             await trio.sleep(1)

@@ -11,7 +11,7 @@ import pytest
 
 from cfs.cli.commands.up import free_port
 from cfs.cli.up_metrics import CONFIGURATION, RULES, TARGETS
-from tests.system.cluster import cfs, until
+from tests.system.cluster import LENIENT, cfs, until
 from tests.system.conftest import running
 from tests.unit.fs.metrics.promtool import EXECUTABLE, promtool
 
@@ -58,7 +58,7 @@ def test_every_process_serves_metrics_even_after_a_remount(watched):
             return metric_value(addresses["client"], "cfs_mount_written_bytes_total")
         return None
 
-    assert until(written, seconds=10, what="the new daemon does not answer") == 10
+    assert until(written, seconds=10 * LENIENT, what="the new daemon does not answer") == 10
 
 
 def test_the_s3_endpoint_of_a_mount_has_metrics(watched):

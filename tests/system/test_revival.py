@@ -23,7 +23,7 @@ from cfs.fs.gateway.fuse.attachment import device_of
 from cfs.fs.gateway.fuse.kernel import keeper
 from cfs.fs.node import processes
 from cfs.fs.node.daemons import daemons, keeper_of
-from tests.system.cluster import cfs, full, keeper_pid, run, until
+from tests.system.cluster import LENIENT, cfs, full, keeper_pid, run, until
 from tests.system.conftest import running
 from tests.unit.seeds import rare
 
@@ -227,7 +227,7 @@ def test_programs_that_lost_nothing_notice_nothing(mount, opened, tmp_path):
             assert is_locked(there / "flocked")
             assert is_locked(there / "ranges", fcntl.lockf)
             os.pwrite(opened(there / "mapped"), b"new", 0)
-            until(lambda: mapping[:] == b"new", seconds=10, what="the mapping follows")
+            until(lambda: mapping[:] == b"new", seconds=10 * LENIENT, what="the mapping follows")
             fcntl.flock(flocked, fcntl.LOCK_UN)
             assert waiter.wait(30) == 0
     finally:
@@ -330,6 +330,19 @@ def test_sqlite_does_not_build_on_lost_writes(mount, loss):
         assert database.execute("select * from t, u").fetchall() in ([("new", 1)], [("new", 2)])
 
 
+def until_blocked_on(descriptor):
+    """Wait until another thread sleeps in a system call whose first argument is the descriptor."""
+
+    def is_blocked():
+        for task in Path("/proc/self/task").iterdir():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+                if (task / "syscall").read_text().split()[1:2] == [hex(descriptor)]:
+                    return True
+        return False
+
+    until(is_blocked, seconds=60, what="the call waits for the mount")
+
+
 @pytest.mark.parametrize("resends", [True, pytest.param(False, marks=pytest.mark.acceptance)])
 def test_a_direct_write_in_flight_does_not_truncate_what_another_mount_has_synced(
     cluster, unmounted, opened, resends
@@ -347,6 +360,7 @@ def test_a_direct_write_in_flight_does_not_truncate_what_another_mount_has_synce
             for pid in metas:
                 os.kill(pid, signal.SIGSTOP)
             write = pool.submit(error_of, os.pwrite, ours, block, len(block))
+            until_blocked_on(ours)
             time.sleep(0.5)
             assert not write.done()
             killed = mount.kill()
@@ -396,12 +410,12 @@ def test_requests_in_flight_end_although_the_dead_daemon_lingers(
             for pid in storage:
                 os.kill(pid, signal.SIGSTOP)
             read = pool.submit(os.pread, reading, 100, 0)
-            time.sleep(0.5)
+            until_blocked_on(reading)
             change = pool.submit((mount.there / "file").chmod, 0o600)
             tasks = Path(f"/proc/{first.pid}/task")
             until(
                 lambda: any(") D " in (task / "stat").read_text() for task in tasks.iterdir()),
-                seconds=10,
+                seconds=10 * LENIENT,
                 what="the notification waits",
             )
             mount.kill()
@@ -484,7 +498,7 @@ def test_unmounting_right_after_a_crash_leaves_no_process(mount, command):
         cfs(*options, mount.point)
     else:
         run(program, *options, mount.point)
-    until(lambda: not mount.processes(), seconds=10, what="the processes exit")
+    until(lambda: not mount.processes(), seconds=10 * LENIENT, what="the processes exit")
     cfs(*mount.arguments)
 
 
@@ -502,7 +516,7 @@ def test_unmounting_waits_for_the_successor_of_a_daemon_that_is_slow_to_die(moun
         time.sleep(2)  # the command gives no sign that it has seen the daemon
         assert ptrace(PTRACE_DETACH, pid, 0, 0) == 0
         unmounting.result()
-    until(lambda: not mount.processes(), seconds=10, what="the processes exit")
+    until(lambda: not mount.processes(), seconds=10 * LENIENT, what="the processes exit")
 
 
 @pytest.mark.acceptance

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cfs.fs.node import processes
-from tests.system.cluster import cfs, cfs_as, make_accessible, paused, until
+from tests.system.cluster import LENIENT, cfs, cfs_as, make_accessible, paused, until
 from tests.unit.seeds import rare
 
 GROUPS = 16
@@ -136,7 +136,7 @@ def test_a_lost_lock_and_lost_data_are_reported_everywhere(cluster, other):
         assert [errno_of(lambda: os.fsync(log.fileno())) for _ in range(2)] == [errno.EIO, 0]
     assert until(
         lambda: [p for p in cluster.status()["problems"] if "unsynced changes to" in p],
-        seconds=10,
+        seconds=10 * LENIENT,
         what="the status shows the loss",
     )
 

@@ -5,10 +5,11 @@ import weakref
 
 import pytest
 import trio
-import trio.testing
 
 from cfs.fs.node import malloc
-from cfs.fs.node.malloc import DATA, GROWN_BYTES, TRIM_S, trim_periodically
+from cfs.fs.node.malloc import DATA, GROWN_BYTES, trim_periodically
+
+TRIM_S = 0.05
 
 
 class Ring:
@@ -18,6 +19,7 @@ class Ring:
 
 def test_cycles_are_collected_when_memory_has_grown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(malloc, "_trim", lambda _kept_bytes: None)
+    monkeypatch.setattr(malloc, "TRIM_S", TRIM_S)
     used = [100 << 20]
 
     async def main() -> None:
@@ -37,6 +39,6 @@ def test_cycles_are_collected_when_memory_has_grown(monkeypatch: pytest.MonkeyPa
 
     gc.disable()
     try:
-        trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0.05))
+        trio.run(main)
     finally:
         gc.enable()

@@ -316,6 +316,7 @@ def test_hanging_and_garbage_handshakes_do_not_block_others(monkeypatch):
                 hanging = [socket.create_connection((HOST, server.port)) for _ in range(10)]
                 hanging[-1].send(b"GET / HTTP/1.0\r\n\r\n" * 50)
                 await pool.call(1, "meta.statfs", statfs(), timeout_s=5)
+                assert server._listener._handshakes, "the call waited for the hanging ones"
                 await until(lambda: counters.get("handshake_timeout") >= 9)
                 assert counters.get("handshake_failed") == 1
                 assert counters.get("handshake_crowded") >= 4

@@ -10,7 +10,7 @@ from cfs.net.system import SystemClock, SystemEntropy, TrioThreads
 
 
 def test_clock_and_entropy():
-    assert abs(SystemClock().time_ns() - time.time_ns()) < 10**9
+    assert time.time_ns() <= SystemClock().time_ns() <= time.time_ns()
     assert len(SystemEntropy().random_bytes(33)) == 33
 
 
@@ -37,7 +37,7 @@ def test_at_most_the_limit_runs_at_once():
             peak = max(peak, running)
             if running == 3:
                 gate.set()
-        assert gate.wait(5)
+        assert gate.wait(60)
         with lock:
             running -= 1
         return n
@@ -63,7 +63,7 @@ def test_cancellation_waits_for_the_call():
 
     def work():
         begun.set()
-        gate.wait(5)
+        gate.wait(60)
         done.append(1)
 
     async def main():

@@ -2,8 +2,10 @@
 
 import gc
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import trio
@@ -105,25 +107,32 @@ def test_a_fault_is_retried_within_the_budget_and_then_named(server, fault, erro
 
 
 def test_a_stalled_request_times_out(server):
-    server.delay_s = 600
-    server.fail("slow")
+    server.fail("hang")
     with pytest.raises(Unavailable, match="timed out"):
         server.client(retries=Retries(attempts=1, request_s=0.05)).get("a")
 
 
+@pytest.mark.slow
 def test_a_slow_transfer_outlasts_the_timeout(server):
-    bucket, data = server.client(retries=Retries(attempts=1, request_s=0.4)), DATA * 20
-    server.rate = len(data)
-    bucket.put("slow", data)
-    assert bucket.get("slow") == data
+    """The HTTP library has its own clock, so the timeout is as long as a bound for a hang."""
+    bucket, data = server.client(retries=Retries(attempts=1, request_s=10)), DATA * 100
+    server.objects["down"], server.rate = data, len(data) // 11
+    with ThreadPoolExecutor() as pool:
+        upload = pool.submit(bucket.put, "up", data)
+        assert bucket.get("down") == data
+    upload.result()
+    assert server.objects["up"] == data
 
 
 def test_an_upload_stalls_quickly_on_a_fast_link_and_is_retried_patiently(server):
     bucket, data = server.client(retries=Retries(attempts=2, request_s=0.5)), bytes(1 << 20)
     bucket._is_fast, server.delay_s = True, 1.0
-    server.fail("slow", method="PUT")
-    bucket.put("large", data)
-    assert [method for method, _ in server.requests] == ["PUT", "PUT"]
+    with mock.patch.object(bucket, "_store", wraps=bucket._store) as attempts:
+        server.fail("hang", 1, method="PUT")
+        server.fail("slow", method="PUT")
+        bucket.put("large", data)
+    assert [call.args[1].upload_bytes for call in attempts.call_args_list][:2] == [0, len(data)]
+    assert server.objects["large"] == data
 
 
 def test_a_repeated_read_takes_the_result_of_its_abandoned_download(server):

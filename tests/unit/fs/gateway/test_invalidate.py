@@ -10,6 +10,7 @@ import trio.testing
 
 from cfs.fs.gateway.fuse.invalidate import Invalidator
 from cfs.fs.gateway.fuse.known_inodes import UNKNOWN_COUNT, Inodes
+from tests import idle_clock
 
 
 class Kernel:
@@ -198,10 +199,10 @@ def test_an_in_flight_padded_page_is_dropped_before_a_larger_size_is_reported():
         async with trio.open_nursery() as nursery:
             invalidator.start(nursery)
             nursery.start_soon(invalidator.store, 7, 0, b"x" * 100)
-            await trio.testing.wait_all_tasks_blocked(0.01)
+            await idle_clock.all_blocked()
             assert invalidator.padding_hides(7, 200)
             nursery.start_soon(invalidator.before_size, 7, 200)
-            await trio.testing.wait_all_tasks_blocked(0.01)
+            await idle_clock.all_blocked()
             proceed.set()
         assert not invalidator.padding_hides(7, 200)
 

@@ -515,7 +515,8 @@ async def test_a_node_that_is_stopped_while_it_removes_a_replica_ends(tmp_path: 
             await until(entered.is_set)
             nursery.start_soon(remove)
             await trio.testing.wait_all_tasks_blocked()
-            threading.Timer(0.05, resume.set).start()
+            stop_writer = host.writer.stop
+            host.writer.stop = lambda: (resume.set(), stop_writer())
             await node.stop()
             clients.cancel_scope.cancel()
 
@@ -530,7 +531,7 @@ def _hold_back(node: Node) -> tuple[threading.Event, threading.Event]:
     def slow(prepared: Prepared) -> None:
         if any(record.kind is Kind.ENTRIES for record in prepared.records):
             entered.set()
-            resume.wait(5)
+            resume.wait(60)
         commit(prepared)
 
     log.commit = slow  # type: ignore[method-assign]

@@ -246,11 +246,20 @@ def test_a_blocking_write_waits_for_a_slow_sync(monkeypatch):
     monkeypatch.setattr(log_writer, "_LOCK_S", 0.001)
 
     async def test(log):
-        disk_answers, commit = threading.Event(), log.wal.commit
-        log.wal.commit = lambda batch: (disk_answers.wait(), commit(batch))
+        disk_is_asked, disk_answers, commit = threading.Event(), threading.Event(), log.wal.commit
+        log.wal.commit = lambda batch: (disk_is_asked.set(), disk_answers.wait(60), commit(batch))
         log.start(term(1))
-        threading.Timer(0.05, disk_answers.set).start()
-        log.writer.write_now([term(2)])
+        lock, attempts = log.writer._wal_lock, []
+
+        def acquire(**options):
+            attempts.append(lock.acquire(**options))
+            if attempts.count(False) == 3:
+                disk_answers.set()
+            return attempts[-1]
+
+        assert disk_is_asked.wait(60)
+        with mock.patch.object(log.writer, "_wal_lock", acquire=acquire, release=lock.release):
+            log.writer.write_now([term(2)])
         assert after_power_loss(log.disk).state.term == 2
 
     run(test, threaded=True)

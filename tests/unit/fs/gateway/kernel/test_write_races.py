@@ -20,6 +20,7 @@ from cfs.fs.gateway.fuse.invalidate import PAGE, RangeDrop
 from cfs.fs.gateway.fuse.kernel import notify
 from cfs.fs.gateway.fuse.kernel.flags import READ_LOCKOWNER, WRITE_CACHE
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from tests import idle_clock
 from tests.unit.fs.gateway.kernel.test_pages import SPAN, run
 
 WRITER, READER = 9, 8
@@ -116,7 +117,7 @@ def test_a_write_waits_for_a_page_that_a_read_locks_but_not_for_its_own():
         await mount.write(0, b"old")
         with held(mount, "read_to_end") as go, locked_page(mount, sleeps=repeat(7)):
             send_read(mount)
-            await trio.testing.wait_all_tasks_blocked(0.01)
+            await idle_clock.all_blocked()
             writing = send_write(mount, 0, b"new")
             assert not await is_answered(mount, writing)
             go.set()
@@ -250,7 +251,7 @@ def test_a_store_into_an_old_page_does_not_undo_a_write(page_is_first):
         if page_is_first:
             with held(mount, "write") as go:
                 sent = [send_write(*page)]
-                await trio.testing.wait_all_tasks_blocked(0.01)
+                await idle_clock.all_blocked()
                 sent.append(send_write(mount, 0, b"new"))
                 assert not await is_answered(mount, sent[1])
                 go.set()

@@ -12,11 +12,11 @@ from struct import Struct
 
 import pytest
 import trio
-import trio.testing
 
 from cfs.fs.gateway.fuse.kernel import message
 from cfs.fs.gateway.fuse.kernel.flags import Fattr
 from cfs.fs.gateway.fuse.kernel.opcodes import Opcode
+from tests import idle_clock
 from tests.unit.fs.client.world import open_world
 from tests.unit.fs.gateway.kernel.test_session import ENTRY, OPEN, Kernel, init, serving
 
@@ -90,7 +90,7 @@ def test_no_reply_reports_a_larger_size_before_the_padded_page_is_dropped(how: i
                 more = Struct("=Q").pack(ino) if opcode == Opcode.LINK else b""
                 pending[name] = kernel.send(opcode, more + body, node=1 if inside else ino)
             await trio.to_thread.run_sync(pages.locked.wait, 20)
-            await trio.testing.wait_all_tasks_blocked(0.02)
+            await idle_clock.all_blocked()
             sentinel = kernel.send(Opcode.STATFS)
             await kernel.answer(sentinel)
             assert not kernel.answers, "a size was reported while the kernel had a zero-padded page"

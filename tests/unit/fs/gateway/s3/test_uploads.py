@@ -9,6 +9,7 @@ import pytest
 import trio
 from boto3.s3.transfer import TransferConfig
 from botocore.exceptions import ClientError
+from urllib3 import HTTPResponse
 
 from cfs.fs.gateway.s3.objects import uploads
 from cfs.fs.gateway.s3.protocol import checksum_join, digests, responses
@@ -40,20 +41,30 @@ def complete(s3, upload, parts, **more):
 def test_a_slow_completion_keeps_the_connection_alive(
     served: Served, bucket: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    s3, hasty = served.client(), served.client(read_timeout=1)
+    s3 = served.client()
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     first, second = begin(s3, bucket), begin(s3, bucket)
     parts = send(s3, first, [b"one"]), send(s3, second, [b"two"])
-    copy_span = uploads.copy_span
+    copy_span, stream, received = uploads.copy_span, HTTPResponse.stream, []
 
     async def slowly(*arguments):
-        await trio.sleep(1.5)
+        """Copy only after the client has received three keep-alive spaces."""
+        with trio.fail_after(60):
+            while received.count(b" ") < 3:  # noqa: ASYNC110 - another thread receives
+                await trio.sleep(0.01)
         await copy_span(*arguments)
 
+    def watched(*arguments, **options):
+        for chunk in stream(*arguments, **options):
+            received.append(chunk)
+            yield chunk
+
+    monkeypatch.setattr(HTTPResponse, "stream", watched)
     monkeypatch.setattr(uploads, "copy_span", slowly)
     monkeypatch.setattr(uploads, "QUICK_PARTS_MAX", 0)
     monkeypatch.setattr(responses, "KEEPALIVE_S", 0.05)
-    done = complete(hasty, first, parts[0])
+    done = complete(s3, first, parts[0])
+    received.clear()
     with pytest.raises(ClientError, match="PreconditionFailed"):
         complete(s3, second, parts[1], IfNoneMatch="*")
     got = s3.get_object(Bucket=bucket, Key="whole")
