@@ -363,6 +363,13 @@ groups:
         annotations:
           summary: "Several disks of a node are on one device, and count as one"
           description: "give each disk a device of its own; cfs status shows the details"
+      - alert: CfsDrivesUnknown
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="drives_unknown"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="drives_unknown"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1d
+        labels: {severity: info}
+        annotations:
+          summary: "A node's disks count as independent, but their physical drives are unknown"
+          description: "list each disk's drives in its file cfs-drives; cfs status shows the details"
       - alert: CfsFragmentsLost
         expr: (max by (job, cluster) (cfs_cluster_problems{kind="fragments_lost"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="fragments_lost"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
         for: 1m

@@ -58,9 +58,12 @@ class EmulatedGuest(Agent):
     """A QEMU guest on the tests' private bridge. It boots in the background; see `wait`.
 
     A guest that holds leases from servers outside needs `real_time`, or its session would expire.
+    `options` for QEMU add hardware.
     """
 
-    def __init__(self, hub: Host, home: Path, number: int, kernel: Path, *, real_time=False):
+    def __init__(
+        self, hub: Host, home: Path, number: int, kernel: Path, *, real_time=False, options=()
+    ):
         self.address = address_of(number)
         self._hub, self._home = hub, home
         home.mkdir()
@@ -104,6 +107,7 @@ class EmulatedGuest(Agent):
             f"tap,id=net,ifname=tap{number},script=no,downscript=no",
             "-device",
             f"virtio-net-pci,netdev=net,romfile=,mac=02:00:00:00:00:{number:02x}",
+            *options,
             log=home / "console.log",
         )
 

@@ -4,9 +4,11 @@ import errno
 import os
 import shutil
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
+from cfs.fs.disk.real import RealDirectory
 from cfs.fs.store.tidying import SPARE_FILES, Compactor, HolePuncher
 from tests.system.cluster import run, until
 from tests.unit.fs.store.rig import delete, make_put, read, store
@@ -135,3 +137,17 @@ def test_a_disk_that_another_program_has_filled_opens_and_deletes(top):
         store(disk, make_put(COUNT, b"new"))
         disk.checkpoint()
         assert_intact(disk)
+
+
+def test_the_directories_and_subvolumes_of_a_file_system_are_on_its_drive(top):
+    loop = Path(run("findmnt", "-no", "SOURCE", top).stdout.strip()).name
+    create = ("btrfs", "subvolume", "create") if top.name == "btrfs" else ("mkdir",)
+    found = set()
+    for name in "ab":
+        run(*create, top / name)
+        with closing(RealDirectory(top / name)) as disk:
+            found.add((disk.device(), disk.drives().names, disk.disk_class()))
+    ((device, drives, disk_class),) = found
+    rotational = Path(f"/sys/block/{loop}/queue/rotational").read_text().strip()
+    assert (drives, disk_class) == ({loop}, "hdd" if rotational == "1" else "ssd")
+    assert device.startswith(Path("/proc/sys/kernel/random/boot_id").read_text().strip())

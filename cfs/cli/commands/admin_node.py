@@ -303,8 +303,13 @@ def disks(*, directory: Directory = ADMIN, as_json: Json = False) -> None:
     if as_json:
         typer.echo(json.dumps({"disks": msgspec.to_builtins(rows), "warnings": warnings}, indent=2))
         return
-    cells = [(r.node, r.disk_class, r.detected, size(r.stored), size(r.free), r.disk) for r in rows]
-    print_table(("node", "class", "detected", "stored", "free", "disk"), [cells], right=(3, 4))
+    cells = [
+        (r.node, r.disk_class, r.detected, size(r.stored), size(r.free), drives, r.disk)
+        for r in rows
+        for drives in [",".join(r.drives) or "unknown"]
+    ]
+    heads = ("node", "class", "detected", "stored", "free", "drives", "disk")
+    print_table(heads, [cells], right=(3, 4))
     for warning in warnings:
         typer.echo(one_line(warning), err=True)
 

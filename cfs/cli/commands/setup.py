@@ -24,9 +24,9 @@ from cfs.core.api import admin as api
 from cfs.core.api.cluster import Role
 from cfs.core.api.root import Status
 from cfs.core.errors import Refused
+from cfs.fs.disk import media
 from cfs.fs.display.escaping import quoted
 from cfs.fs.membership.directory import NodeDirectory
-from cfs.fs.meta.mirror.keeper import device_of
 from cfs.fs.node import address
 from cfs.fs.node.configuration import FILE_NAME
 from cfs.fs.node.quantity import (
@@ -105,18 +105,19 @@ def _create(
 ) -> None:
     base = units.BASE_DIRECTORY
     reinstall.require_unused(disks, base / Role.META)
-    system = device_of(next(path for path in (base, *base.parents) if path.exists())).name
-    devices = {device_of(disk).name: disk for disk in disks}
-    if system in devices and not profile:
+    system = media.hardware_of(next(path for path in (base, *base.parents) if path.exists()))
+    on_system = [disk for disk in disks if media.hardware_of(disk).drives & system.drives]
+    devices = media.count_devices(disks)
+    if on_system and not profile:
         raise ConfigurationError(
-            f"--disk {quoted(devices[system])} is on the system disk: mount a data disk there, or "
+            f"--disk {quoted(on_system[0])} is on the system disk: mount a data disk there, or "
             "confirm this layout by choosing a --profile"
         )
-    if len(devices) == 1 and not profile:
+    if devices == 1 and not profile:
         raise ConfigurationError(
             "one device cannot survive a failure: add a --disk on another, or write --profile 1+0"
         )
-    chosen = parse_profile(profile) if profile else profile_for(len(devices))
+    chosen = parse_profile(profile) if profile else profile_for(devices)
     up_disks.check_profile({node: disks}, chosen, None)
     if warning := address.warning(host):
         if "cannot start" in warning:

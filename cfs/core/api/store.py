@@ -202,7 +202,9 @@ class DiskStat(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     lost_ms: int = 0
     """The wall-clock time at which a loss of fragments was last noted on this disk, or 0."""
     drive: str = ""
-    """Identifies the physical device, if the file system is only a part of one."""
+    """The same for all disks of the node that share drives; empty if those are unknown."""
+    drives: tuple[str, ...] | None = None
+    """The disk's own physical drives. Empty if unknown, and None from release 1.2 or earlier."""
 
     @property
     def hardware(self) -> str:

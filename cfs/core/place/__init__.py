@@ -4,6 +4,7 @@ group      maps a segment to its placement group
 classes    storage classes: their groups and their disks
 domains    failure domains (zones, racks, hosts) and their member limits
 stacking   groups that name a node several times, for several of its disks
+drives     joins the disks that share physical drives
 weights    derives the storage nodes' weights from their disks
 shares     each storage node's weighted share of placement slots
 capacity   free space for new data, from the nodes' heartbeats

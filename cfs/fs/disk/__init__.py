@@ -6,7 +6,7 @@ descriptor  a descriptor that is not closed while another thread uses it
 reserve     preallocates blocks ahead of a growing file
 whole       writes small files atomically
 latency     decides whether a disk is slow or hung
-media       detects SSDs and hard disks
+media       detects the drives under a directory, and their kind
 advice      explains disk errors to the operator
 memory      an in-memory implementation with crashes, errors, bit flips, reverts and unplugging
 """

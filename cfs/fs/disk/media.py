@@ -1,49 +1,145 @@
-"""Detects where a directory's file system is mounted, and on which SSD or hard disk it is.
+"""Detects where a directory's file system is mounted, and on which physical drives it is.
 
-Linux reports the kind for every block device, and passes it on through LVM, dm-crypt and RAID.
-Virtual disks and RAID controllers often report it wrongly, so operators can override the result.
+A disk is known by the *set* of its drives, because a volume or a pool fails with any of them, as
+far as CFS can tell. Disks whose sets overlap are not independent. The names are the kernel's, so
+they hold only until the next boot, and are never stored.
+
+Only /sys, /proc and udev's database are read: a service has neither root nor the device files.
+Virtual disks, loop devices and the volumes of RAID controllers pass as drives, and often report the
+wrong kind. So an operator can label the kind, and list the drives in a disk's file `cfs-drives`.
 """
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import os
-from collections.abc import Iterable
+import re
+import uuid
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
+
+from cfs.core.place.drives import devices
 
 UNKNOWN = "unknown"
+DECLARATION = "cfs-drives"
+_DECLARED = re.compile(rb"\s*(?:[\w.:/-]{1,64}(?:\s+|\Z)){1,64}")
 _LAYERS_MAX = 8
-_BY_ROTATIONAL = {"0": "ssd", "1": "hdd"}
+_ROOT = Path("/")
+_BTRFS_IOC_FS_INFO = 0x8400941F
+"""Fills 1024 bytes, with the file system's UUID at offset 16. It needs no privilege."""
+_IN_MEMORY = ("tmpfs", "ramfs")
+_NAMESPACE = re.compile(r"(nvme\d+)n\d+")
+_VIRTUAL_NVME = re.compile(r"nvme_card|MSFT NVMe|Virtual|VBOX")
+"""The controllers of Google, Azure, VMware and VirtualBox, whose namespaces are separate disks."""
 
 
-def detect(device: int, root: Path = Path("/")) -> str:
-    """Return `ssd`, `hdd` or `unknown` for the `st_dev` of a file. `root` has /sys and /proc."""
+class FileSystem(NamedTuple):
+    """A file system or, for Btrfs and ZFS, the pool whose space its subvolumes share."""
+
+    kind: str
+    """`block` for one on a single block device, or else the type in the mount table."""
+    name: str
+    """A UUID for Btrfs, the pool's name for ZFS, and otherwise `major:minor`."""
+
+
+class Drives(NamedTuple):
+    """The drives under a directory."""
+
+    names: frozenset[str] = frozenset()
+    """Empty if they are unknown."""
+    warning: str = ""
+    """Why the directory's declaration is not used."""
+
+
+def file_system_of(directory: int) -> FileSystem:
+    """Return the file system of an open directory. Raises OSError."""
+    found = mounted(os.fstat(directory).st_dev)
+    if found.kind in ("btrfs", UNKNOWN):  # each subvolume has a number that is in no table
+        with contextlib.suppress(OSError):
+            info = fcntl.ioctl(directory, _BTRFS_IOC_FS_INFO, bytes(1024))
+            return FileSystem("btrfs", str(uuid.UUID(bytes=info[16:32])))
+    return found
+
+
+def mounted(device: int, root: Path = _ROOT) -> FileSystem:
+    """Look up the `st_dev` of a file in the mount table. `root` has /sys, /proc and /run."""
+    number = f"{os.major(device)}:{os.minor(device)}"
+    if os.major(device):
+        return FileSystem("block", number)
+    for line in _text(root / "proc/self/mountinfo").splitlines():
+        mount, _, tail = line.partition(" - ")
+        if mount.split(" ")[2:3] == [number]:
+            kind, source = f"{tail} ".split(" ")[:2]
+            return FileSystem(kind, source.partition("/")[0] if kind == "zfs" else number)
+    return FileSystem(UNKNOWN, number)
+
+
+def detect_class(file_system: FileSystem, root: Path = _ROOT) -> str:
+    """Return `ssd`, `hdd` or `unknown`. A pool is as slow as its slowest member."""
+    kinds = {_text(_whole(block) / "queue/rotational") for block in _members(file_system, root)}
+    return "hdd" if "1" in kinds else "ssd" if kinds == {"0"} else UNKNOWN
+
+
+def detect_drives(file_system: FileSystem, root: Path = _ROOT) -> frozenset[str]:
+    """Return the names of the drives under a file system; none if they are unknown."""
+    if file_system.kind in _IN_MEMORY:
+        return frozenset({f"{file_system.kind}-{file_system.name}"})
+    return frozenset(
+        name for block in _members(file_system, root) for name in _drives_under(block, root)
+    )
+
+
+def drives_of(directory: int, file_system: FileSystem) -> Drives:
+    """Return the drives that an open directory declares, or else the detected ones."""
     try:
-        disk = _whole(_block(device, root))
-        return _BY_ROTATIONAL.get((disk / "queue/rotational").read_text().strip(), UNKNOWN)
-    except OSError:
-        return UNKNOWN
+        descriptor = os.open(DECLARATION, os.O_RDONLY | os.O_NONBLOCK, dir_fd=directory)
+        try:
+            content = os.read(descriptor, 1 << 16)
+        finally:
+            os.close(descriptor)
+    except FileNotFoundError:
+        return Drives(detect_drives(file_system))
+    except OSError as error:
+        return Drives(detect_drives(file_system), error.strerror or str(error))
+    if not _DECLARED.fullmatch(content):
+        return Drives(detect_drives(file_system), "it must list names of letters and digits")
+    return Drives(frozenset(content.decode().split()))
 
 
-def drive(device: int, root: Path = Path("/")) -> str:
-    """Return the kernel's name of the drive under a file's `st_dev`; empty if it is unknown.
+class Hardware(NamedTuple):
+    """The hardware under a directory, for a process that does not have it open as a disk."""
 
-    Partitions, and LVM or dm-crypt volumes on one drive, have its name. A volume that spans
-    several has that of the first, because it fails with it.
-    """
+    drives: frozenset[str]
+    """Never empty: a file system on unknown drives stands for them."""
+    disk_class: str
+
+
+def hardware_of(path: Path) -> Hardware:
+    """Return the drives and the disk class of a directory. Raises OSError."""
+    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        disk = _whole(_block(device, root))
-        for _ in range(_LAYERS_MAX):
-            if not (below := sorted(disk.glob("slaves/*"))):
-                break
-            disk = _whole(below[0])
-    except OSError:
-        return ""
-    return disk.name if disk.exists() else ""
+        file_system = file_system_of(directory)
+        names = drives_of(directory, file_system).names
+    finally:
+        os.close(directory)
+    return Hardware(names or frozenset({" ".join(file_system)}), detect_class(file_system))
+
+
+def drive(device: int) -> str:
+    """Return the drives under a file's `st_dev` as one name; empty if they are unknown."""
+    return "+".join(sorted(detect_drives(mounted(device))))
+
+
+def detect(device: int) -> str:
+    """Return the disk class for a file's `st_dev`."""
+    return detect_class(mounted(device))
 
 
 def count_devices(paths: Iterable[Path]) -> int:
     """Return on how many separate devices some directories are. Raises OSError."""
-    return len({drive(device) or device for device in (path.stat().st_dev for path in paths)})
+    return len(set(devices(hardware_of(path).drives for path in paths).values()))
 
 
 def mount_point(path: Path) -> str:
@@ -61,23 +157,61 @@ def mount_point(path: Path) -> str:
     return str(top)
 
 
-def _block(device: int, root: Path) -> Path:
-    number = f"{os.major(device)}:{os.minor(device)}"
-    block = root / "sys/dev/block" / number
-    # btrfs has device numbers of its own.
-    return block if block.exists() else root / "sys/class/block" / _source(root, number)
+def _members(file_system: FileSystem, root: Path) -> list[Path]:
+    """Return the block devices that a file system uses directly, as directories in sysfs."""
+    match file_system.kind:
+        case "block":
+            blocks = [root / "sys/dev/block" / file_system.name]
+        case "btrfs":
+            blocks = _entries(root / "sys/fs/btrfs" / file_system.name / "devices")
+        case "zfs":  # ZFS has no list in sysfs, but udev has read each member's label
+            label = {"E:ID_FS_TYPE=zfs_member", f"E:ID_FS_LABEL={file_system.name}"}
+            blocks = [b for b in _entries(root / "sys/dev/block") if label <= _udev(b, root)]
+        case _:
+            blocks = []
+    return [block for block in blocks if os.path.exists(block)]  # noqa: PTH110 - never raises
+
+
+def _drives_under(block: Path, root: Path, layer: int = 0) -> Iterator[str]:
+    """Yield the drives below partitions, device-mapper and md devices, and ZFS volumes."""
+    disk = _whole(block)
+    below = _entries(disk / "slaves")
+    if disk.name.startswith("zd"):
+        pools = {line.split("/")[1] for line in _udev(disk, root) if line.startswith("S:zvol/")}
+        below = [member for pool in pools for member in _members(FileSystem("zfs", pool), root)]
+    if below and layer < _LAYERS_MAX:
+        for each in below:
+            yield from _drives_under(each, root, layer + 1)
+    elif (namespace := _NAMESPACE.fullmatch(disk.name)) and _is_one_drive(disk / "device"):
+        yield namespace[1]
+    else:
+        yield disk.name
+
+
+def _is_one_drive(device: Path) -> bool:
+    """Return whether an NVMe controller, or a subsystem of several, is a drive in this machine."""
+    transports = {_text(each / "transport") for each in (device, *_entries(device))}
+    return "pcie" in transports and not _VIRTUAL_NVME.search(_text(device / "model"))
 
 
 def _whole(block: Path) -> Path:
     block = block.resolve()
-    return block.parent if (block / "partition").exists() else block
+    return block.parent if _text(block / "partition") else block
 
 
-def _source(root: Path, number: str) -> str:
-    """Return the kernel's name of the device from which a file system is mounted."""
-    for line in (root / "proc/self/mountinfo").read_text(errors="replace").splitlines():
-        mount, _, file_system = line.partition(" - ")
-        source = file_system.split(" ")[1:2]
-        if mount.split(" ")[2:3] == [number] and source and source[0].startswith("/dev/"):
-            return (root / source[0].lstrip("/")).resolve().name
-    raise FileNotFoundError(number)
+def _udev(block: Path, root: Path) -> set[str]:
+    return set(_text(root / f"run/udev/data/b{_text(block / 'dev')}").splitlines())
+
+
+def _entries(directory: Path) -> list[Path]:
+    try:
+        return list(directory.iterdir())
+    except OSError:
+        return []
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace").strip()
+    except OSError:
+        return ""

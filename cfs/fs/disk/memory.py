@@ -24,6 +24,8 @@ import os
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from cfs.fs.disk.media import Drives
+
 BLOCK = 4096
 
 Chance = Callable[[int], int]
@@ -185,9 +187,9 @@ class MemoryDirectory:
         """Return the identifier of the simulated file system."""
         return f"memory {id(self):x}"
 
-    def drive(self) -> str:
-        """Return no name, because a simulated file system is a drive of its own."""
-        return ""
+    def drives(self) -> Drives:
+        """Return one drive, because a simulated file system has its own."""
+        return Drives(frozenset({self.device()}))
 
     def disk_class(self) -> str:
         """Return the kind of the simulated device."""

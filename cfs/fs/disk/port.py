@@ -15,6 +15,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from cfs.fs.disk.media import Drives
+
 
 class File(Protocol):
     """An open file."""
@@ -105,8 +107,8 @@ class Directory(Protocol):
         """Return a unique identifier of the underlying file system."""
         ...
 
-    def drive(self) -> str:
-        """Return the name of the drive that holds the file system; empty if it is unknown."""
+    def drives(self) -> Drives:
+        """Return the physical drives that hold the file system."""
         ...
 
     def disk_class(self) -> str:

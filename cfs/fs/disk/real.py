@@ -34,6 +34,7 @@ _STAGE_BYTES = 2 << 20
 _stages: list[memoryview] = []
 """Idle aligned buffers for direct appends: at most one per disk, since each has one writer."""
 _TEMPORARY = ".cfs-tmp-"
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _APART = "user.cfs.apart"
 _BTRFS_SUPER_MAGIC = 0x9123683E
 _FALLOC_FL_KEEP_SIZE = 1
@@ -300,20 +301,22 @@ class RealDirectory:
             os.fsync(descriptor)
 
     def device(self) -> str:
-        """Return a unique identifier of the underlying file system."""
-        with self._descriptor as descriptor:
-            device, file_system = os.fstat(descriptor).st_dev, os.fstatvfs(descriptor).f_fsid
-        return f"{_machine()} {device:x} {file_system:x}"
+        """Return a unique identifier of the underlying file system, or of its pool."""
+        return " ".join((_machine(), *self._file_system))
 
-    def drive(self) -> str:
-        """Return the name of the drive that holds the file system; empty if it is unknown."""
+    def drives(self) -> media.Drives:
+        """Return the physical drives that hold the file system."""
         with self._descriptor as descriptor:
-            return media.drive(os.fstat(descriptor).st_dev)
+            return media.drives_of(descriptor, self._file_system)
 
     def disk_class(self) -> str:
         """Return the kind of the underlying device: `ssd`, `hdd` or `unknown`."""
+        return media.detect_class(self._file_system)
+
+    @functools.cached_property
+    def _file_system(self) -> media.FileSystem:
         with self._descriptor as descriptor:
-            return media.detect(os.fstat(descriptor).st_dev)
+            return media.file_system_of(descriptor)
 
     def usage(self) -> tuple[int, int]:
         """Return the file system's total and available bytes for users other than root.
@@ -441,8 +444,11 @@ def _make_directories(path: Path) -> None:
 
 @functools.cache
 def _machine() -> str:
-    """Return this machine's machine-id(5), or else its host name."""
+    """Return the id of the running kernel, within which device numbers are unique.
+
+    A machine-id(5) would not do: machines from one template often share it.
+    """
     try:
-        return Path("/etc/machine-id").read_text(encoding="ascii").strip() or os.uname().nodename
+        return _BOOT_ID.read_text(encoding="ascii").strip() or os.uname().nodename
     except (OSError, UnicodeDecodeError):
         return os.uname().nodename

@@ -18,6 +18,8 @@ class DiskRow(msgspec.Struct, frozen=True, kw_only=True):
     size: int
     stored: int
     free: int
+    drives: tuple[str, ...]
+    """The physical drives under the disk; empty if they are unknown."""
 
 
 def disk_rows(status: Status) -> list[DiskRow]:
@@ -32,6 +34,7 @@ def disk_rows(status: Status) -> list[DiskRow]:
             size=disk.size,
             stored=disk.stored,
             free=disk.free,
+            drives=disk.drives or (),
         )
         for node in status.nodes
         if node.heartbeat is not None and node.heartbeat.store is not None

@@ -86,9 +86,11 @@ def _sharers(status: Status) -> list[set[int]]:
         if node.node_id in hosts and node.heartbeat and node.heartbeat.store:
             host, is_loopback = hosts[node.node_id]
             for disk in (disk for disk in node.heartbeat.store.disks if disk.usable):
-                # Drives have the same names everywhere, and cloned machines the same id.
-                machine_id = disk.device.partition(" ")[0]
-                users["" if is_loopback else host, machine_id, disk.hardware].add(node.node_id)
+                # Drives have the same names everywhere. Earlier releases send a machine id instead
+                # of the boot id, and cloned machines share that.
+                kernel = disk.device.partition(" ")[0]
+                for drive in disk.drives or (disk.hardware,):
+                    users["" if is_loopback else host, kernel, drive].add(node.node_id)
     return [nodes for nodes in users.values() if len(nodes) > 1]
 
 

@@ -28,6 +28,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
+import itertools
 import threading
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -40,6 +41,7 @@ from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.levels import LARGE_DISKS, OLDEST, Newer
 from cfs.core.segment.record import ALIGNMENT, HEADER_BYTES_MAX, Record, Tombstone, blocks_match
+from cfs.fs.disk.media import DECLARATION
 from cfs.fs.disk.port import Directory
 from cfs.fs.store.buffered import IndexDamaged
 from cfs.fs.store.dedupe.index import DedupeIndex
@@ -84,6 +86,8 @@ It is the size of one largest fragment.
 """
 CONVERTED_MAX = 1000
 """The entries of the index that one step of its conversion handles, while writes may wait."""
+DRIVES_EVERY = 20
+"""The measurements after which a disk's drives are detected again, since a volume can move."""
 PROBE_NAME = "cfs-probe"
 REBUILT_MS = 3_600_000
 """How long the status shows a warning after an index rebuild."""
@@ -96,7 +100,6 @@ class Measured(NamedTuple):
     index_bytes: int
     device: str
     detected_class: str
-    drive: str
 
 
 class Disk:
@@ -146,6 +149,11 @@ class Disk:
             raise
         self._synced = self._log.position
         self._usage = total, 0
+        self._measurements = itertools.count()
+        self.drives = frozenset[str]()
+        """The physical drives under the disk; empty if they are unknown."""
+        self.drive = ""
+        """The device that they form with those of the node's other disks; see `join_devices`."""
         self.measured: Measured | OSError
         """The sizes as of the last `measure`, or its error."""
         self.measure()
@@ -308,8 +316,9 @@ class Disk:
                 self._index.pairs.bytes_used() + self.dedupe.bytes_used(),
                 self._directory.device(),
                 self.detected_class,
-                self._drive,
             )
+            if next(self._measurements) % DRIVES_EVERY == 0:
+                self._detect_drives()
         except OSError as error:
             self.measured = error
 
@@ -329,9 +338,15 @@ class Disk:
         """The disk class according to the operating system."""
         return self._directory.disk_class()
 
-    @functools.cached_property
-    def _drive(self) -> str:
-        return self._directory.drive()
+    def _detect_drives(self) -> None:
+        self.drives, warning = self._directory.drives()
+        if warning:
+            self.warnings["drives"] = (
+                f"disk {self.name}: its file {DECLARATION} is not used ({warning}): correct or "
+                "remove it"
+            )
+        else:
+            self.warnings.pop("drives", None)
 
     def space(self) -> tuple[int, int]:
         """Return the total bytes and the free bytes above the reserve (may be negative).

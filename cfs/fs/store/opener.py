@@ -21,6 +21,7 @@ from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap
 from cfs.core.errors import CfsError, Refused, Unavailable
 from cfs.core.levels import Newer
+from cfs.core.place.drives import devices
 from cfs.fs.disk.advice import plain, remedy_of
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.identity import identify, read_disk_id, read_identity
@@ -167,7 +168,15 @@ class DiskOpener:
         for name, disk in self._disks.copy().items():
             if disk in opened:
                 self.failed.pop(name, None)
+        self.join_devices()
         return opened
+
+    def join_devices(self) -> None:
+        """Set the same `Disk.drive` on the open disks that share a physical drive."""
+        drives = {disk: disk.drives for disk in self._disks.copy().values()}
+        names = devices(drives.values())
+        for disk, own in drives.items():
+            disk.drive = names[own]
 
     async def _run_each(
         self,

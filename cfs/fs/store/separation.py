@@ -106,7 +106,7 @@ def device_of(committer: Committer) -> str:
     measured = committer.disk.measured
     if isinstance(measured, OSError):
         return committer.disk.disk_id.hex()
-    return measured.drive or measured.device
+    return committer.disk.drive or measured.device
 
 
 def binding(disks: Iterable[Committer], count: int) -> set[str]:

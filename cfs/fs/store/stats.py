@@ -79,7 +79,8 @@ def _disk_stat(committer: Committer, measured: Measured) -> DiskStat:
         slow_ms=committer.latency.slow_ms,
         hung=committer.is_hung,
         lost_ms=disk.counts().lost_ms,
-        drive=measured.drive,
+        drive=disk.drive,
+        drives=tuple(sorted(disk.drives)),
     )
 
 

@@ -12,7 +12,6 @@ from cfs.core.errors import CfsError
 from cfs.fs.disk import media
 from cfs.fs.disk.real import RealDirectory
 from cfs.fs.membership.directory import NodeDirectory
-from cfs.fs.meta.mirror.keeper import Device
 from cfs.fs.node.configuration import (
     Configuration,
     ConfigurationError,
@@ -45,8 +44,7 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(units, "property_of", lambda _unit, _name: "no")
     monkeypatch.setattr(unit_disks, "_require_transferable", lambda *_: None)
     monkeypatch.setattr(os, "geteuid", int)
-    monkeypatch.setattr(setup, "device_of", lambda path: Device(path.name[0], False, 0))
-    monkeypatch.setattr(media, "count_devices", lambda paths: len({p.name[0] for p in paths}))
+    monkeypatch.setattr(media, "hardware_of", lambda p: media.Hardware(frozenset(p.name[0]), "ssd"))
     return run
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from cfs.core import levels
 from cfs.core.api.cluster import Move
 from cfs.core.errors import NoSpace, Unavailable
+from cfs.fs.disk.media import Drives
 from cfs.fs.store.locator import locate
 from cfs.fs.store.separation import Stack
 from cfs.fs.store.service import StorageService
@@ -19,17 +21,19 @@ from .rig import Rig, segment_of
 from .test_service import World, fragment, memory_place, serve
 
 
-def node(members: tuple[int, ...], drives: str) -> tuple[World, StorageService, list[Rig]]:
+def node(
+    members: tuple[int, ...], drives: Sequence[str]
+) -> tuple[World, StorageService, list[Rig]]:
     world, rigs = World(members=members), [Rig() for _ in drives]
     world.map = replace(world.map, level=levels.STACKS)
     for rig, drive in zip(rigs, drives, strict=True):
-        rig.directory.drive = lambda drive=drive: drive
+        rig.directory.drives = lambda drive=drive: Drives(frozenset(drive))
     return world, world.service(*(memory_place(r, f"m{n}") for n, r in enumerate(rigs))), rigs
 
 
 def drives_of(service: StorageService, number: int) -> list[str]:
     disks = [committer.disk for committer in service.committers()]
-    return sorted(d.measured.drive for d in disks for _ in d.index.of_segment(segment_of(number)))
+    return sorted(d.drive for d in disks for _ in d.index.of_segment(segment_of(number)))
 
 
 @pytest.mark.parametrize("data", [1, 2])
@@ -43,6 +47,20 @@ def test_concurrent_and_repeated_puts_take_one_device_each(data: int) -> None:
                     put = replace(fragment(number, index), data=data, parity=3 - data)
                     nursery.start_soon(call, "put", put, b"12345")
             assert drives_of(service, number) == ["a", "b", "c"]
+
+    serve(service, body)
+
+
+def test_disks_with_overlapping_drives_are_one_device() -> None:
+    _, service, _ = node((1, 1, 1), ("ab", "bc", "d", "e"))
+
+    async def body(call: Any) -> None:
+        for number in range(10):
+            for index in range(3):
+                await call("put", fragment(number, index), b"12345")
+            assert drives_of(service, number) == ["a+b+c", "d", "e"]
+        reported = {(disk.drives, disk.hardware) for disk in service.stat().disks}
+        assert reported > {(("a", "b"), "a+b+c"), (("b", "c"), "a+b+c")}
 
     serve(service, body)
 

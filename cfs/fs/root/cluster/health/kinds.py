@@ -378,6 +378,14 @@ DEVICE_SHARED = Kind(
     action="give each disk a device of its own",
     shown_to_viewers=True,
 )
+DRIVES_UNKNOWN = Kind(
+    name="drives_unknown",
+    severity=INFO,
+    after_s=DAY_S,
+    fact="a node's disks count as independent, but their physical drives are unknown",
+    action="list each disk's drives in its file cfs-drives",
+    shown_to_viewers=True,
+)
 FRAGMENTS_LOST = Kind(
     name="fragments_lost",
     severity=WARNING,

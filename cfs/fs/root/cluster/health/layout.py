@@ -94,6 +94,12 @@ def _shared_devices(supply: Supply) -> Iterator[Problem]:
             f"the disks {join_names(names)} of {supply.name_of(node_id)} are on one device, and "
             "count as one: give each a device of its own",
         )
+    for node_id, names in supply.unknown_disks():
+        yield Problem(
+            kinds.DRIVES_UNKNOWN,
+            f"the drives under {join_names(names)} of {supply.name_of(node_id)} are unknown, so "
+            "one failure may take several disks: list each disk's drives in its file cfs-drives",
+        )
 
 
 def _unused_space(supply: Supply) -> Iterator[Problem]:

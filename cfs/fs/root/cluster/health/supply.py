@@ -133,6 +133,12 @@ class Supply:
                 if count > 1:
                     yield node_id, sorted(d.name for d in disks if d.hardware == hardware)
 
+    def unknown_disks(self) -> Iterator[tuple[int, list[str]]]:
+        """Yield each node whose stacks rely on disks with unknown drives, and their names."""
+        for node_id, disks in self._disks.items():
+            if self.depth(node_id) > 1 and (names := [d.name for d in disks if d.drives == ()]):
+                yield node_id, sorted(names)
+
     def targets(self) -> list[Target]:
         """Return all storage nodes as candidates; those that hold no share have the weight 0.
 

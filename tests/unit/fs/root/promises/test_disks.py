@@ -200,6 +200,20 @@ async def test_disks_get_devices_of_their_own(stage):
     stage.change_disk("s1", 1, drive="sdb")
 
 
+@promise("drives_unknown", machines=((100,) * 3,))
+async def test_unknown_drives_are_declared(stage):
+    stage.change_disk("s1", drives=())
+    yield "in its file cfs-drives"
+    stage.change_disk("s1", drives=("shelf",))
+
+
+@staged()
+async def test_unknown_drives_do_not_matter_without_stacks(stage):
+    stage.change_disk("s1", drives=())
+    await trio.sleep(2)
+    assert not await stage.lines()
+
+
 @promise("profile_safer", machines=THREE_PAIRS)
 async def test_a_profile_for_more_disks_is_set(stage):
     yield "survives more failed disks: run cfs admin profile set 4+2"
