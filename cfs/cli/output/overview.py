@@ -110,7 +110,8 @@ class Overview:
         if status.tier is not None:
             yield Text(tier.summary(status.tier))
         yield from (Text(gateways.summary(status, gateway)) for gateway in status.gateways)
-        yield from (styled(f"! {one_line(problem)}", "yellow") for problem in status.problems)
+        for line in status.causes or status.problems:
+            yield styled(f"! {one_line(line)}", "yellow")
         yield from (
             styled(one_line(f"worker {w.name} on {w.node}: {_activity(w)}"), "")
             for w in status.workers

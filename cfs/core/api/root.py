@@ -386,6 +386,8 @@ class Status(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The new data that fits the default storage class, as `df` shows it; None if unknown."""
     disks_survive: int | None = None
     """How many more disks can fail, if nodes hold stacks. Otherwise `survives` applies to both."""
+    causes: tuple[str, ...] = ()
+    """The problems condensed to one line for each cause; empty from an older leader."""
 
     @property
     def weaker(self) -> str:

@@ -12,6 +12,8 @@ from typing import Self
 
 import msgspec
 
+from cfs.core.api.cluster import Role
+
 
 class Severity(enum.StrEnum):
     """How urgently a problem needs an operator."""
@@ -55,15 +57,36 @@ class Kind(msgspec.Struct, frozen=True, kw_only=True):
         return "Cfs" + "".join(word.capitalize() for word in self.name.split("_"))
 
 
+class Cause(msgspec.Struct, frozen=True):
+    """Marks a problem as the failure of a node or disk, which explains the role's `Effect`s."""
+
+    role: Role | None
+    """None if the cluster no longer needs what has failed."""
+    node_id: int = 0
+    disk: str = ""
+    outlook: str = ""
+    """A clause on what the cluster will do about it, for the lines of all the node's disks."""
+
+
+class Effect(msgspec.Struct, frozen=True):
+    """Marks a problem as a consequence of any `Cause` among the nodes of a role."""
+
+    role: Role
+    text: str = ""
+    """The consequence as a short clause; empty if the other problems imply it."""
+
+
 class Problem(str):
     """A problem's message, tagged with its kind. Use `str(problem)` to serialise it."""
 
-    __slots__ = ("kind",)
+    __slots__ = ("kind", "link")
 
     kind: Kind
+    link: Cause | Effect | None
+    """Its part in the lines that `cfs status` prints; see `cfs.fs.root.cluster.health.causes`."""
 
-    def __new__(cls, kind: Kind, sentence: str) -> Self:
+    def __new__(cls, kind: Kind, sentence: str, link: Cause | Effect | None = None) -> Self:
         """Create a problem message of the given kind."""
         problem = super().__new__(cls, sentence)
-        problem.kind = kind
+        problem.kind, problem.link = kind, link
         return problem

@@ -5,6 +5,7 @@ watcher          changes the states of nodes accordingly
 status           builds the cluster status from the modules below
 audiences        reduces the status for members of one volume
 conditions       detects problems and describes each in one sentence
+causes           condenses the problems into one line for each failed disk or node
 kinds            the kinds of this package's problems in `cfs status`
 survival         how many more node failures the cluster can survive
 supply           what the storage nodes' disks can take

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from cfs.core.api.gateways import GatewayStatus
 from cfs.core.api.root import FreeSpace, NodeStatus, Status
+from cfs.fs.root.cluster.health import causes
 from cfs.fs.root.runtime.problems import Problem
 
 _ASK = "an administrator's cfs status has the details"
@@ -20,12 +21,14 @@ _ASK = "an administrator's cfs status has the details"
 
 def for_default_volume(status: Status, problems: Iterable[Problem]) -> Status:
     """Return the status without the names of volumes, or of their paths and members."""
-    shown = {_for_clients(problem): problem.kind for problem in problems}
+    reduced = [Problem(problem.kind, _for_clients(problem), problem.link) for problem in problems]
+    shown = {str(problem): problem.kind for problem in reduced}
     return replace(
         status,
         nodes=tuple(map(_without_clients, status.nodes)),
         problems=tuple(shown),
         problem_kinds=tuple(kind.name for kind in shown.values()),
+        causes=causes.lines(status.map, reduced),
         workers=tuple(
             replace(worker, progress="", last_error=worker.last_error and f"it failed; {_ASK}")
             for worker in status.workers

@@ -41,7 +41,7 @@ class Census:
 
     def shortfalls(self) -> Shortfalls:
         """Return what the data lacks apart from the fragments of absent nodes."""
-        return read_shortfalls(self._replica.state)
+        return read_shortfalls(self._replica.state, self._detector.stores())
 
     def spares(self, also_absent: Iterable[int] = ()) -> dict[int, int]:
         """Return how many more nodes each placement group can certainly lose."""

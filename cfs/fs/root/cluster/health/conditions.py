@@ -8,7 +8,8 @@ them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import re
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from cfs.core.api.cluster import ClusterMap, NodeState, Role
 from cfs.core.api.root import Heartbeat, NodeStatus
@@ -25,8 +26,9 @@ from cfs.core.root.settings import SettingsRecord
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.detector import disks_lacking, lacks_fragments, used_of
 from cfs.fs.root.cluster.health.lag import Lag
+from cfs.fs.root.cluster.health.shortfalls import Shortfalls
 from cfs.fs.root.cluster.health.supply import Supply
-from cfs.fs.root.runtime.problems import Problem
+from cfs.fs.root.runtime.problems import Cause, Effect, Problem
 from cfs.net.clocks import format_duration
 
 NAMES_MAX = 5
@@ -41,6 +43,10 @@ CERTIFICATE_MS = 5 * DAY_MS
 """Remaining certificate lifetime below which renewal, due at half-life, must be failing."""
 _OFFLINE = (NodeState.DOWN, NodeState.OUT)
 _EXPECTED = (NodeState.IN, NodeState.DRAINING)
+_DISK_WARNING = re.compile(r"disk (.+?)(?:: | failed \(| accepts no )")
+"""Finds the disk in the warnings of which one disk can have several."""
+_UNAVAILABLE = Effect(Role.META, "some files are unavailable")
+_BLOCKED = Effect(Role.STORAGE, "writes are blocked")
 MIXED = "most nodes run"
 """The prefix of the status line which reports that nodes run different software versions.
 
@@ -69,7 +75,11 @@ def problems(
     `supply` is that of the default storage class.
     """
     result = [
-        Problem(kinds.SHARD_SILENT, f"shard {s} has no leader: bring its metadata nodes back")
+        Problem(
+            kinds.SHARD_SILENT,
+            f"shard {s} has no leader: bring its metadata nodes back",
+            _UNAVAILABLE,
+        )
         for s in silent_shards
     ]
     state_of = {n.node_id: n.state for n in cluster_map.nodes}
@@ -80,7 +90,7 @@ def problems(
                 f"{group_name(group.group)} has no quorum: {down} of {total} replicas "
                 "are down; start their metadata nodes"
             )
-            result.append(Problem(kinds.QUORUM_LOST, message))
+            result.append(Problem(kinds.QUORUM_LOST, message, _UNAVAILABLE))
     processes = {n.node_id for n in cluster_map.nodes if n.parent}
     result += _offline_nodes(
         cluster_map, [n for n in nodes if n.node_id not in processes], outgrown
@@ -139,20 +149,25 @@ def _offline_nodes(
         if software := outgrown.get((node.role, node.name)):
             kind = kinds.NODE_DOWN if node.state == NodeState.DOWN else kinds.NODE_OUT
             message = _refused(software, cluster_map.level)
-            result.append(Problem(kind, f"{node.role} node {node.name} ({node.address}) {message}"))
+            message = f"{node.role} node {node.name} ({node.address}) {message}"
+            result.append(Problem(kind, message, Cause(Role(node.role) if needed else None)))
         else:
             grouped.setdefault((node.role, node.state, needed), []).append(node)
     for (role, state, needed), affected in grouped.items():
         kind = kinds.NODE_DOWN if state == NodeState.DOWN else kinds.NODE_OUT
         remedy = "replace {}" if needed else "remove {} (cfs node remove)"
+        missed = Role(role) if needed else None
         if len(affected) > NAMES_MAX:
             named = join_names(n.name for n in affected)
             message = f"{len(affected)} {role} nodes are {state} ({named}): start them or "
-            result.append(Problem(kind, message + remedy.format("them")))
+            result.append(Problem(kind, message + remedy.format("them"), Cause(missed)))
         else:
             advice = f"is {state}: start it or {remedy.format('it')}"
             result += [
-                Problem(kind, f"{role} node {n.name} ({n.address}) {advice}") for n in affected
+                Problem(
+                    kind, f"{role} node {n.name} ({n.address}) {advice}", Cause(missed, n.node_id)
+                )
+                for n in affected
             ]
     return result
 
@@ -201,9 +216,16 @@ def unreachable(
             f"{join_names(f'{by_id[n].name} at {by_id[n].address}' for n in others)}, which is up: "
             "check that it listens on an address that others can use (ss -ltn, /etc/hosts), "
             f"and check the firewall ({errors[others[0]][callers[0]]})",
+            Cause(Role.STORAGE if _are_missed(others, callers, by_id) else None),
         )
         for callers, others in grouped.items()
     )
+
+
+def _are_missed(
+    ids: Iterable[int], callers: Sequence[int], nodes: Mapping[int, NodeStatus]
+) -> bool:
+    return len(callers) >= REPORTS and any(nodes[each].role == Role.STORAGE for each in ids)
 
 
 def lagging(name: str, heartbeat: Heartbeat, lag: Lag) -> tuple[Problem, ...]:
@@ -237,8 +259,11 @@ def lagging(name: str, heartbeat: Heartbeat, lag: Lag) -> tuple[Problem, ...]:
     return tuple(result)
 
 
-def open_findings(kv: Reader) -> tuple[Problem, ...]:
-    """Report the open findings, and what they mean if data is lost."""
+def open_findings(kv: Reader, known: Shortfalls, absent: Container[int]) -> tuple[Problem, ...]:
+    """Report the open findings, and what they mean if data is lost.
+
+    `absent` are the storage nodes that lack fragments anyway.
+    """
     unresolved = [f for f in findings.read_findings(kv) if f.state == FindingState.OPEN]
     if not unresolved:
         return ()
@@ -253,7 +278,13 @@ def open_findings(kv: Reader) -> tuple[Problem, ...]:
             "files with cfs admin findings --files, then run cfs admin repair, delete them, or "
             "accept the loss (cfs admin findings --accept-loss)"
         )
-    return (Problem(kinds.DAMAGE_OPEN, message),)
+    explained = sum(node in absent for _, node, _ in known.unplaced)
+    link: Cause | Effect | None = None
+    if explained == len(unresolved):
+        link = Effect(Role.STORAGE)
+    elif explained < open_kinds.count(findings.FRAGMENT):
+        link = Cause(Role.STORAGE)
+    return (Problem(kinds.DAMAGE_OPEN, message, link),)
 
 
 def checksum_errors(nodes: Iterable[NodeStatus]) -> tuple[Problem, ...]:
@@ -419,6 +450,7 @@ def reencoding_pending(cluster_map: ClusterMap) -> Problem:
             "failures: it is re-encoded once the profile has enough machines or disks, and all "
             "are up (cfs admin jobs)"
         ),
+        Effect(Role.STORAGE),
     )
 
 
@@ -549,13 +581,14 @@ def _storage_problems(supply: Supply, nodes: Iterable[NodeStatus]) -> list[Probl
                 f"{count} {units} are available and writes need {profile.parity + 1}: writes are "
                 f"blocked until you {remedy}"
             )
-            result.append(Problem(kinds.WRITES_WAIT, message))
+            result.append(Problem(kinds.WRITES_WAIT, message, _BLOCKED))
     elif count < profile.total:
         message = (
             f"{count} {units} are available and the profile {name} needs {profile.total}: new "
             f"data is replicated {profile.parity + 1} times until you {remedy}"
         )
-        result.append(Problem(kinds.PROFILE_UNFILLED, message))
+        effect = Effect(Role.STORAGE, f"new data is replicated {profile.parity + 1} times")
+        result.append(Problem(kinds.PROFILE_UNFILLED, message, effect))
     return result + [
         Problem(
             kinds.STORAGE_FULL, f"storage node {node.name} is full: add capacity or delete data"
@@ -572,6 +605,7 @@ def too_few_members(supply: Supply) -> Problem:
         f"no placement group{supply.in_class} has the {supply.storage_class.profile.parity + 1} "
         "working disks that a write needs: writes are blocked until you start the storage nodes "
         "that are down, or their data is rebuilt (cfs node out)",
+        _BLOCKED,
     )
 
 
@@ -590,7 +624,12 @@ def complaints(
         is_missed = record is None or disks_lacking(record, stat) or lacks_fragments(record, stat)
         in_use = tuple(f"disk {d.name}{end}" for d in stat.disks if d.usable for end in " :")
         for warning in stat.warnings:
-            problem = Problem(kinds.DISK_COMPLAINT, f"storage node {node.name}: {warning}")
+            link = None
+            if not warning.startswith(in_use):
+                role = Role.STORAGE if record is None or disks_lacking(record, stat) else None
+                named = _DISK_WARNING.match(warning)
+                link = Cause(role, node.node_id, named[1] if named else warning)
+            problem = Problem(kinds.DISK_COMPLAINT, f"storage node {node.name}: {warning}", link)
             (troubles if is_missed or warning.startswith(in_use) else notes).append(problem)
     return tuple(troubles), tuple(notes)
 
@@ -613,6 +652,7 @@ def losses(records: Iterable[NodeRecord], nodes: Iterable[NodeStatus]) -> tuple[
                 "redundancy: wait until the repair has compared it with the other nodes (cfs "
                 "admin jobs)"
             ),
+            Cause(Role.STORAGE, 0 if r.is_suspected else r.node.node_id),
         )
         for r in records
         if (stats := stores.get(r.node.node_id)) is not None and lacks_fragments(r, stats)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
-from cfs.core.api.cluster import NodeState
+from cfs.core.api.cluster import NodeState, Role
 from cfs.core.root.records import NodeRecord
 from cfs.core.root.settings import SettingsRecord
 from cfs.fs.root.cluster.health import kinds
@@ -12,10 +12,11 @@ from cfs.fs.root.cluster.health.conditions import join_names
 from cfs.fs.root.cluster.health.detector import disks_lacking
 from cfs.fs.root.cluster.health.supply import Stores, Supply
 from cfs.fs.root.runtime.jobs.progress import amount
-from cfs.fs.root.runtime.problems import Problem
+from cfs.fs.root.runtime.problems import Cause, Effect, Problem
 
 CHECKED_MAX = 3
 """The number of nodes whose loss is tried in advance. Those with the most data are the hardest."""
+_NOT_REBUILT = Effect(Role.STORAGE, "no other disk can take the missing data")
 _SERVING = (NodeState.IN, NodeState.DRAINING)
 
 
@@ -103,11 +104,15 @@ def _missing_disks(record: NodeRecord, count: int, grace_s: float | None) -> Pro
         "data: mount them and check that storage.disks in its cfs.toml lists them, or replace "
         "them (cfs node replace-disk)"
     )
+    outlook = ""
     if grace_s is not None:
+        outlook = f"the missing data is rebuilt {grace_s:.0f} s after the failure (cfs admin jobs)"
         message += (
             f"; their data is rebuilt {grace_s:.0f} s after they went missing (cfs admin jobs)"
         )
-    return Problem(kinds.DISK_MISSING, message)
+    return Problem(
+        kinds.DISK_MISSING, message, Cause(Role.STORAGE, record.node.node_id, outlook=outlook)
+    )
 
 
 def _repairing(count: int) -> Problem:
@@ -115,6 +120,7 @@ def _repairing(count: int) -> Problem:
         kinds.GROUPS_INCOMPLETE,
         f"{count} placement groups have a member that is out: follow the repair with cfs "
         "admin jobs",
+        Effect(Role.STORAGE, "the missing data is being rebuilt (cfs admin jobs)"),
     )
 
 
@@ -124,11 +130,13 @@ def _no_spare(supply: Supply, names: str) -> Problem:
             kinds.REBUILD_BLOCKED,
             f"the data of {names}{supply.in_class} cannot be rebuilt, because too few devices are "
             f"left for the profile: bring back what has failed, or add {_disks(supply)}",
+            _NOT_REBUILT,
         )
     return Problem(
         kinds.REBUILD_BLOCKED,
         f"the data of {names}{supply.in_class} cannot be rebuilt, because no other machine is "
         f"available for it: bring back what has failed, or add a machine with {_disks(supply)}",
+        _NOT_REBUILT,
     )
 
 
@@ -138,6 +146,7 @@ def _no_room(supply: Supply, names: str, positions: int) -> Problem:
         f"about {_amount(supply, positions)} of the data of {names}{supply.in_class} cannot be "
         "rebuilt, because the remaining space is kept for clients: bring back what has failed, "
         f"add {_disks(supply)}, delete data, or raise critical_share",
+        Effect(Role.STORAGE, "the other disks have no room for all the missing data"),
     )
 
 

@@ -6,12 +6,14 @@ The sources are the open findings, and the record of data that still has an earl
 from __future__ import annotations
 
 from collections.abc import Mapping
+from types import MappingProxyType
 
 import msgspec
 
+from cfs.core.api.store import StoreStat
 from cfs.core.kv import Reader
 from cfs.core.root import findings, nodes
-from cfs.core.root.findings import FindingState
+from cfs.core.root.findings import FindingRecord, FindingState
 
 
 class Shortfalls(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,6 +30,8 @@ class Shortfalls(msgspec.Struct, frozen=True, kw_only=True):
     """For each of the other segments, the nodes whose fragment of it has an open finding."""
     faults: Mapping[bytes, frozenset[tuple[int, int]]] = {}
     """The same fragments as (node, index), because a node can have several."""
+    unplaced: frozenset[tuple[bytes, int, int]] = frozenset()
+    """Those, as (segment, node, index), that are not known to be on a working disk."""
     parities: Mapping[int, int] = {}
     """The lowest parity of the earlier profiles that data may still have, by storage class."""
     widths: Mapping[int, tuple[int, int]] = {}
@@ -37,8 +41,10 @@ class Shortfalls(msgspec.Struct, frozen=True, kw_only=True):
 NONE = Shortfalls()
 
 
-def read_shortfalls(kv: Reader) -> Shortfalls:
-    """Read the shortfalls from the state of the root group."""
+def read_shortfalls(
+    kv: Reader, stores: Mapping[int, StoreStat | None] = MappingProxyType({})
+) -> Shortfalls:
+    """Read the shortfalls from the state of the root group, and the nodes' last statistics."""
     stored = findings.read_findings(kv)
     unresolved = [f for f in stored if f.state == FindingState.OPEN]
     lost = {f.segment for f in unresolved if f.kind == findings.LOSS}
@@ -47,10 +53,13 @@ def read_shortfalls(kv: Reader) -> Shortfalls:
     }
     given_up = lost | accepted
     faults: dict[bytes, frozenset[tuple[int, int]]] = {}
+    unplaced: set[tuple[bytes, int, int]] = set()
     for finding in unresolved:
         segment = finding.segment
         if (node := findings.holder_of(finding)) and segment not in given_up:
             faults[segment] = faults.get(segment, frozenset()) | {(node, finding.index)}
+            if (store := stores.get(node)) and not _is_on_working_disk(finding, store):
+                unplaced.add((segment, node, finding.index))
     return Shortfalls(
         lost=frozenset(lost - {b""}),
         accepted=frozenset(accepted),
@@ -60,6 +69,19 @@ def read_shortfalls(kv: Reader) -> Shortfalls:
         ),
         damaged={name: frozenset(node for node, _ in found) for name, found in faults.items()},
         faults=faults,
+        unplaced=frozenset(unplaced),
         widths=nodes.earlier_widths(kv),
         parities=nodes.earlier_parities(kv),
+    )
+
+
+def _is_on_working_disk(finding: FindingRecord, store: StoreStat) -> bool:
+    """Return whether a finding names a working disk. That of a missing fragment names none.
+
+    A finding from before the node's last loss may be about a replaced disk with the same path.
+    """
+    return finding.seen_ms > store.lost_ms and any(
+        finding.where.endswith(f" {disk.name}") or f" on {disk.name}: " in finding.detail
+        for disk in store.disks
+        if disk.usable and not disk.hung
     )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cfs.core import levels
-from cfs.core.api.cluster import Node, NodeState
+from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.api.root import Heartbeat
 from cfs.core.api.store import DiskStat
 from cfs.core.place.capacity import slow_nodes
@@ -18,7 +18,7 @@ from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health import kinds
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.feature import Duty, Feature
-from cfs.fs.root.runtime.problems import Problem
+from cfs.fs.root.runtime.problems import Cause, Problem
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
@@ -81,7 +81,8 @@ class SlowDisks:
         for node, disk in self._disks():
             if disk.hung:
                 advice = f"the node serves without it; {_CHECK}, and replace it if it has failed"
-                yield Problem(kinds.DISK_HUNG, f"{describe(node.name, disk)}: {advice}")
+                cause = Cause(Role.STORAGE, node.node_id, disk.name)
+                yield Problem(kinds.DISK_HUNG, f"{describe(node.name, disk)}: {advice}", cause)
 
     def _slow(self) -> Iterator[Problem]:
         for node, disk in self._disks():

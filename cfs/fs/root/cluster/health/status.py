@@ -30,6 +30,7 @@ from cfs.core.root.settings import read_settings
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster import upgrade
 from cfs.fs.root.cluster.health import (
+    causes,
     conditions,
     layout,
     replication_lag,
@@ -145,7 +146,7 @@ class StatusBuilder:
         )
         troubles += survival.quorum_at_risk(cluster_map, nodes)
         troubles += conditions.unreachable(nodes, unreached) + self._lagging(nodes)
-        troubles += conditions.open_findings(state)
+        troubles += conditions.open_findings(state, known, absent)
         troubles += (
             *rebuilds.troubles(self._detector.in_maintenance),
             *conditions.losses(node_records, nodes),
@@ -187,6 +188,7 @@ class StatusBuilder:
             health=health(cluster_map, self._silent, troubles, absent, supply[0]),
             problems=tuple(map(str, troubles + notes)),
             problem_kinds=tuple(problem.kind.name for problem in troubles + notes),
+            causes=causes.lines(cluster_map, troubles + notes),
             workers=workers,
             tier=self._tier(),
             classes=classes,
@@ -202,7 +204,8 @@ class StatusBuilder:
 
     def _data_state(self, nodes: Iterable[NodeStatus], unreachable: Iterable[int]) -> _DataState:
         cluster_map, state, stored = self._view.map, self._replica.state, self._replica.nodes()
-        stores, known = survival.stores_of(nodes), read_shortfalls(state)
+        stores = survival.stores_of(nodes)
+        known = read_shortfalls(state, stores)
         supply = supplies(state, cluster_map, cluster_map.placement, stored, stores)
         rebuilds = Rebuilds(supply, stored, stores, read_settings(state))
         missing_devices = rebuilds.missing_devices()

@@ -27,7 +27,7 @@ from cfs.fs.root.cluster.health.conditions import join_names
 from cfs.fs.root.cluster.health.detector import disks_lacking, lacks_fragments
 from cfs.fs.root.cluster.health.shortfalls import NONE, Shortfalls
 from cfs.fs.root.cluster.health.supply import Stores
-from cfs.fs.root.runtime.problems import Problem
+from cfs.fs.root.runtime.problems import Effect, Problem
 
 WHOLE_NODE = FRAGMENTS_MAX
 """The number of lost fragments that stands for all that a node has."""
@@ -133,7 +133,8 @@ class Margins:
 
     Both are negative if it has lost too many, and equal unless a node holds a stack. Erasure-coded
     and replicated segments both survive as many losses as the profile has parity. Segments that
-    are lost already do not count. `lost` is as from `lost_positions`.
+    are lost already do not count, and a faulty fragment that may be on a lost disk counts once.
+    `lost` is as from `lost_positions`.
     """
 
     def __init__(
@@ -152,7 +153,9 @@ class Margins:
         faults: dict[int, list[Counter[int]]] = {}
         for segment, found in known.faults.items():
             group = classes.group_of_segment(cluster_map, segment)
-            faults.setdefault(group, []).append(Counter(node for node, _ in found))
+            unplaced = Counter(node for node, at in found if (segment, node, at) in known.unplaced)
+            counted = Counter({node: min(n, lost.get(node, 0)) for node, n in unplaced.items()})
+            faults.setdefault(group, []).append(Counter(node for node, _ in found) - counted)
         for each, groups in classes.pools(cluster_map, len(cluster_map.placement)):
             parity = each.profile.parity
             earlier = min(parity, known.parities.get(each.number, parity))
@@ -262,17 +265,20 @@ def endangered(
             f"{_groups(lost, margins)} have lost too many members, and some data may be "
             f"unreadable: {advice}"
         )
-        problems.append(Problem(kinds.DATA_UNREADABLE, message))
+        effect = Effect(Role.STORAGE, "some data may be unreadable")
+        problems.append(Problem(kinds.DATA_UNREADABLE, message, effect))
     if at_risk := margins.count(0):
         message = f"{_groups(at_risk, margins)} cannot survive another failure: {advice}"
-        problems.append(Problem(kinds.DATA_BARE, message))
+        effect = Effect(Role.STORAGE, "" if lost else "some data cannot survive another failure")
+        problems.append(Problem(kinds.DATA_BARE, message, effect))
     if not problems:
         fewest = min(margins)
         message = (
             f"{_groups(margins.count(fewest), margins)} can lose only {fewest} more of their "
             f"members: {advice}"
         )
-        problems.append(Problem(kinds.DATA_THINNER, message))
+        text = f"some data survives only {fewest} more failure{'s' * (fewest > 1)}"
+        problems.append(Problem(kinds.DATA_THINNER, message, Effect(Role.STORAGE, text)))
     return tuple(problems)
 
 
@@ -313,7 +319,8 @@ def quorum_at_risk(cluster_map: ClusterMap, nodes: Sequence[NodeStatus]) -> tupl
     advice = f"start {join_names(names)}" if names else "their replicas are catching up"
     count = f"{len(at_risk)} of {len(cluster_map.groups)} metadata groups"
     message = f"{count} cannot survive another metadata node failure: {advice}"
-    return (Problem(kinds.METADATA_BARE, message),)
+    effect = Effect(Role.META, "the metadata cannot survive another failure")
+    return (Problem(kinds.METADATA_BARE, message, effect),)
 
 
 def _remedies(missing: Iterable[Absence]) -> list[str]:

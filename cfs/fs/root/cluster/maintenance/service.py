@@ -146,7 +146,7 @@ class Maintenance:
                 leaving=leaving,
                 absent=absent,
                 lacking=survival.lost_positions(faulty) | survival.unconfirmed(stored),
-                known=read_shortfalls(self._replica.state),
+                known=read_shortfalls(self._replica.state, survival.stores_of(statuses)),
             )
 
     def _describe(self, window: Window) -> admin.MaintenanceWindow:

@@ -1,0 +1,149 @@
+"""The status counts each lost fragment once, and has one line for each cause."""
+
+import pytest
+import trio
+
+from cfs.core.api.scrub import Finding
+from cfs.core.root import commands, findings
+from cfs.fs.root.cluster.health import audiences
+from tests.unit.fs.root.promises.stage import disk, staged
+
+ONE_MACHINE = ((100,) * 3,)
+FAILED = "disk /s1/{} failed (EIO) and accepts no changes: replace it"
+BARE = "some data cannot survive another failure"
+
+
+def fail(stage, *numbers):
+    warnings = []
+    for number in numbers:
+        stage.change_disk("s1", number - 1, usable=False)
+        warnings += [f"disk /s1/{number}: EIO: check its health", FAILED.format(number)]
+    stage.nodes["s1"].store = {"warnings": tuple(warnings)}
+
+
+async def find(stage, *faults):
+    """Report faults of one segment's fragments on s1, each as its index, place and detail."""
+    node_id = stage.nodes["s1"].node_id
+    found = tuple(
+        Finding(
+            kind=findings.FRAGMENT,
+            key=f"fragment 00.{index} {node_id}",
+            where=where,
+            detail=detail,
+            segment=bytes(16),
+            index=index,
+        )
+        for index, where, detail in faults
+    )
+    await stage.replica.propose(commands.NoteFindings(findings=found, now_ms=stage.now_ms))
+
+
+async def status_of(stage):
+    await trio.sleep(2)
+    return await stage.server.status.build()
+
+
+def on_disk(number, index=0):
+    return index, "s1", f"fragment 00.{index} on /s1/{number}: its checksum does not match"
+
+
+MISSING = (0, "s1", "it is missing from its stripe")
+
+
+@pytest.mark.parametrize("fault", [on_disk(1), (0, "s1 /s1/1", "EIO"), MISSING])
+@pytest.mark.parametrize(("disks", "profile"), [(3, (2, 1)), (6, (4, 2))])
+def test_a_fault_on_the_failed_disk_is_no_second_loss(tmp_path, fault, disks, profile):
+    async def scenario(stage):
+        fail(stage, 1)
+        await find(stage, fault)
+        status = await status_of(stage)
+        assert status.disks_survive == profile[1] - 1
+        assert "data_unreadable" not in status.problem_kinds
+        assert {"disk_complaint", "disk_missing", "damage_open"} <= set(status.problem_kinds)
+        (line,) = status.causes
+        assert line.startswith(f"storage node s1: {FAILED.format(1)}; meanwhile ")
+        assert (BARE if disks == 3 else "survives only 1 more failure") in line
+
+    staged(machines=((100,) * disks,), profile=profile)(scenario)(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "faults",
+    [
+        [on_disk(2)],
+        [(0, "s1 /s1/2", "EIO")],
+        [MISSING, (1, *MISSING[1:])],
+        [MISSING, on_disk(3, 1)],
+    ],
+)
+def test_a_fault_beside_the_failed_disk_is_a_second_loss(tmp_path, faults):
+    async def scenario(stage):
+        fail(stage, 1)
+        await find(stage, *faults)
+        status = await status_of(stage)
+        assert status.disks_survive == -1
+        assert all("some data may be unreadable" in line for line in status.causes)
+
+    staged(machines=ONE_MACHINE)(scenario)(tmp_path)
+
+
+@staged(machines=ONE_MACHINE)
+async def test_a_fault_on_a_replaced_disk_is_no_second_loss(stage):
+    stage.is_slow = True
+    await find(stage, on_disk(1))
+    await trio.sleep(1)
+    stage.nodes["s1"].disks[0] = disk("/s1/1", lost_ms=stage.now_ms)
+    stage.nodes["s1"].store = {"lost_ms": stage.now_ms}
+    status = await status_of(stage)
+    assert status.disks_survive == 0
+    (line,) = status.causes
+    assert "may have lost fragments" in line
+
+
+@staged(machines=ONE_MACHINE)
+async def test_a_fault_alone_is_a_cause(stage):
+    await find(stage, MISSING)
+    status = await status_of(stage)
+    assert status.disks_survive == 0
+    (line,) = status.causes
+    assert line.startswith("1 faults are open")
+    assert line.endswith(BARE)
+
+
+@staged(machines=((100,) * 7,), profile=(4, 2))
+async def test_each_failed_disk_has_a_line_and_other_problems_keep_theirs(stage):
+    fail(stage, 1, 2)
+    stage.nodes["m2"].ahead_ms = 60_000
+    first, second, clock = (await status_of(stage)).causes
+    assert (FAILED.format(1) in first, FAILED.format(2) in second) == (True, True)
+    assert (BARE in first, BARE in second, "clock" in clock) == (True, True, True)
+
+
+@staged()
+async def test_a_disk_that_is_missing_without_a_word_has_a_line(stage):
+    stage.nodes["s1"].disks[0] = disk("/s1/other")
+    (line,) = (await status_of(stage)).causes
+    assert "lacks 1 of 1 disks" in line
+    assert line.count("is rebuilt") == 1
+
+
+@staged(machines=((100,),) * 3)
+async def test_a_machine_that_is_down_has_one_line(stage):
+    await stage.admin("node_set", node="m2", host="s1", port=8)
+    await stage.stop("m2", "s1")
+    status = await status_of(stage)
+    assert len(status.problems) > 4
+    (line,) = status.causes
+    assert line.startswith("meta node m2 and storage node s1 on s1 are down: start that machine")
+    assert all(text in line for text in (BARE, "the metadata cannot", "new data is replicated"))
+    assert audiences.for_default_volume(status, stage.server.status.problems).causes == (line,)
+
+
+@staged(machines=((100,),) * 2)
+async def test_an_effect_without_its_cause_keeps_its_line(stage):
+    await stage.stop("m2")
+    status = await status_of(stage)
+    assert "profile_unfilled" in status.problem_kinds
+    down, unfilled = status.causes[:2]
+    assert down.endswith("replace it; meanwhile the metadata cannot survive another failure")
+    assert "the profile 2+1 needs 3" in unfilled
