@@ -117,7 +117,7 @@ def test_the_successor_starts_in_the_unit(monkeypatch, daemon_unit, own_unit, ma
     monkeypatch.setattr(remount, "daemons", lambda _: [old])
     monkeypatch.setattr(remount, "is_own", lambda _: True)
     monkeypatch.setattr(remount, "unit_of", lambda pid: daemon_unit if pid == old.pid else own_unit)
-    monkeypatch.setattr(units, "_property", lambda _, name: properties[name])
+    monkeypatch.setattr(units, "property_of", lambda _, name: properties[name])
     monkeypatch.setattr(units, "reload", lambda _: taken.append("reload"))
     monkeypatch.setattr(units, "enter_unit_of", lambda _: taken.append("enter"))
     monkeypatch.setattr(remount, "_start_successor", lambda *_: taken.append("start"))
