@@ -48,6 +48,7 @@ from cfs.fs.client.leases import lock_table
 from cfs.fs.client.leases.recall import Recalls as ClientRecalls
 from cfs.fs.client.leases.states import Leases as ClientLeases
 from cfs.fs.client.loans import Loan
+from cfs.fs.client.locking import Locking
 from cfs.fs.client.programs import Programs
 from cfs.fs.client.shards.session import Session
 from cfs.fs.data.fetcher import Fetcher
@@ -453,6 +454,24 @@ def turn_locks_not_reported() -> None:
         return original(self, ino, lane)
 
     lock_table.LockTable.report = report  # type: ignore[method-assign]
+
+
+@bug(
+    "a request that must not wait is refused while another client has the WRITE lease",
+    lock=9,
+    file=0,
+    tree=0,
+    **TURNS,
+    finds="refused without a holder",
+)
+def leases_refuse_locks() -> None:
+    async def take(self: Any, op: Any, record: Any, *, wait: bool) -> bool:
+        if wait:
+            return await original(self, op, record, wait=wait)
+        await self._request(op, record, self.client.deadline())
+        return True
+
+    original, Locking._take = Locking._take, take  # type: ignore[method-assign]
 
 
 # --- exactly once, transactions

@@ -6,16 +6,21 @@ make changes must not be on record as suspended.
 
 From level 9 a loss without a rival is a violation too. A leader may revoke a lock only on a file
 that another client has tried to lock, and may not expire the session of a running client.
+
+A request that does not wait may be refused a lock only if another owner has held or requested one
+meanwhile. A dead client may have, and so may one whose blanket lock a fault keeps on record.
 """
 
 from __future__ import annotations
 
+import errno
 import math
 from collections import defaultdict
 from functools import partial
 from typing import Any
 
 from cfs.core import levels
+from cfs.core.errors import FsError
 from cfs.core.meta import commands, read
 from tests.sim.engine import CURRENT, before_each_step
 
@@ -35,11 +40,47 @@ class LeaseWatch:
         """For each shard and session, a log index and the leases that were suspended at it."""
         self._lockers: defaultdict[int, set[int]] = defaultdict(set)
         """The sessions that have tried to lock each inode."""
+        self._requests: dict[tuple[Any, int, tuple[bool, int]], bool] = {}
+        """By client, inode and owner, whether a running request for a lock has had a rival."""
+        self._all: list[tuple[Any, Any]] = []
+        """The process and the client of every client that has ever run."""
         before_each_step(self._step)
 
     def add(self, machine: Any, files: Any) -> None:
         """Watch the client that a machine has started."""
         self._clients[machine] = machine.life, files.client
+        self._all.append(self._clients[machine])
+        files.setlk = partial(self._setlk, files.client, files.setlk)
+
+    async def _setlk(
+        self, client: Any, setlk: Any, ino: int, owner: int, *lock: int, **options: Any
+    ) -> None:
+        request = client, ino, (options.get("flock", False), owner)
+        self._requests[request] = self._has_rival(*request)
+        is_checked = not options["wait"] and client.session.level() >= levels.CLOSING_LOCKS
+        try:
+            await setlk(ino, owner, *lock, **options)
+        except FsError as error:
+            if is_checked and error.errno == errno.EAGAIN:
+                self._cluster.trace.counts["lock refusals checked"] += 1
+                if not self._requests.get(request, True):
+                    self._cluster.watch.violate(f"a lock was refused without a holder: {error}")
+            raise
+        finally:
+            self._requests.pop(request, None)
+
+    def _has_rival(self, asker: Any, ino: int, owner: tuple[bool, int]) -> bool:
+        has_faults = any(name.startswith("fault ") for name in self._cluster.trace.counts)
+        for life, client in self._all:
+            is_blocking = has_faults and client is not asker and client.locks.has_state(ino)
+            records = client.locks.of(ino).items()
+            others = (record for key, record in records if (client, key) != (asker, owner))
+            is_gone = not life.alive or client.session._stopped
+            if is_blocking or any(record.ranges or record.busy for record in others):
+                return True
+            if is_gone and client.session.id in self._lockers[ino]:
+                return True
+        return False
 
     def _step(self, task: Any) -> None:
         machine = task.context.get(CURRENT)
@@ -53,6 +94,8 @@ class LeaseWatch:
                     revocations._propose = partial(self._propose, leader, revocations._propose)
         elif machine in self._clients:
             life, client = self._clients[machine]
+            for request in [r for r, has_rival in self._requests.items() if not has_rival]:
+                self._requests[request] = self._has_rival(*request)
             if life.alive and not client.session._stopped:
                 self._check(machine, client)
 

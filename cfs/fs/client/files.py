@@ -182,6 +182,7 @@ class Files:
         del context, payload
         if request.closing:
             await self._handles.finish_closes(request.closing)
+            await self.client.locks.handed_back(request.closing)
             return meta.RecallReply()
         client = self.client
         if request.written:

@@ -17,6 +17,7 @@ from cfs.core.api.methods import META_GETLOCK, META_LOCKWAIT
 from cfs.core.errors import CfsError, DeadlineExceeded, FsError
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.client import Client
+from cfs.fs.client.leases.lock_table import names_no_program
 from cfs.fs.client.locking import PAUSE_MAX_S, PAUSE_MIN_S
 from cfs.net.tasks import run_all, try_start
 
@@ -41,11 +42,14 @@ class HostLocks:
             except FsError as error:
                 if error.errno != errno.EAGAIN:
                     raise
-                if "keeper" not in error.detail:
+                is_kept = "keeper" in error.detail
+                if not is_kept and (op.waits or not names_no_program(error)):
                     return False
             else:
                 return True
-            await self.conflict(op)  # makes the lease holder register its local locks
+            # This makes the lease holder register its local locks.
+            if await self.conflict(op) is not None and not is_kept:
+                return False
             await trio.sleep(pause_s)
             pause_s = min(PAUSE_MAX_S, 2 * pause_s)
         raise DeadlineExceeded(f"inode {op.ino}: other clients did not release its lease in time")

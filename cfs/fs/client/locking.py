@@ -41,7 +41,7 @@ from cfs.fs.client.client import Client
 from cfs.fs.client.databases import connected_processes
 from cfs.fs.client.handles import Handles
 from cfs.fs.client.inodes.owner_locks import Owner, OwnerLocks
-from cfs.fs.client.leases.lock_table import restoring
+from cfs.fs.client.leases.lock_table import names_no_program, restoring
 from cfs.fs.client.numbers import SNAPSHOT_BIT
 from cfs.net.log import LOG
 from cfs.net.tasks import try_start
@@ -368,7 +368,7 @@ class Locking:
     async def _take(self, op: Lock, record: OwnerLocks, *, wait: bool) -> bool:
         """Request a file lock from the metadata shard, and return whether it was granted.
 
-        A conflict returns False with `wait`, and raises EAGAIN without it.
+        A conflict returns False with `wait`. Without it, a program's lock raises EAGAIN.
         """
         deadline = self.client.deadline()
         pause_s, is_final = PAUSE_MIN_S, wait or not self._can_await_closes()
@@ -381,14 +381,14 @@ class Locking:
                 rival = self.client.locks.rival(error)
                 if op.kind == LockKind.WRITE and rival is not None:
                     self.client.locks.conflicted(op.ino)
-                if "keeper" in error.detail:
-                    await self._ask_holders(op, deadline)
-                    await trio.sleep(pause_s)
-                    pause_s, is_final = min(PAUSE_MAX_S, 2 * pause_s), True
-                    continue
-                if rival is not None and not is_final and not await self._ask_holders(op, deadline):
-                    is_final = True
-                    continue
+                is_kept = "keeper" in error.detail
+                is_unsure = is_kept or (not wait and names_no_program(error))
+                if is_unsure or (rival is not None and not is_final):
+                    holder = await self._ask_holders(op, deadline)
+                    if holder is None or is_kept:
+                        await trio.sleep(pause_s if is_unsure else 0)
+                        pause_s, is_final = min(PAUSE_MAX_S, 2 * pause_s), True
+                        continue
                 if op.flock and record.ranges:
                     # per flock(2), a refused or blocked conversion drops the old lock
                     await self._unlock(op.ino, op.owner, op.start, op.end, flock=True)
@@ -419,7 +419,7 @@ class Locking:
         except BaseException:
             # The request may still take effect, so queue its undo behind it.
             for undo in restoring(op, record.ranges):
-                lane.enqueue(undo)
+                locks.handing_back(op.ino, lane.enqueue(undo))
             record.unsure = True
             raise
         record.ranges = set_range(record.ranges, op.start, op.end, op.kind, op.pid)

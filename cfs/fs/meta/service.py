@@ -23,7 +23,7 @@ from cfs.core.api.entry_checks import CheckEntries, OutdatedEntries
 from cfs.core.api.gateways import GetReceipt, Receipt
 from cfs.core.api.insight import GetContended, GetHolders
 from cfs.core.api.layout import Layouts, LayoutsReply
-from cfs.core.api.locking import LOCK_GRACE_S, SILENT_SESSION_S, LockGraph, LockGraphReply
+from cfs.core.api.locking import BLANKET, LOCK_GRACE_S, SILENT_SESSION_S, LockGraph, LockGraphReply
 from cfs.core.api.methods import (
     META_ACCESSED,
     META_CHANGED,
@@ -508,10 +508,9 @@ class MetaService:
                 reply = await find()
             if reply.holder is not None and request.awaits_closes:
                 await await_closes(request, leader.locks, leader.table)
-                if leader.locks.first_conflict(request) != msgspec.structs.replace(
-                    reply.holder, name=""
-                ):
-                    return await find()
+                holder = msgspec.structs.replace(reply.holder, name="")
+                if holder.owner == BLANKET or leader.locks.first_conflict(request) != holder:
+                    return await find()  # which also recalls a lease that was taken meanwhile
             return reply
 
         return find_live()

@@ -310,12 +310,10 @@ class LockTable:
         if blanket is not None and blanket.holders:
             await self._ordering.before_unlock(ino, blanket.holders, deadline, for_recall=True)
         self._hand_back(ino)
-        last = self._handing_back.get(ino)
-        if last is not None:
-            with trio.move_on_at(deadline):
-                await last.done.wait()
-            if not last.done.is_set():
-                raise DeadlineExceeded(f"inode {ino}: timed out reporting its locks")
+        with trio.move_on_at(deadline):
+            await self.handed_back(ino)
+            return
+        raise DeadlineExceeded(f"inode {ino}: timed out reporting its locks")
 
     async def settle_all(self, deadline: float) -> None:
         """Report all local locks to the metadata shards and wait for the replies."""
@@ -334,8 +332,17 @@ class LockTable:
         waiting = self.report(ino, lane)
         if blanket is not None:
             waiting += [lane.enqueue(op) for op in _blanket_locks(ino, _NONE)]
-        self._handing_back[ino] = waiting[-1]
-        try_start(self._nursery, self._await_hand_back, ino, waiting[-1])
+        self.handing_back(ino, waiting[-1])
+
+    def handing_back(self, ino: int, last: PendingOp) -> None:
+        """Note the last of some queued operations that correct the shard's record of the locks."""
+        self._handing_back[ino] = last
+        try_start(self._nursery, self._await_hand_back, ino, last)
+
+    async def handed_back(self, ino: int) -> None:
+        """Wait for the operations that have been passed to `handing_back` so far."""
+        if (last := self._handing_back.get(ino)) is not None:
+            await last.done.wait()
 
     async def _await_hand_back(self, ino: int, last: PendingOp) -> None:
         await last.done.wait()
@@ -567,6 +574,11 @@ class LockTable:
 
 def _blanket_locks(ino: int, kind: int) -> list[Lock]:
     return [Lock(ino=ino, owner=BLANKET, kind=kind, flock=f, waits=True) for f in (False, True)]
+
+
+def names_no_program(refusal: CfsError) -> bool:
+    """Return whether a lock was refused for a lease, a blanket lock or the turn of a waiter."""
+    return refusal.detail.get("owner", BLANKET) == BLANKET
 
 
 def _weakens(op: Lock, held: tuple[Range, ...]) -> bool:

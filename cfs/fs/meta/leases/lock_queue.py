@@ -11,8 +11,10 @@ holder may be waiting for that request, as a job does for a step that shares its
 locks can form a cycle, and a cycle of POSIX locks is refused with EDEADLK. `lock_graph` finds
 cycles across shards.
 
-A blocking session that is presumed dead loses its locks on the file (`revocations`). A
-client with WRITE on the file may have granted locks locally, so that lease is recalled before the
+A blocking session that is presumed dead loses its locks on the file (`revocations`). One of the
+cluster's own jobs has no grace period, because no program relies on its locks.
+
+A client with WRITE on the file may have granted locks locally, so that lease is recalled before the
 queue applies. From level 7, a client that has got its lock may take a blanket lock ahead of the
 waiters, for one turn (`turns`). They recall its lease, which ends the blanket lock.
 """
@@ -40,8 +42,10 @@ from cfs.core.api.meta import (
     LockWaitReply,
 )
 from cfs.core.errors import FsError, NotLeader
+from cfs.core.ids import ROOT_INO
 from cfs.core.lock_hosts import is_host
 from cfs.core.meta import read
+from cfs.fs.meta.leases.leases import LeaseTable
 from cfs.fs.meta.leases.recalls import Recalls
 from cfs.fs.meta.leases.revocations import Revocations
 from cfs.fs.meta.replicas.host import Group
@@ -137,7 +141,10 @@ class Waiter:
 class LockQueue:
     """The file lock waiters of one metadata shard leader."""
 
-    def __init__(self, *, group: Group, recalls: Recalls, revocations: Revocations) -> None:
+    def __init__(
+        self, *, group: Group, table: LeaseTable, recalls: Recalls, revocations: Revocations
+    ) -> None:
+        self._table = table
         self._group = group
         self._term = group.term
         self._revocations = revocations
@@ -225,6 +232,20 @@ class LockQueue:
             if w.session != session and not w.expired(now)
         )
         return next(itertools.chain(read.locks_of_others(state, ino, session), requested), None)
+
+    def is_of_job(self, ino: int, session: int) -> bool:
+        """Return whether a session's locks on a file are those of one of the cluster's jobs.
+
+        The locks on the root directory are the claims of all clients, and so of gateways too.
+        """
+        record = read.session(self._group.state, session)
+        return ino != ROOT_INO and record is not None and record.no_grace
+
+    def is_ending(self, ino: int, holder: LockHolder) -> bool:
+        """Return whether a lock is a blanket lock whose client has stopped granting locks."""
+        return (
+            holder.owner == BLANKET and read.write_lease(self._group.state, ino) != holder.session
+        )
 
     # --- effects of client operations on waiters
 
@@ -422,10 +443,17 @@ class LockQueue:
         """Revoke the locks of a file's dead holders; return whether there were any."""
         expired = False
         for session in sorted({h.session for h in holders if not is_host(h.session)}):
-            if self._revocations.is_dead(session, self._recalls.term_over_at):
+            if self._is_dead(ino, session):
                 await self._revocations.revoke_locks(self._group.state, session, ino)
                 expired = True
         return expired
+
+    def _is_dead(self, ino: int, session: int) -> bool:
+        term_over_at, entry = self._recalls.term_over_at, self._table.sessions.get(session)
+        is_silent = trio.current_time() >= (entry.trusted_until() if entry else term_over_at)
+        return self._revocations.is_dead(session, term_over_at) or (
+            is_silent and self.is_of_job(ino, session)
+        )
 
 
 def _acquires(op: Any) -> bool:

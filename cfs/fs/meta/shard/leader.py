@@ -216,7 +216,9 @@ class ShardLeader:
             revocations=self.revocations,
             turns=self.turns,
         )
-        self.locks = LockQueue(group=group, recalls=self.recalls, revocations=self.revocations)
+        self.locks = LockQueue(
+            group=group, table=self.table, recalls=self.recalls, revocations=self.revocations
+        )
         self.contention = Contention()
         self.recalls.on_recalled = self.contention.recalled
         self.silences = Silences(

@@ -20,6 +20,7 @@ import errno
 import stat
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -185,14 +186,16 @@ class Installer:
             phase = await self._record(journal, _BUILDING, steps)
             await self._build(steps, source, reuse)
             await self._record(journal, _BUILDING, steps)
-            async with self._locked(steps):
+            async with self._locked(steps) as require_locks:
                 phase = await self._advance(journal, phase, _SWAPPING)
                 await self._files.sync()
                 begun: list[Step] = []
                 try:
                     await self._require_unchanged(base, watched, ())
+                    require_locks()
                     await self._swap(steps, begun)
                     await self._verify(steps, base, watched)
+                    require_locks()
                 except (_Obstacle, FsError):
                     await self._undo(begun)
                     phase = await self._advance(journal, phase, _UNDONE)
@@ -252,8 +255,11 @@ class Installer:
             step.after = await self._live.fingerprint(built)
 
     @asynccontextmanager
-    async def _locked(self, steps: list[Step]) -> AsyncIterator[None]:
-        """Lock the files being replaced, to exclude and detect applications that use file locks."""
+    async def _locked(self, steps: list[Step]) -> AsyncIterator[Callable[[], None]]:
+        """Lock the files being replaced, to exclude and detect applications that use file locks.
+
+        The yielded function raises _Obstacle if a program has taken a lock over during a stall.
+        """
         held: list[tuple[int, bool]] = []
         try:
             lockable = list((await self._lockable(steps)).items())
@@ -271,11 +277,17 @@ class Installer:
                             raise
                         raise _Obstacle(_in_use(path)) from None
                     held.append((ino, flock))
-            yield
+            yield partial(self._require_locks, lockable[:LOCKS_MAX])
         finally:
             for ino, flock in held:
                 with suppress(FsError):  # the file is gone, and its locks with it
                     await self._lock(ino, LockKind.NONE, flock=flock)
+
+    def _require_locks(self, locked: list[tuple[int, bytes]]) -> None:
+        for ino, path in locked:
+            record = self._files.client.locks.of(ino).get((False, LOCK_OWNER))
+            if record is None or not record.ranges:  # all locks on a file are lost together
+                raise _Obstacle(_in_use(path))
 
     async def _lock(self, ino: int, kind: LockKind, *, flock: bool) -> None:
         await self._files.setlk(ino, LOCK_OWNER, 0, OFFSET_MAX, kind, 0, wait=False, flock=flock)

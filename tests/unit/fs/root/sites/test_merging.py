@@ -503,3 +503,43 @@ def test_no_journal_is_written_that_a_recovery_would_ignore(
         assert ["too many" in c.reason for c in conflicts.values()] == ([] if is_merged else [True])
 
     with_sites(scenario)
+
+
+def test_the_locks_of_an_interrupted_failback_set_nothing_aside() -> None:
+    common = files("/d/x", "/d/y")
+
+    async def scenario(sites: Sites) -> None:
+        await sites.diverge(common)
+        await edit(sites.a, dict.fromkeys(common, "a"))
+        earlier = await sites.right.client("earlier", serves_programs=False)
+        ino = (await earlier.walk("/d/x")).ino
+        await earlier.setlk(ino, install.LOCK_OWNER, 0, OFFSET_MAX, LockKind.WRITE, 0, wait=False)
+        sites.right.cut.add("earlier")
+        assert not await sites.merge()
+        assert await contents(sites.b) == dict.fromkeys(common, "a")
+
+    with_sites(scenario)
+
+
+def test_a_failback_that_loses_a_lock_in_a_stall_replaces_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    common, swap = files("/d/x"), install.Installer._swap
+
+    async def scenario(sites: Sites) -> None:
+        await sites.diverge(common)
+        await edit(sites.a, dict.fromkeys(common, "a"))
+        program = await sites.right.client("program")
+        ino = (await program.walk("/d/x")).ino
+
+        async def swap_after_a_stall(*arguments: Any) -> None:
+            sites.right.cut.add("b")
+            await program.setlk(ino, 7, 0, OFFSET_MAX, LockKind.WRITE, 1, wait=True)
+            sites.right.cut.clear()
+            await swap(*arguments)
+
+        monkeypatch.setattr(install.Installer, "_swap", swap_after_a_stall)
+        assert len(await sites.merge()) == 1
+        assert (await program.walk("/d/x")).ino == ino
+
+    with_sites(scenario)
