@@ -8,6 +8,7 @@ delegated to it.
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import os
 import stat
@@ -16,6 +17,7 @@ from typing import Any
 
 import trio
 
+from cfs.core import levels
 from cfs.core.ids import Ino, shard_of
 from cfs.fs.client.files import Files
 from tests.crash import points
@@ -33,13 +35,14 @@ CLIENT, READER = "client1", "reader"
 class BaseCluster:
     """The simulated cluster that each crash test forks, with its test directories and client."""
 
-    is_newest = False
-    """Whether the cluster is at the newest feature level, and not at the first."""
+    level = levels.newest()
+    """The feature level of the cluster."""
 
     def __init__(self, clock: Any) -> None:
         self.clock = clock
         self.trace = Trace(clock)
-        self.cluster = Cluster(seed="crash", shape=SHAPE, clock=clock, trace=self.trace)
+        shape = dataclasses.replace(SHAPE, level=self.level)
+        self.cluster = Cluster(seed="crash", shape=shape, clock=clock, trace=self.trace)
         self.layouts: dict[str, dict[str, bytes]] = {}
         self.given = trio.Event()
         self.prepared = trio.Event()
@@ -66,10 +69,6 @@ class BaseCluster:
     async def boot(self, nursery: trio.Nursery) -> None:
         """Create a crash test's simulated cluster, initial files and client; wait until idle."""
         await self.cluster.make(nursery)
-        if self.is_newest:
-            await self.quiet()  # until all nodes have reported their software
-            await self.cluster.operator.command("upgrade_finish", shut_out=False)
-            await self.cluster.wait_healthy(60)
         await self.cluster.client(self.cluster.new_client("operator"), self._prepare)
         machine = self.cluster.new_client(CLIENT)
         waiting = trio.Event()
@@ -124,9 +123,8 @@ class BaseCluster:
                 await files.write_file(path, b"warm")
                 parent = await files.walk(path.rpartition(b"/")[0])
                 await files.unlink(parent.ino, b"warm")
-        if self.is_newest:  # this lease is suspended when a case begins
-            foo = await files.walk(b"/%s/foo" % self.layouts["near"]["A"])
-            await files.setattr(foo.ino, size=foo.size)
+        foo = await files.walk(b"/%s/foo" % self.layouts["near"]["A"])
+        await files.setattr(foo.ino, size=foo.size)  # this lease is suspended when a case begins
         await files.sync()
 
     async def _work(self, files: Files) -> None:

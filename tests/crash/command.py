@@ -24,6 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from cfs.core import levels
 from tests.crash.base import BaseCluster
 from tests.crash.crash import KINDS, Choice, run_cases, to_pipe
 from tests.crash.table import Case, sequences
@@ -52,7 +53,7 @@ def main(arguments: list[str]) -> int:
         kinds = tuple(args.kind or KINDS)
         return Choice(point=args.point, kinds=kinds, show=args.trace, keep=keep)
 
-    BaseCluster.is_newest = args.newest_level
+    BaseCluster.level = args.level
     if args.bug:
         BUGS[args.bug].apply()
     limit = time.monotonic() + 60 * args.minutes if args.minutes else None
@@ -74,7 +75,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--cases", type=float, default=1.0, help="fraction of the cases to run")
     parser.add_argument("--share", type=float, default=1.0, help="fraction of the points to test")
     parser.add_argument("--one-kind", action="store_true", help="one kind of crash at each point")
-    parser.add_argument("--newest-level", action="store_true", help="instead of feature level 1")
+    parser.add_argument("--level", type=int, default=levels.newest(), help="the feature level")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--minutes", type=float, help="stop after this many minutes")

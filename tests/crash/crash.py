@@ -283,6 +283,7 @@ class CaseRun:
         why = checks.unsettled(cluster)
         while why is not None and trio.current_time() < limit:
             await trio.sleep(0.1)
+            await checks.end_parked_with_orphans(cluster)
             why = checks.unsettled(cluster)
         if why is not None:
             return [f"not quiescent: {why}"]

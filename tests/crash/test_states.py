@@ -63,13 +63,13 @@ def test_seeded_bugs_are_found(bug, case):
 @pytest.mark.acceptance
 def test_changes_under_a_resumed_lease():
     case = "near: append A/foo 200; rename A/foo A/new"
-    print(crash("--case", case, "--one-kind", "--newest-level"))
+    print(crash("--case", case, "--one-kind"))
 
 
 @pytest.mark.acceptance
 def test_synced_changes_in_a_queue_journal():
     case = "near: mkdir A/d; create A/d/x; fsyncdir A/d; rename A/d/x A/d/y; fsyncdir A/d"
-    arguments = ("--case", case, "--newest-level")
+    arguments = ("--case", case)
     print(crash(*arguments))
     assert "lacks" in crash(
         *arguments, "--bug", "queue_not_replayed", "--kind", "client", finds=True

@@ -5,6 +5,7 @@ The checks only read and repair nothing. They return violations as strings for t
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import stat
@@ -160,15 +161,20 @@ def unsettled(cluster: Any) -> str | None:
     return None
 
 
-def parked_with_orphans(cluster: Any) -> list[int]:
-    """Return the silent sessions whose records keep an unlinked inode."""
+async def end_parked_with_orphans(cluster: Any) -> None:
+    """End the silent sessions whose records keep an unlinked inode, as an operator would.
+
+    A machine that has lost power otherwise keeps its unlinked files for a week.
+    """
     parked = set()
     for group in leaders(cluster).values():
         for session, record in read.sessions(group.state).items():
             inodes = (group.state.get(keys.inode(ino)) for ino in record.pins)
             if record.open and any(value and not INODE.decode(value).nlink for value in inodes):
                 parked.add(session)
-    return sorted(parked)
+    for session in sorted(parked):
+        with contextlib.suppress(CfsError):
+            await cluster.operator.command("session_end", session=session)
 
 
 def tree(cluster: Any) -> list[str]:

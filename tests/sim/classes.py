@@ -174,7 +174,6 @@ def among_faults(seed: int) -> None:
         for kind in kinds
     ]
     shape = Shape(storages=5, shards=2, groups=2)
-    # With `logs`, the run begins by raising the feature level.
     plan = {"logs": 3}
     report = run.run_seed(
         run.Options(seed=seed, work_s=WORK_S, schedule=schedule, shape=shape, plan=plan)

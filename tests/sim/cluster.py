@@ -13,9 +13,11 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import msgspec
 import trio
 
 from cfs.cli.commands.rebuild_meta import starting_terms
+from cfs.core import levels
 from cfs.core.api.cluster import Node, NodeState, Profile, Role
 from cfs.core.api.root import GetStatus
 from cfs.core.errors import CfsError
@@ -55,6 +57,8 @@ class Shape:
     capacity: int = 1 << 30
     disks: tuple[tuple[int, ...], ...] = ()
     """The sizes of the disks of the first storage nodes. The others have one of `capacity`."""
+    level: int = levels.newest()
+    """The feature level at which the cluster is created."""
 
     @staticmethod
     def draw(rng: random.Random) -> Shape:
@@ -172,7 +176,7 @@ class Cluster:
             secrets={records.SECRET_CA: b"", **inherited},
             volume_key=volume_key,
         )
-        self.first_map = map_after(genesis)
+        self.first_map = msgspec.structs.replace(map_after(genesis), level=shape.level)
         self.enrol(first, 1, genesis=commands.encode(genesis))
         await self.start(name)
         nursery.start_soon(self._supervise, first)
@@ -444,7 +448,7 @@ class Cluster:
             if states.get(machine.name) != NodeState.IN:
                 return f"{machine.name} is {states.get(machine.name)}"
         width = cluster_map.profile.total
-        if shape.disks:  # stacks need a feature level that the cluster does not begin with
+        if shape.disks:  # the scenario decides when it expects stacks
             width = min(width, shape.storages)
         if any(len(members) < width for members in cluster_map.placement):
             return "placement"
@@ -494,5 +498,7 @@ class Cluster:
                     return f"the disks of {record.node.name}"
                 if set(record.disks) - set(report.usable_disks) or lacks_fragments(record, report):
                     return f"the repair of {record.node.name}"
+                if record.is_unconfirmed:
+                    return f"the comparison of {record.node.name}"
         running = [job.kind for job in server.jobs.describe() if job.state == "running"]
         return f"the end of {running}" if running else None

@@ -2,7 +2,7 @@
 
     python -m tests.sim.compounds SEED...
 
-This is the ordinary simulation with all its checks, at the newest feature level. Its clients also
+This is the ordinary simulation with all its checks. Its clients also
 publish closed files under absent names, and look up the names of a listing in order.
 """
 
@@ -30,7 +30,6 @@ from tests.sim.workload import TREE_OPS, Worker
 WORK_S = 12.0
 KINDS = tuple(kind for kind in faults.KINDS if kind != "upgrade")
 PLAN = {"tree": 3, "file": 1, "swap": 4, "lock": 0, "logs": 1, "bases": 2, "names": 4, "readers": 1}
-"""`logs` selects the newest feature level."""
 
 
 class CompoundWorker(Worker):

@@ -16,6 +16,7 @@ from unittest import mock
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.locking import OFFSET_MAX, LockKind
 from cfs.core.errors import CfsError, Refused
@@ -35,6 +36,7 @@ DATA = random.Random(0).randbytes(300_000)
 """Too much to be stored inline, or replicated."""
 COLLECTOR = "cfs.fs.root.storage.segments.collector"
 SHAPES = {
+    "a_release_is_sent_late": {"level": levels.NUMBERED_GRANTS - 1},
     "the_metadata_node_loses_power": {"metas": 1},
     "a_sync_fails_before_a_power_loss": {"metas": 1},
     "a_name_is_removed_during_its_rename": {"shards": 2},
@@ -63,7 +65,6 @@ async def _delegated_directory(mount: Mount) -> int:
 
 async def a_sync_fails_before_a_power_loss(scene: Scene) -> None:
     """The restarted node must not build on a record that only the page cache has."""
-    await scene.raise_level()
     mount, machine = await scene.mount(delegate=False), scene.leader()
     await mount.mkdir(ROOT_INO, b"before", 0o755)
     machine.disk.fail_sync()
@@ -80,7 +81,6 @@ async def a_sync_fails_before_a_power_loss(scene: Scene) -> None:
 
 async def the_metadata_node_loses_power(scene: Scene) -> None:
     """An acknowledged change must survive, although only the log has it."""
-    await scene.raise_level()
     await (await scene.mount(delegate=False)).mkdir(ROOT_INO, b"name", 0o755)
     scene.leader().cut_power(None)
     with trio.move_on_after(10.0):
@@ -92,7 +92,6 @@ async def the_metadata_node_loses_power(scene: Scene) -> None:
 
 async def a_deposed_leader_resumes(scene: Scene) -> None:
     """It must not read its own state, even if its wall clock has gone back meanwhile."""
-    await scene.raise_level()
     old, others = scene.leader(), scene.followers()
     old.freeze()
     old.wall.offset_ns -= 20 * 10**9
@@ -132,7 +131,6 @@ async def a_release_is_sent_late(scene: Scene) -> None:
 
 async def a_recall_overtakes_its_grant(scene: Scene) -> None:
     """The client must not use that grant."""
-    await scene.raise_level()
     slow, rival = await scene.mount(), await scene.mount()
     rival_fh, ino = await _create(rival, b"file")
     fh = await slow.open(ino, os.O_WRONLY)
@@ -149,7 +147,6 @@ async def a_recall_overtakes_its_grant(scene: Scene) -> None:
 
 async def a_reader_resumes_after_a_revocation(scene: Scene) -> None:
     """Its next renewal must not make it trust its cache again."""
-    await scene.raise_level()
     reader, writer = await scene.mount(), await scene.mount()
     files = [await _create(writer, name) for name in (b"recalled", b"not recalled")]
     for _, ino in files:
@@ -164,7 +161,6 @@ async def a_reader_resumes_after_a_revocation(scene: Scene) -> None:
 
 async def a_client_watches_a_growing_file(scene: Scene) -> None:
     """Its recalls leave the writer a READ lease, which must be on record."""
-    await scene.raise_level()
     writer, watcher = await scene.mount(), await scene.mount()
     fh, ino = await _create(writer, b"file")
     for size in range(1, 6):
@@ -174,7 +170,6 @@ async def a_client_watches_a_growing_file(scene: Scene) -> None:
 
 async def the_leader_changes_between_two_turns(scene: Scene) -> None:
     """The client must see the entries that the new leader does not remember as changed."""
-    await scene.raise_level()
     mount, rival = await scene.mount(), await scene.mount()
     directory = await _delegated_directory(mount)
     await rival.mknod(directory, b"rival", FILE)
@@ -192,7 +187,6 @@ async def the_leader_changes_between_two_turns(scene: Scene) -> None:
 
 async def a_reply_is_lost(scene: Scene) -> None:
     """The repeated request must get the result of the first."""
-    await scene.raise_level()
     mount = await scene.mount(delegate=False)
     await mount.getattr(ROOT_INO)
     with scene.cut_off(mount.machine, sends=True):
@@ -209,7 +203,6 @@ async def _directory_in_each_shard(mount: Mount) -> list[int]:
 
 async def a_name_is_removed_during_its_rename(scene: Scene) -> None:
     """Only one of the two may succeed."""
-    await scene.raise_level()
     mount, rival = await scene.mount(delegate=False), await scene.mount(delegate=False)
     source, target = await _directory_in_each_shard(mount)
     await mount.mknod(source, b"file", FILE)
@@ -226,7 +219,6 @@ async def a_name_is_removed_during_its_rename(scene: Scene) -> None:
 
 async def a_directory_is_moved_into_itself(scene: Scene) -> None:
     """That must fail, within a shard and across two."""
-    await scene.raise_level()
     mount = await scene.mount(delegate=False)
     for shard, top in enumerate(await _directory_in_each_shard(mount)):
         middle = (await mount.mkdir(top, b"middle", 0o755)).ino
@@ -238,7 +230,6 @@ async def a_directory_is_moved_into_itself(scene: Scene) -> None:
 
 async def a_file_is_opened_while_it_is_reclaimed(scene: Scene) -> None:
     """The open must fail, or the file must stay."""
-    await scene.raise_level()
     mount, late = await scene.mount(delegate=False), await scene.mount()
     ino = (await mount.mknod(ROOT_INO, b"file", FILE)).ino
     async with held(
@@ -264,7 +255,6 @@ async def _crash_after_fsyncdir(mount: Mount, directory: int) -> None:
 
 async def a_client_dies_after_fsync_of_a_directory(scene: Scene) -> None:
     """Its queued changes of that directory must survive."""
-    await scene.raise_level()
     mount, reader = await scene.mount(), await scene.mount()
     directory = await _delegated_directory(mount)
     await mount.mknod(directory, b"synced", FILE)
@@ -274,7 +264,6 @@ async def a_client_dies_after_fsync_of_a_directory(scene: Scene) -> None:
 
 async def a_client_dies_after_fsync(scene: Scene) -> None:
     """The file's data must survive."""
-    await scene.raise_level()
     mount, reader = await scene.mount(), await scene.mount()
     fh, _ = await _create(mount, b"file")
     await mount.write(fh, 0, b"data")
@@ -285,7 +274,6 @@ async def a_client_dies_after_fsync(scene: Scene) -> None:
 
 async def a_client_dies_after_a_rename(scene: Scene) -> None:
     """The new name must not survive without the data, although the file is still open."""
-    await scene.raise_level()
     mount, reader = await scene.mount(), await scene.mount()
     directory = await _delegated_directory(mount)
     fh, _ = await _create(mount, b"new", directory)
@@ -315,7 +303,7 @@ async def a_silent_client_loses_a_lock(scene: Scene) -> None:
     """Its program must stop in time and permanently, and its other locks must stay."""
     # Outdated figures of free space would stop the writes too.
     set_in_all_versions("cfs.fs.client.buffers.space", STALE_S=60.0)
-    await scene.raise_level(lock_grace_s=0.0)
+    await scene.configure(lock_grace_s=0.0)
     silent, rival = await scene.mount(space_age_s=60.0), await scene.mount()
     _, other = await _locked_file(silent, b"other", program=1)
     _, ino = await _locked_file(silent, b"lock", program=2)
@@ -342,7 +330,7 @@ async def a_silent_client_loses_a_lock(scene: Scene) -> None:
 
 async def a_client_returns_without_its_lock(scene: Scene) -> None:
     """The program that held it must change no other file."""
-    await scene.raise_level(lock_grace_s=0.0)
+    await scene.configure(lock_grace_s=0.0)
     silent, rival = await scene.mount(), await scene.mount()
     _, ino = await _locked_file(silent, b"lock", program=1)
     fh = await rival.open(ino, os.O_RDWR)
@@ -354,7 +342,7 @@ async def a_client_returns_without_its_lock(scene: Scene) -> None:
 
 async def a_client_returns_with_a_queued_lock_file(scene: Scene) -> None:
     """Another client has held that lock meanwhile, so the program must change nothing more."""
-    await scene.raise_level(lock_grace_s=0.0)
+    await scene.configure(lock_grace_s=0.0)
     silent, rival = await scene.mount(), await scene.mount()
     directory = await _delegated_directory(silent)
     programs.CURRENT.set(1)
@@ -370,7 +358,6 @@ async def a_client_returns_with_a_queued_lock_file(scene: Scene) -> None:
 
 async def a_silent_gateway_has_granted_a_lock_itself(scene: Scene) -> None:
     """A gateway loses its WRITE leases long before its locks, and that lock must stay too."""
-    await scene.raise_level()
     gateway, rival = await scene.mount(serves_programs=False), await scene.mount()
     fh, ino = await _create(gateway, b"lock")
     while not gateway.client.locks.is_local(ino):
@@ -389,7 +376,6 @@ async def a_silent_gateway_has_granted_a_lock_itself(scene: Scene) -> None:
 
 async def the_storage_nodes_lose_power_after_fsync(scene: Scene) -> None:
     """Every fragment must survive."""
-    await scene.raise_level()
     await (await scene.mount()).write_file("/file", DATA, sync=True)
     for machine in scene.cluster.storages():
         machine.cut_power(None)
@@ -399,7 +385,6 @@ async def the_storage_nodes_lose_power_after_fsync(scene: Scene) -> None:
 
 async def a_storage_node_dies_before_a_write(scene: Scene) -> None:
     """The client, which does not know yet, must store the data on the others."""
-    await scene.raise_level()
     mount, machine = await scene.mount(), scene.cluster.storages()[0]
     machine.kill()
     await mount.write_file("/file", DATA, sync=True)
@@ -411,7 +396,6 @@ async def a_storage_node_dies_before_a_write(scene: Scene) -> None:
 async def _commit_during_collection(scene: Scene, phase: str) -> None:
     """Let the commit of a new segment arrive when the collector is about to enter a phase."""
     set_in_all_versions(COLLECTOR, GRACE_S=0.0)
-    await scene.raise_level()
     mount, collector = await scene.mount(), scene.cluster.root_server().storage.collector
     fh, _ = await _create(mount, b"file")
     await mount.write(fh, 0, DATA)
@@ -447,7 +431,6 @@ async def most_of_a_segment_is_overwritten(scene: Scene) -> None:
     set_in_all_versions(
         "cfs.fs.root.storage.segments.compactor", PERIOD_S=0.5, STILL_S=0.0, BRIEF_S=0.0
     )
-    await scene.raise_level()
     mount, data = await scene.mount(), random.Random(0).randbytes(3 << 20)
     zeroes = bytes(len(data) * 3 // 4)
     fh, _ = await _create(mount, b"file")
@@ -472,7 +455,6 @@ async def most_of_a_segment_is_overwritten(scene: Scene) -> None:
 async def _upgraded_leader(scene: Scene) -> Any:
     """Upgrade only the leader of the shard; return a client of the new version."""
     set_in_all_versions("cfs.fs.meta.replicas.applier", OWN_EVERY=1)  # adopt no leader's outcome
-    await scene.raise_level()
     machine = scene.leader()
     scene.cluster.version = machine.version = NEXT
     machine.kill()

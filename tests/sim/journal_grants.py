@@ -31,7 +31,6 @@ class Log:
         self.scene, self.synced = scene, b""
 
     async def open(self) -> Log:
-        await self.scene.raise_level()
         await trio.sleep(2.0)
         self.mount = await self.scene.mount()
         self.fh, self.attr = await self.mount.create_file(ROOT_INO, b"log", 0o644, os.O_RDWR)

@@ -17,6 +17,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api.insight import ExportState
 from cfs.core.api.journal import JournalRecord
 from cfs.core.api.meta import Commit, Release
@@ -45,11 +46,6 @@ class Scene:
         self.cluster = cluster
         self.writer = cluster.new_client("writer")
         self.ino = 0
-
-    async def raise_level(self) -> None:
-        await trio.sleep(1.0)
-        await self.cluster.operator.command("upgrade_finish")
-        await trio.sleep(3.0)
 
     async def write(self, then: Then | None = None) -> None:
         """Write and fsync a test file, then by default kill the client before it closes it.
@@ -115,7 +111,6 @@ async def below_its_level_every_fsync_commits(scene: Scene) -> None:
 
 
 async def session_expiry_replays_and_drops_records(scene: Scene) -> None:
-    await scene.raise_level()
     await scene.write()
     assert await scene.read() == CONTENTS
     await trio.sleep(1.0)
@@ -135,7 +130,6 @@ async def a_release_replays_only_the_journals_of_its_inodes(scene: Scene) -> Non
         assert scene.committed() == len(CONTENTS) + 4
         scene.writer.kill()
 
-    await scene.raise_level()
     await scene.write(then)
     assert await scene.read() == CONTENTS + b"more"
 
@@ -146,12 +140,10 @@ async def an_empty_release_replays_all_journals_of_its_session(scene: Scene) -> 
         assert scene.committed() == len(CONTENTS)
         scene.writer.kill()
 
-    await scene.raise_level()
     await scene.write(then)
 
 
 async def all_lose_power_and_the_leader_never_returns(scene: Scene) -> None:
-    await scene.raise_level()
     await scene.write()
     leader, *others = scene.metas_by_records()
     scene.cluster.lose(leader)
@@ -162,7 +154,6 @@ async def all_lose_power_and_the_leader_never_returns(scene: Scene) -> None:
 
 
 async def the_lead_goes_to_a_replica_without_the_records(scene: Scene) -> None:
-    await scene.raise_level()
     await scene.write()
     leader, _, third = scene.metas_by_records()
     assert len(records(third)) == 1
@@ -176,7 +167,6 @@ async def a_replica_that_lost_its_records_does_not_count(scene: Scene) -> None:
 
     A new leader that reaches only an emptied replica waits for one with the fsync journal.
     """
-    await scene.raise_level()
     await scene.write()
     leader, second, third = scene.metas_by_records()
     service = leader.node.journals
@@ -204,7 +194,6 @@ def _unavailable(_group: int) -> None:
 
 
 async def voters_change(scene: Scene) -> None:
-    await scene.raise_level()
     await scene.write()
     leader, _, third = scene.metas_by_records()
     await replica(leader).change_config((leader.node.host.node, third.node.host.node), ())
@@ -212,14 +201,12 @@ async def voters_change(scene: Scene) -> None:
 
 
 async def a_backup_begins(scene: Scene) -> None:
-    await scene.raise_level()
     await scene.write()
     await scene.metas_by_records()[0].node.exporter._begin(ExportState(group=GROUP))
     assert scene.committed() == len(CONTENTS)
 
 
 async def a_recovery_point_is_marked(scene: Scene) -> None:
-    await scene.raise_level()
     await scene.write()
     leader = scene.shard_leader()
     await leader.freezer.hold(leader, 7)
@@ -228,7 +215,6 @@ async def a_recovery_point_is_marked(scene: Scene) -> None:
 
 
 async def the_encryption_key_is_retired(scene: Scene) -> None:
-    await scene.raise_level()
     await scene.write()
     await scene.shard_leader().propose(commands.RetireKeys(below=2))
     assert scene.committed() == len(CONTENTS)
@@ -240,7 +226,6 @@ async def the_quota_is_full(scene: Scene) -> None:
         assert files.try_write(fh, 0, b"x") is None
         scene.writer.kill()
 
-    await scene.raise_level()
     operator = scene.cluster.operator
     limit = len(CONTENTS) + 1  # the file name counts too
     begun = await operator.command("quota_set", kind=USER, id=0, name="user", bytes=limit)
@@ -263,7 +248,6 @@ async def _while_stopped(scene: Scene, other: Callable[[], Awaitable[Any]], then
         await then(files, fh)
         await files.sync()
 
-    await scene.raise_level()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(scene.write, stop)
         await stopped.wait()
@@ -302,7 +286,6 @@ async def a_first_record_that_was_never_answered_is_no_loss(scene: Scene) -> Non
         cut.set()
         await files.fsync(fh)
 
-    await scene.raise_level()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(scene.write, then)
         await cut.wait()
@@ -346,7 +329,6 @@ async def a_member_adds_to_no_other_journal_and_takes_only_its_share(scene: Scen
                 break
         return count
 
-    await scene.raise_level()
     await scene.write()
     assert await scene.as_another(send_records) == MEMBER_BYTES_MAX // 60_000
     assert await scene.read() == CONTENTS
@@ -373,7 +355,6 @@ async def a_burst_that_ends_in_doubt_is_committed(scene: Scene) -> None:
         assert (scene.committed(), files.client.buffer.used) == (len(expected), 0)
         scene.writer.kill()
 
-    await scene.raise_level()
     await scene.write(then)
     assert await scene.read() == expected
 
@@ -394,7 +375,6 @@ async def a_burst_that_sends_nothing_leaves_the_data_dirty(scene: Scene) -> None
         await files.fsync(fh)
         scene.writer.kill()
 
-    await scene.raise_level()
     await scene.write(then)
     assert await scene.read() == CONTENTS + b"dirty"
 
@@ -419,6 +399,7 @@ SCENARIOS = (
     a_first_record_that_was_never_answered_is_no_loss,
     a_member_adds_to_no_other_journal_and_takes_only_its_share,
 )
+SHAPES = {"below_its_level_every_fsync_commits": {"level": levels.JOURNALS - 1}}
 
 
 def run_scenario(scenario: Callable[[Scene], Awaitable[None]]) -> None:
@@ -426,7 +407,8 @@ def run_scenario(scenario: Callable[[Scene], Awaitable[None]]) -> None:
 
     async def main(clock: Any) -> None:
         trace = tracing(clock, show=False)
-        cluster = Cluster(seed="journals", shape=Shape(shards=1), clock=clock, trace=trace)
+        shape = Shape(shards=1, **SHAPES.get(scenario.__name__, {}))
+        cluster = Cluster(seed="journals", shape=shape, clock=clock, trace=trace)
         async with trio.open_nursery() as nursery:
             await cluster.make(nursery)
             with trio.fail_after(120):

@@ -11,6 +11,7 @@ from typing import Any
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api.insight import ExportState
 from cfs.core.api.quota import TREE
 from cfs.core.ids import ROOT_INO
@@ -33,10 +34,8 @@ class Scene(stage.Scene):
         super().__init__(cluster)
         self.directory = self.removed = self.handle = 0
 
-    async def prepare(self, *, is_newest: bool = True) -> None:
-        if is_newest:
-            await self.raise_level(lock_grace_s=10)
-            await trio.sleep(2.0)
+    async def prepare(self) -> None:
+        await self.configure(lock_grace_s=10)
         mount = self.writer = await self.mount()
         self.directory = (await mount.mkdir(ROOT_INO, b"directory", 0o755)).ino
         self.removed = (await mount.mknod(self.directory, NAMES[0], FILE)).ino
@@ -74,7 +73,7 @@ def _records(machine: Any) -> int:
 
 
 async def below_its_level_every_fsync_commits(scene: Scene) -> None:
-    await scene.prepare(is_newest=False)
+    await scene.prepare()
     await scene.change()
     assert scene.is_committed()
     assert not scene.writer.client.router.sent["meta.journal"]
@@ -188,6 +187,7 @@ SCRIPTS = (
     a_reader_costs_a_stalled_client_none_of_its_later_changes,
     a_returning_client_repeats_nothing,
 )
+SHAPES = {"below_its_level_every_fsync_commits": {"level": levels.DIRECTORY_JOURNALS - 1}}
 
 
 def main() -> bool:

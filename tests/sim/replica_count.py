@@ -31,7 +31,7 @@ from tests.sim.tier_scene import Scene, until
 WORK_S = 12.0
 SETTLE_S = 120.0
 KINDS = tuple(kind for kind in faults.KINDS if kind != "upgrade")
-"""The faults to draw from. The cluster is already at the newest level."""
+"""The faults to draw from."""
 
 
 async def set_count(cluster: Cluster, count: int) -> None:
@@ -150,11 +150,6 @@ def run_scenario(name: str, *, show: bool) -> None:
 
 class ChangingRun(run.Run):
     """Alternates between five and three replicas while clients work and faults strike."""
-
-    async def _prepare(self) -> None:
-        assert await self.nemesis.upgrades.finish(random.Random(self.seed))
-        await self.cluster.wait_healthy(run.HEAL_S)
-        await super()._prepare()
 
     async def _client(self, number: int) -> None:
         async with trio.open_nursery() as nursery:

@@ -13,6 +13,7 @@ from typing import Any
 import structlog
 import trio
 
+from cfs.core import levels
 from cfs.core.errors import CfsError
 from cfs.core.root import commands
 from cfs.fs.store.service import POLL_S
@@ -257,12 +258,13 @@ class Run:
         self.stalls = any(fault.kind == "client_stall" for fault in self.schedule)
         if self.stalls:
             self.plan.lock, self.plan.holds = max(1, self.plan.lock), max(0.1, self.plan.holds)
-        report.schedule, report.shape = self.schedule, self.shape
         upgraded = any(fault.kind == "upgrade" for fault in self.schedule)
         if upgraded:
-            self.plan.guards, self.plan.idle_s = (), 0.0  # they need the newest level at once
             self.work_s = max(self.work_s, UPGRADE_WORK_S)
             self.plan.rate = self.quota / self.work_s / self.plan.workers
+        if any(fault.kind == "level" for fault in self.schedule):
+            self.shape = dataclasses.replace(self.shape, level=self._older_level())
+        report.schedule, report.shape = self.schedule, self.shape
         self.cluster = Cluster(seed=seed, shape=self.shape, clock=clock, trace=trace)
         self.cluster.drift = more.choice((0.0, DRIFT_MAX / 20, DRIFT_MAX))
         self.history = History(clock, trace)
@@ -270,6 +272,16 @@ class Run:
         self.handoffs = Handoffs(self.world.explanations, trace, seed)
         self.nemesis = Nemesis(self.cluster, self.history, self.world)
         self.seed = seed
+
+    def _older_level(self) -> int:
+        """Return the feature level from which the fault `level` raises the cluster."""
+        plan = self.plan
+        if plan.logs or plan.turns or plan.guards or plan.idle_s or self.stalls or self._copies():
+            return levels.newest() - 1
+        return levels.OLDEST
+
+    def _copies(self) -> bool:
+        return any(fault.kind in accidents.NEED_NEWEST_LEVEL for fault in self.schedule or ())
 
     @staticmethod
     def speed_up_reclamation(rng: random.Random) -> None:
@@ -331,14 +343,9 @@ class Run:
             await files.close()
 
         with trio.fail_after(120):
-            copies = any(f.kind in accidents.NEED_NEWEST_LEVEL for f in self.schedule or ())
-            plan = self.plan
-            if plan.logs or plan.turns or plan.guards or plan.idle_s or self.stalls or copies:
-                await self.nemesis.upgrades.finish(random.Random(f"{self.seed}/level"))
-                await self.cluster.wait_healthy(HEAL_S)
             if self.plan.guards and (grace_s := self.plan.lock_grace_s) is not None:
                 await self.cluster.operate(commands.Set(name="lock_grace_s", value=grace_s))
-            if copies:
+            if self._copies():
                 await trio.sleep(POLL_S + 1.0)  # the disks begin their histories
             await self.cluster.client(machine, work)
             self.nemesis.limits.tree = self.world.file_dir
@@ -487,10 +494,7 @@ class Run:
         while self.clock.now < limit and why is not None:
             await trio.sleep(0.5)
             why = checks.unsettled(self.cluster)
-            # A machine that lost power keeps its unlinked files for a week, or until this command.
-            for session in checks.parked_with_orphans(self.cluster):
-                with contextlib.suppress(CfsError):
-                    await self.cluster.operator.command("session_end", session=session)
+            await checks.end_parked_with_orphans(self.cluster)
         if why is not None:
             self.report.violations.append(f"not quiescent: {why}")
         with contextlib.suppress(trio.TooSlowError):

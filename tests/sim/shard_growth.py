@@ -12,7 +12,6 @@ import argparse
 import contextlib
 import dataclasses
 import errno
-import random
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest.mock import patch
@@ -295,11 +294,6 @@ def run_scenario(name: str, *, show: bool) -> None:
 
 class GrowingRun(run.Run):
     """Adds two shards while clients work and faults strike."""
-
-    async def _prepare(self) -> None:
-        assert await self.nemesis.upgrades.finish(random.Random(self.seed))
-        await self.cluster.wait_healthy(run.HEAL_S)
-        await super()._prepare()
 
     async def _client(self, number: int) -> None:
         async with trio.open_nursery() as nursery:

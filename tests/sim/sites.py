@@ -285,7 +285,6 @@ class SitesRun:
         a, b = self.sites.values()
         async with trio.open_nursery() as nursery:
             await a.make(nursery)
-            await self._raise_level(a)
             await self._prepare(a)
             await b.make(nursery)
             await b.operate(commands.Set(name="site_period_s", value=PERIOD_S))
@@ -313,14 +312,6 @@ class SitesRun:
             self.report.operations = self.report.checked = sum(len(w.done) for w in self.writers)
             self.trace.end()
             nursery.cancel_scope.cancel()
-
-    async def _raise_level(self, cluster: Cluster) -> None:
-        with trio.fail_after(TIMEOUT_S):
-            while True:
-                with contextlib.suppress(CfsError):
-                    if (await cluster.operator.command("upgrade_finish"))["level"] > 1:
-                        return
-                await trio.sleep(0.5)
 
     async def _prepare(self, cluster: Cluster) -> None:
         async def work(files: Any, _life: Any) -> None:

@@ -42,7 +42,7 @@ class Scene(stage.Scene):
         """The contents of every file, by path."""
 
     async def prepare(self, rate: float) -> None:
-        await self.raise_level(lock_grace_s=GRACE_S)
+        await self.configure(lock_grace_s=GRACE_S)
         self.office = await self.mount(wait_s=math.inf)
         self.laptop = await self.mount(wait_s=math.inf)
         for name in "scans", "other":

@@ -52,7 +52,6 @@ def among_faults(seed: int) -> None:
         for kind in kinds
     ]
     shape = Shape(storages=4, shards=1, groups=2)
-    # With `logs`, the run begins by raising the feature level.
     options = Options(seed=seed, work_s=WORK_S, schedule=schedule, shape=shape, plan={"logs": 3})
     report = run_seed(options)
     assert not report.violations, report.violations

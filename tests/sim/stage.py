@@ -69,10 +69,8 @@ class Scene:
         self.cluster = cluster
         self._leases = LeaseWatch(cluster)
 
-    async def raise_level(self, **settings: Any) -> None:
-        """Raise the feature level, and change cluster settings."""
-        await trio.sleep(1.0)
-        await self.cluster.operator.command("upgrade_finish")
+    async def configure(self, **settings: Any) -> None:
+        """Change cluster settings."""
         for name, value in settings.items():
             await self.cluster.operator.command("set", name=name, value=value)
         await trio.sleep(1.0)

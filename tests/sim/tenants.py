@@ -62,9 +62,6 @@ class Scene:
 
     async def start(self, nursery: trio.Nursery) -> None:
         await self.cluster.make(nursery)
-        await trio.sleep(1.0)
-        await self.command("upgrade_finish")
-        await trio.sleep(2.0)
         for name in ("red", "blue"):
             await self.command("volume_create", name=name)
 

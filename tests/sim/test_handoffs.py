@@ -20,7 +20,7 @@ def test_a_deliberate_bug_is_found(name):
 
 
 def test_what_a_reader_has_observed_survives_every_crash():
-    arguments = "--case", CASE, "--newest-level"
+    arguments = "--case", CASE
     print(crash(*arguments))
     bug = "--bug", "flush_answered_early", "--kind", "client"
     assert "lacks" in crash(*arguments, *bug, finds=True)

@@ -23,10 +23,10 @@ def test_all_deliberate_bugs_are_found():
 
 @pytest.mark.acceptance
 def test_granted_records_survive_every_crash():
-    crash("--case", APPENDS, "--newest-level")
+    crash("--case", APPENDS)
 
 
 @pytest.mark.acceptance
 def test_a_crash_finds_an_unsynced_record():
     bug = ("--bug", "granted_record_unsynced", "--kind", "all")
-    assert "A/foo has" in crash("--case", APPENDS, "--newest-level", *bug, finds=True)
+    assert "A/foo has" in crash("--case", APPENDS, *bug, finds=True)

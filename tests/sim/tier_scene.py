@@ -23,9 +23,6 @@ class Scene:
 
     async def start(self, nursery: trio.Nursery) -> None:
         await self.cluster.make(nursery)
-        await trio.sleep(1.0)
-        await self.command("upgrade_finish")
-        await trio.sleep(2.0)
 
     async def add(self, url: str = "s3://bucket/a", **policy: int) -> None:
         await self.command("tier_add", target={"url": url}, policy={"recall_reads": 0, **policy})

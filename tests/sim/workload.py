@@ -116,17 +116,11 @@ class Plan:
         `FILE_OPS` has the weights of the others.
         """
         self.logs = 0
-        """Relative frequency of repeated small fsyncs in the simulated workload.
-
-        If it is nonzero, the newest feature level is used.
-        """
+        """Relative frequency of repeated small fsyncs in the simulated workload."""
         self.turns = 0
-        """Relative frequency of bursts on one shared object, in which clients take turns.
-
-        If it is nonzero, the newest feature level is used.
-        """
+        """Relative frequency of bursts on one shared object, in which clients take turns."""
         self.idle_s = 0.0
-        """If nonzero, leases count as idle this soon, and the newest feature level is used."""
+        """If nonzero, leases count as idle this soon."""
         self.guards: tuple[str, ...] = ()
         """The kinds of lock under which every client updates a counter; see `guards`."""
         self.lock_grace_s: float | None = None

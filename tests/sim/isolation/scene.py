@@ -159,9 +159,6 @@ class Scene:
     async def start(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
         await self.cluster.make(nursery)
-        await trio.sleep(1.0)
-        await self.command("upgrade_finish")
-        await trio.sleep(2.0)
         gateway = await self.rogue("gateway", WHOLE_CLUSTER)
         for shard in SHARDS:  # so that no inode number looks like a size or a count
             await gateway.mutate(shard, *[meta.ReserveInos(count=54_321)] * 23)

@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 
 import trio
 
-from cfs.core import levels
 from cfs.core.api.root import GetStatus
 from cfs.core.api.volumes import WHOLE_CLUSTER, Scope
 from cfs.core.errors import CfsError, Refused
@@ -47,11 +46,6 @@ class Site:
 
     async def start(self, nursery: trio.Nursery) -> None:
         await self.cluster.make(nursery)
-        with trio.fail_after(60):
-            while self.cluster.newest_map().level < levels.newest():
-                with contextlib.suppress(CfsError):
-                    await self.command("upgrade_finish")
-                await trio.sleep(0.5)
 
     def stop(self) -> None:
         for machine in list(self.cluster.machines.values()):
