@@ -50,7 +50,7 @@ def test_a_segment_is_lost_when_too_few_fragments_are_there_once_it_is_referred_
     replica: Any = AsyncMock(state=MemoryStore(), now_ms=lambda: 1)
     replica.propose.side_effect = lambda command: findings.note(replica.state, command)
     census: Any = Census(replica, view, Detector())
-    census.absent = set
+    census.absent = census.unconfirmed = set
     inventory = Inventory(
         replica=replica,
         view=view,
@@ -78,7 +78,7 @@ def test_a_group_waits_for_a_node_that_may_have_the_only_copy_of_an_uncommitted_
     inventory = Inventory(
         replica=AsyncMock(),
         view=SimpleNamespace(map=cluster_map, node=lambda _node: SimpleNamespace(state=state)),
-        census=AsyncMock(spares=lambda _unlisted: {0: spare}),
+        census=AsyncMock(spares=lambda _unlisted: {0: spare}, unconfirmed=set),
         fragments=AsyncMock(name_of=str, is_up=bool),
         shards=AsyncMock(),
         sweep=AsyncMock(),
