@@ -147,6 +147,7 @@ class VolumeRemoval:
         context.message, context.total = "looking for retention and legal holds", 0
         now_ns = self._replica.earliest_ms() * 1_000_000
         waiting = [(root, volume.path.encode())] if root else []
+        entries = EntryCopier(files, None)
         while waiting:
             directory, path = waiting.pop()
             with suppress_errno(errno.ENOENT):  # the directory was removed meanwhile
@@ -156,7 +157,10 @@ class VolumeRemoval:
                         for entry in page:
                             if entry.kind == stat.S_IFDIR:
                                 waiting.append((entry.ino, _below(path, entry.name)))
-                            elif entry.attr and is_locked(entry.attr.protection, now_ns):
+                                continue
+                            # A listing lacks the attributes of an inode in another shard.
+                            attr = await entries.entry_attr(entry)
+                            if attr and is_locked(attr.protection, now_ns):
                                 raise _locked(volume, _below(path, entry.name))
 
     async def _close(self, volume: Volume) -> None:
