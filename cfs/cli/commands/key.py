@@ -58,12 +58,19 @@ def split(
     Use this to back up the key without trusting any single person with it. Fewer shares than the
     threshold reveal nothing.
     """
-    shares = split_key(NodeDirectory(directory).settled_master_key(), keepers, threshold)
+    key = NodeDirectory(directory).settled_master_key()
+    shares = split_key(key, keepers, threshold)
     if out is None:
         report("split", "\n".join(shares), as_json=as_json, shares=shares, threshold=threshold)
         return
     make_directory(out)
     files = [out / f"share-{number + 1}-of-{keepers}" for number in range(keepers)]
+    for file in filter(Path.exists, files):
+        if file.read_bytes().split()[3:4] != [_fingerprint(key).encode()]:
+            raise Refused(
+                f"{file} exists and is not a share of this key, so older backups may need it: "
+                "choose another directory with --out"
+            )
     for file, share in zip(files, shares, strict=True):
         write_whole(file, f"{share}\n".encode(), mode=0o600)
     message = (

@@ -83,10 +83,21 @@ class NodeDirectory:
         """Return whether the directory contains a complete identity."""
         return (self.identity_path / "member").exists()
 
-    def require_empty(self) -> None:
-        """Raise Refused if the directory already belongs to a node."""
+    def require_empty(self, *, gets_key: bool = False) -> None:
+        """Raise Refused if the directory already belongs to a node.
+
+        With `gets_key`, a master key is refused too, unless an interrupted creation has left it.
+        """
         if self.exists():
             raise Refused(f"{self.path} holds a node already: choose an empty directory")
+        if not gets_key or not (self.path / "master.key").exists():
+            return
+        marks = (self.path / "genesis", self.identity_path / "pending.pem")
+        if any(self.path.glob("wal/wal-*")) or not any(map(Path.exists, marks)):
+            raise Refused(
+                f"{self.path} holds the master key of a cluster, but no identity: move the "
+                "directory away, and keep it while that cluster or its backups are needed"
+            )
 
     def membership(self) -> Membership:
         """Read this node's membership record. Raises NotFound, Corrupt, Newer."""
@@ -223,10 +234,10 @@ class NodeDirectory:
         """Store the new master key durably, beside the current one."""
         write_whole(self.path / "master.next", key, mode=0o600)
 
-    def promote_master_key(self) -> None:
-        """Overwrite the current master key with the new one."""
+    def promote_master_key(self, key: bytes) -> None:
+        """Overwrite the current master key with the new one, which the caller has verified."""
         self.write_session_key(self.session_key())
-        self.write_master_key(self.next_master_key())
+        self.write_master_key(key)
         remove_file(self.path / "master.next")
 
     def session_key(self) -> bytes:

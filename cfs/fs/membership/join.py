@@ -57,7 +57,7 @@ async def join(
             f"a {token.role} node needs an address to listen on: give --host and --port"
         )
     node_directory = NodeDirectory(directory)
-    node_directory.require_empty()
+    node_directory.require_empty(gets_key=token.role == Role.META)
     key = node_directory.pending_key()
     if key is None:
         key = new_key()

@@ -82,7 +82,7 @@ def create_cluster(
     """
     _check(plan)
     node_directory = NodeDirectory(directory)
-    node_directory.require_empty()
+    node_directory.require_empty(gets_key=True)
     now_ms = clock.time_ns() // 1_000_000
     cluster_id = entropy.random_bytes(CLUSTER_ID_BYTES)
     authority = Authority.create(cluster_id, now_s=now_ms // 1000)
@@ -93,8 +93,8 @@ def create_cluster(
     # The first leader raises the cluster to the level of this map.
     first_map = msgspec.structs.replace(map_after(genesis), level=plan.level)
 
+    node_directory.write_genesis(commands.encode(genesis))  # first: it marks the key as unused
     node_directory.write_master_key(vault.master_key)
-    node_directory.write_genesis(commands.encode(genesis))
     node_directory.save_map(first_map)
     admin_home = NodeDirectory(directory / "admin")
     admin_member = Membership(node_id=0, name="admin", role=Role.ADMIN, cluster_id=cluster_id)

@@ -152,7 +152,7 @@ class MasterKey:
             next_key = self._vault.next_key
             if not next_key:
                 return
-            await self._threads.run(self._node_directory.promote_master_key)
+            await self._threads.run(self._node_directory.promote_master_key, next_key)
             self._vault.master_key, self._vault.next_key = next_key, b""
         self._rewrapped_since = None
         LOG.info("master_key_replaced", key=fingerprint(next_key))
