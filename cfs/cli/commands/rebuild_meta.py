@@ -82,12 +82,16 @@ def _empty(node_directory: NodeDirectory, terms: dict[int, int], *, discard: boo
     """Mark the replicas of one process for a rebuild, and move its log and state aside."""
     node_directory.write_rebuilding(terms, begins_empty=True)
     remove_file(node_directory.path / NOTE_NAME)  # identifies the discarded log
+    # The files that an earlier run has set aside may be the only intact ones.
+    top, suffix, run = node_directory.path, "damaged", 1
+    while any((top / f"{part}.{suffix}").exists() for part in _PARTS):
+        run += 1
+        suffix = f"{run}.damaged"
     for part in _PARTS:
-        path, damaged = node_directory.path / part, node_directory.path / f"{part}.damaged"
-        shutil.rmtree(damaged, ignore_errors=True)
+        path, aside = top / part, top / f"{part}.{suffix}"
         if path.exists():
-            move_directory(path, damaged)
-        if discard:
+            move_directory(path, aside)
+        for damaged in top.glob(f"{part}*.damaged") if discard else ():
             shutil.rmtree(damaged, ignore_errors=True)
 
 

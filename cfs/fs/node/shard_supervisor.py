@@ -13,11 +13,12 @@ import shutil
 import socket
 import sys
 import zlib
+from pathlib import Path
 
 import trio
 
 from cfs.core.api.cluster import ClusterMap, Node
-from cfs.core.errors import CfsError, Corrupt
+from cfs.core.errors import CfsError, Corrupt, NotFound
 from cfs.fs.gateway import supervisor
 from cfs.fs.membership.process_directory import ProcessDirectory, process_directories
 from cfs.fs.node import processes
@@ -161,8 +162,10 @@ def _delete(node_directory: ProcessDirectory, cluster_map: ClusterMap) -> bool:
         member = node_directory.main.membership()
         if cluster_map.node(member.node_id) is None or _is_foreign(node_directory, cluster_map):
             return False  # the operator deletes what a removed node leaves behind
-        with contextlib.suppress(FileNotFoundError):
-            shutil.rmtree(node_directory.path)
+        # The map goes after the replicas, so that an interrupted deletion still has its evidence.
+        for path in (*_replicas_in(node_directory), node_directory.path):
+            with contextlib.suppress(FileNotFoundError):
+                shutil.rmtree(path)
     except (CfsError, OSError) as error:
         LOG.warning(
             "shard_process_not_deleted", directory=str(node_directory.path), error=str(error)
@@ -173,9 +176,18 @@ def _delete(node_directory: ProcessDirectory, cluster_map: ClusterMap) -> bool:
 
 
 def _is_foreign(node_directory: ProcessDirectory, cluster_map: ClusterMap) -> bool:
-    """Return whether a directory belongs to another cluster, as on a wrongly mounted disk."""
+    """Return whether a directory belongs to another cluster, as on a wrongly mounted disk.
+
+    Raises NotFound or Corrupt if that is unknown.
+    """
     saved = node_directory.load_map()
+    if saved is None and _replicas_in(node_directory):
+        raise NotFound("it has metadata but no cluster map: delete it if nothing needs it")
     return saved is not None and saved.cluster_id != cluster_map.cluster_id
+
+
+def _replicas_in(node_directory: ProcessDirectory) -> list[Path]:
+    return [path for name in ("wal", "state") if (path := node_directory.path / name).exists()]
 
 
 def _saved_epoch(node_directory: ProcessDirectory) -> int:

@@ -16,7 +16,7 @@ import pytest
 from cfs.cli import handover
 from cfs.cli.commands import debug, own
 from cfs.cli.commands.rebuild_meta import rebuild_meta
-from cfs.cli.commands.replace_disk import replace_disk
+from cfs.cli.commands.replace_disk import chown_new_disk, replace_disk
 from cfs.cli.commands.restore import recover_meta
 from cfs.core.errors import Refused
 from cfs.fs.disk.whole import write_whole
@@ -324,6 +324,17 @@ def test_a_directory_of_the_system_is_not_given_away(node, monkeypatch):
     with pytest.raises(Refused, match="is a directory of the system"):
         own.own(directory, "nobody", disk=[disk])
     assert owned_by(NOBODY.pw_uid, disk) == set()
+
+
+def test_a_new_disk_is_not_given_away_through_a_link_of_another_user(node, private):
+    directory, disk = node
+    own.own(directory, "nobody")
+    (disk / "link").symlink_to(private)
+    with pytest.raises(Refused, match="other users"):
+        chown_new_disk(disk / "link", directory.stat())
+    assert owned_by(NOBODY.pw_uid, private) == set()
+    chown_new_disk(private, directory.stat())
+    assert owned_by(NOBODY.pw_uid, private) == {private}
 
 
 def test_the_smb_unit_takes_back_only_the_files_of_the_service_user(tmp_path, private, mount):
