@@ -57,6 +57,8 @@ SINGLE_COPIES = 12
 """From this level, a machine with a mirrored pair of disks takes writes while only one works."""
 LOST_DELEGATIONS = 12
 """From this level, a directory records its changes for a client that has lost its delegation."""
+MIRROR_RUNS = 12
+"""From this level, a mirrored metadata node stores its runs, and so recognizes a lost history."""
 NATIVE_JOURNALS = 11
 """From this level, the native engine of a metadata node stores journal records."""
 DIRECTORY_JOURNALS = 11
