@@ -532,6 +532,11 @@ def _few_replicas(cluster_map: ClusterMap, wanted: int) -> list[Problem]:
     return [Problem(kinds.REPLICAS_FEW, message)]
 
 
+def has_metadata_peers(cluster_map: ClusterMap) -> bool:
+    """Return whether another metadata node could take over from one."""
+    return sum(node.is_meta_node for node in cluster_map.nodes) > 1
+
+
 def _replica_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> list[Problem]:
     """Report full metadata disks, and replicas that are being built."""
     voting = {
@@ -544,13 +549,13 @@ def _replica_problems(cluster_map: ClusterMap, nodes: Iterable[NodeStatus]) -> l
         for group in cluster_map.groups
         for voter in group.voters
     )
+    others = " and other nodes lead its groups" * has_metadata_peers(cluster_map)
     result = [
         Problem(
             kinds.META_DISK_FULL,
             (
                 f"the disk of metadata node {n.name} is full ({n.heartbeat.full}): free "
-                "some space on it; until then the node stores no changes and other nodes "
-                "lead its groups"
+                f"some space on it; until then the node stores no changes{others}"
             ),
         )
         for n in nodes

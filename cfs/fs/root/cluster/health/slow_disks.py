@@ -16,6 +16,7 @@ from cfs.core.place.capacity import slow_nodes
 from cfs.core.root import commands
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.cluster.health import kinds
+from cfs.fs.root.cluster.health.conditions import has_metadata_peers
 from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.runtime.feature import Duty, Feature
 from cfs.fs.root.runtime.problems import Cause, Problem
@@ -89,10 +90,13 @@ class SlowDisks:
             if not disk.hung:
                 advice = f"new data avoids it where possible; {_CHECK}, and drain it if it fails"
                 yield Problem(kinds.DISK_SLOW, f"{describe(node.name, disk)}: {advice}")
+        effect = "every change waits for it"
+        if has_metadata_peers(self._view.map):
+            effect = "other nodes lead its groups where possible"
         for node, beat in self._beats():
             if beat.slow_log_ms:
                 yield Problem(
                     kinds.DISK_SLOW,
                     f"the disk of metadata node {node.name} takes {beat.slow_log_ms / 1000:.1f} s "
-                    f"for a sync: other nodes lead its groups where possible; {_CHECK}",
+                    f"for a sync: {effect}; {_CHECK}",
                 )

@@ -1,5 +1,6 @@
 """The problems of nodes, metadata replicas, clocks, jobs and upgrades end as their lines say."""
 
+import pytest
 import trio
 
 from cfs.core import levels
@@ -10,7 +11,7 @@ from cfs.core.errors import Refused
 from cfs.core.root import commands
 from cfs.fs.root.cluster.incarnations import REPORTED_S
 from cfs.fs.root.runtime.jobs.jobs import JobKind
-from tests.unit.fs.root.promises.stage import DAY_S, promise
+from tests.unit.fs.root.promises.stage import DAY_S, promise, staged
 
 HOUR_MS = 3_600_000
 
@@ -187,6 +188,18 @@ async def test_space_is_freed_on_a_metadata_disk(stage):
     stage.nodes["m2"].beat = {"full": "the log"}
     yield "free some space"
     stage.nodes["m2"].beat = {}
+
+
+@pytest.mark.parametrize("metas", [1, 3])
+def test_other_nodes_are_said_to_take_over_only_if_there_are_any(tmp_path, metas):
+    async def scenario(stage):
+        stage.nodes["m1"].beat = {"full": "the log", "slow_log_ms": 3000}
+        await trio.sleep(2)
+        problems = (await stage.server.status.build()).problems
+        about_m1 = [text for text in problems if "the disk of metadata node m1" in text]
+        assert ["other nodes lead" in text for text in about_m1] == [metas > 1] * 2
+
+    staged(metas=metas)(scenario)(tmp_path)
 
 
 @promise("replicas_building")
