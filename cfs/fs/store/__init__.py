@@ -32,6 +32,7 @@
     jobs       put and delete requests to a disk
     reclaim    frees the space of deleted fragments
     recovery   replays the logs into the index after a crash, or rebuilds the index
+    log_check  checks the log files where the index or the identity may be wrong about them
     locator    finds a fragment among the disks, off the event loop
     upkeep     the worker that converts indexes, and runs the next two
     tidying    compacts sparse log files, and restores the holes of a copied disk

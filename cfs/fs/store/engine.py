@@ -37,7 +37,7 @@ import lmdb
 
 from cfs.core.api.incarnations import DiskMark
 from cfs.core.api.moving import Encoding
-from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Unavailable
+from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Refused, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.levels import LARGE_DISKS, OLDEST, Newer
 from cfs.core.segment.record import ALIGNMENT, HEADER_BYTES_MAX, Record, Tombstone, blocks_match
@@ -61,6 +61,7 @@ from cfs.fs.store.jobs import (
     touched_blocks,
 )
 from cfs.fs.store.layout import OpenDedupe, OpenStore, in_memory, open_empty_index, open_index
+from cfs.fs.store.log_check import EmptyFiles, require_own_records
 from cfs.fs.store.reclaim import (
     PUNCHES_MAX,
     append_late_tombstones,
@@ -105,7 +106,8 @@ class Measured(NamedTuple):
 class Disk:
     """The fragment store on one disk. The constructor blocks to open the logs and recover.
 
-    Raises OSError if the disk fails, and Newer if a newer release wrote its contents.
+    Raises OSError if the disk fails, Newer if a newer release wrote its contents, and Refused if
+    they are of another disk.
     """
 
     def __init__(
@@ -140,9 +142,11 @@ class Disk:
         self.reserve_bytes = reserve_of(total) if reserve_bytes is None else reserve_bytes
         self.history = History(directory, disk_id)
         self._log = VolumeLog(directory, disk_id, volume_bytes_max=volume_bytes_max)
+        self._empty_files = EmptyFiles(self._log, name)
         try:
+            require_own_records(self._log, name)
             self._open()
-        except (OSError, Newer):
+        except (OSError, Refused):
             if hasattr(self, "_index"):
                 self._index.close()
             self._log.close()
@@ -595,6 +599,7 @@ class Disk:
             self._index.freeze(self._log.active, self._log.end)
         sync_volumes(self._log, (volume for volume, _ in punched))
         self._index.commit()
+        empty = self._empty_files.confirmed(self._index, empty)
         with self._write_lock:
             self._index.drop_dead(punched)
             remove_volumes(self._log, self._index, empty)

@@ -22,12 +22,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import re
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from cfs.core.errors import NotFound
 from cfs.core.segment.record import (
+    ALIGNMENT,
     Record,
     aligned,
     encode_header,
@@ -258,6 +260,14 @@ class VolumeLog:
         with self._files.using(volume) as file:
             return file.size()
 
+    def extents(self, volume: int) -> Iterator[tuple[int, int]]:
+        """Yield the start and end of each part of a file between its holes. Raises OSError."""
+        size, end = self.size(volume), 0
+        while end < size:
+            with self._files.using(volume) as file:
+                start, end = _next_extent(file, end, size)
+            yield start, end
+
     def allocated_to(self, volume: int) -> int:
         """Return the bytes of disk space that one file occupies. Raises NotFound, OSError."""
         with self._files.using(volume) as file:
@@ -322,6 +332,20 @@ def _forget(file: File | None, offset: int, length: int) -> None:
     if forget is not None:
         with contextlib.suppress(OSError):  # only advisory
             forget(offset, length)
+
+
+def _next_extent(file: File, offset: int, size: int) -> tuple[int, int]:
+    """Return the next range that is no hole, in whole blocks; it is empty if there is none."""
+    if not isinstance(file, RealFile):
+        return offset, size
+    try:
+        start = os.lseek(file.fileno(), offset, os.SEEK_DATA)
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+        return size, size
+    end = os.lseek(file.fileno(), start, os.SEEK_HOLE)
+    return start - start % ALIGNMENT, min(size, aligned(end))
 
 
 def _name(number: int) -> str:

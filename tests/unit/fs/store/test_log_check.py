@@ -1,0 +1,102 @@
+"""A log file is not removed or truncated on the word of an index or identity that may be wrong."""
+
+import errno
+import shutil
+from contextlib import closing
+from unittest import mock
+
+import pytest
+
+from cfs.core.errors import Refused
+from cfs.core.levels import newest
+from cfs.fs.store import log_check, volume
+
+from .rig import Rig, delete, listing, make_put, store
+from .test_index_faults import assert_holds, opened, work
+from .test_large_disks import noise
+
+LIVE = set(range(12))
+
+
+@pytest.fixture
+def path(tmp_path):
+    """A closed disk with several log files, and without its index."""
+    with closing(opened(tmp_path / "disk", newest())) as disk:
+        for number in sorted(LIVE):
+            store(disk, make_put(number, noise(number)))
+        assert len(disk.log.numbers()) > 2
+    shutil.rmtree(tmp_path / "disk/index")
+    return tmp_path / "disk"
+
+
+def test_a_log_file_that_was_absent_during_a_rebuild_is_indexed_when_it_returns(path):
+    file, aside = path / "00000002.volume", path.with_name("aside")
+    file.rename(aside)
+    with closing(opened(path, newest())) as disk:
+        work(disk)
+        assert len(listing(disk)) < len(LIVE)
+    aside.rename(file)
+    with closing(opened(path, newest())) as disk:
+        work(disk)
+        assert_holds(disk, LIVE)
+
+
+@pytest.mark.parametrize("fault", ["error", "garbage"])
+@pytest.mark.parametrize("unreadable_bytes", [4096, 1 << 30], ids=["one record", "all"])
+def test_a_log_file_that_could_not_be_read_is_kept(path, monkeypatch, fault, unreadable_bytes):
+    real_read = volume.VolumeLog.read
+
+    def read(log, number, offset, length):
+        data = real_read(log, number, offset, length)
+        if number != 2 or offset >= unreadable_bytes:
+            return data
+        if fault == "error":
+            raise OSError(errno.EIO, "a loose cable")
+        return b"?" * len(data[: unreadable_bytes - offset]) + data[unreadable_bytes - offset :]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(volume.VolumeLog, "read", read)
+        with closing(opened(path, newest())) as disk:
+            indexed = {number for number, _ in listing(disk)}
+            assert indexed < LIVE
+            delete(disk, *indexed)
+            work(disk)
+            assert disk.log.numbers()[:-1] == [2]
+    with closing(opened(path, newest())) as disk:
+        work(disk)
+        assert_holds(disk, LIVE - indexed)
+        delete(disk, *LIVE)
+        work(disk)
+        assert disk.log.numbers() == [disk.log.active]
+
+
+def test_emptied_log_files_are_removed_after_a_rebuild_too(path):
+    with closing(opened(path, newest())) as disk:
+        delete(disk, *LIVE)
+        disk.rebuild()
+        work(disk)
+        assert disk.log.numbers() == [disk.log.active]
+
+
+def test_a_disk_with_the_identity_of_another_is_refused_unchanged():
+    rig = Rig()
+    disk = rig.open()
+    store(disk, *(make_put(number, noise(number)) for number in LIVE))
+    rig.crash()
+    with (
+        mock.patch(f"{Rig.__module__}.DISK_ID", b"another-disk-id!"),
+        pytest.raises(Refused, match="does not match its cfs-disk"),
+    ):
+        rig.open()
+    assert_holds(rig.open(), LIVE)
+
+
+def test_a_disk_whose_few_records_are_damaged_is_still_used():
+    rig = Rig()
+    disk = rig.open()
+    store(disk, *(make_put(number, b"x") for number in range(log_check._TORN_MAX)))
+    entries = [entry for _, _, entry in disk.after(b"", 0, 10)]
+    rig.crash()
+    for entry in entries:
+        rig.directory.flip("00000001.volume", entry.offset + 20)
+    assert rig.open().counts().lost_ms
