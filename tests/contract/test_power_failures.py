@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -152,6 +153,7 @@ def test_the_first_file_of_a_node_is_durable_with_its_directories(top, name):
     other = create(top.with_name("other"))
     assert_durable(top, lambda: CHANGES[name](NodeDirectory(top / "a/node"), other))
     assert files_in(top)
+    assert name == "shard process" or (top / "a/node").stat().st_mode & 0o777 == 0o700
 
 
 def test_files_that_have_served_their_purpose_do_not_return(top):
@@ -159,7 +161,9 @@ def test_files_that_have_served_their_purpose_do_not_return(top):
     home.write_pending_key(b"key")
     assert_durable(top, lambda: home.write_identity(home.membership(), home.identity()))
     assert_durable(top, home.remove_genesis)
-    assert_durable(top, lambda: home.write_rebuilding({1: 5}))
+    for terms, begins_empty in (({}, True), ({1: 5}, False)):
+        assert_durable(top, partial(home.write_rebuilding, terms, begins_empty=begins_empty))
+        assert (home.begins_empty(), home.rebuilding()) == (True, terms)
     assert_durable(top, lambda: home.write_rebuilding({}))
     assert (home.pending_key(), home.genesis(), home.begins_empty()) == (None, None, False)
 

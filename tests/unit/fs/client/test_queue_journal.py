@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from cfs.core.api.journal import OPERATIONS_MAX, RecordKept
-from cfs.core.api.meta import Release
+from cfs.core.api.meta import Release, Unlink
 from cfs.core.errors import FsError, Refused, Unavailable
 from cfs.core.meta import entries
 from cfs.fs.client.buffers.journal import AGE_S_MAX
@@ -142,23 +142,55 @@ def test_a_journal_ends_when_another_request_takes_a_number(play):
     play(scenario)
 
 
-@pytest.mark.parametrize("has_rival", [False, True])
-def test_no_record_acknowledges_an_operation_whose_lease_was_lost(play, has_rival):
+@pytest.mark.parametrize(
+    ("taken", "error", "records"), [("", 0, 1), ("/top/name", errno.EIO, 0), ("/apart/file", 0, 0)]
+)
+def test_no_record_acknowledges_an_operation_that_was_queued_before_a_lost_lease(
+    play, taken, error, records
+):
     async def scenario(scene):
         world, client = scene.world, scene.files.client
         rival = await world.client("b")
+        await scene.files.make_directories("/apart")
+        await scene.files.write_file("/apart/file", b"old", sync=True)
+        await scene.files.sync()
         with mock.patch.object(client.session.data_lane_of(0), "_limits", LINGERING):
             await scene.files.mknod(scene.top, b"name", 0o644)
             world.cut.add("a")
             await trio.sleep(15)
-            if has_rival:
-                await rival.mknod(scene.top, b"name", 0o644)
+            if taken:
+                await rival.write_file(taken, b"theirs", sync=True)
             world.cut.clear()
             await trio.sleep(15)
             assert client.session.trusted(0)
             assert client.queue.length == 1
-            errors = await errors_of(scene.files.fsyncdir(scene.handle))
-        assert (errors, scene.sent) == (([errno.EIO], 0) if has_rival else ([0], 1))
+            scene.sent = 0
+            assert await errors_of(scene.files.fsyncdir(scene.handle)) == [error]
+        assert scene.sent == records
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("first", ["cancelled", "unchecked", "unleased", "no change of a name"])
+def test_an_operation_that_no_replay_may_apply_is_not_recorded(play, first):
+    async def scenario(scene):
+        if first == "cancelled":
+            with running(JOB):
+                await scene.files.mknod(scene.top, b"cancelled", 0o644)
+            scene.files.client.programs.fence(JOB)
+        elif first == "unchecked":
+            lane = scene.files.client.session.data_lane_of(0)
+            lane.enqueue(Unlink(parent=scene.top, name=b"first"), chained=True, lazy=True)
+        elif first == "unleased":
+            ino = (await scene.files.mknod(scene.top, b"file", 0o644)).ino
+            scene.files.client.inodes[ino].lease.lose(0)
+        else:
+            ino = (await scene.files.mknod(scene.top, b"file", 0o644)).ino
+            await scene.files.setxattr(ino, b"user.name", b"value", 0)
+        await scene.files.mknod(scene.top, b"later", 0o644)
+        await errors_of(scene.files.fsyncdir(scene.handle))
+        assert not scene.sent
+        assert scene.is_committed(b"later")
 
     play(scenario)
 

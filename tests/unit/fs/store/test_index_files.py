@@ -1,0 +1,87 @@
+"""Tests which files of a disk's index are opened, replaced and removed."""
+
+import errno
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from cfs.fs.store.index_files import IndexFiles
+
+DISK_ID = bytes(16)
+
+
+def put(store, key):
+    with closing(store):
+        store.write([(key, b"")], sync=True)
+
+
+def keys_of(store):
+    with closing(store):
+        return [key for key, _ in store.scan(b"", b"\xff")]
+
+
+@pytest.fixture
+def own(tmp_path):
+    (tmp_path / "index").mkdir()
+    return tmp_path / "index"
+
+
+@pytest.fixture
+def ssd(tmp_path):
+    (tmp_path / "ssd").mkdir()
+    return tmp_path / "ssd"
+
+
+def test_an_unfinished_successor_is_never_continued(own):
+    files = IndexFiles(own)
+    put(files.open_fragments(False), b"old")
+    put(files.create_successor(), b"unfinished")
+    assert keys_of(files.create_successor()) == []
+    assert keys_of(files.open_fragments(False)) == [b"old"]
+    assert not list(own.glob("fragments.db*"))
+
+
+def test_a_converted_index_opens_before_the_feature_level_is_known(own):
+    files = IndexFiles(own)
+    put(files.open_fragments(False), b"old")
+    put(files.create_successor(), b"converted")
+    files.remove_lmdb()
+    assert keys_of(IndexFiles(own).open_fragments(False)) == [b"converted"]
+
+
+def test_emptying_one_store_leaves_all_other_files(own):
+    files = IndexFiles(own)
+    put(files.open_fragments(False), b"fragment")
+    put(files.open_dedupe(DISK_ID, False), b"chunk")
+    (own / "notes").touch()
+    assert keys_of(files.open_fragments(True)) == []
+    assert keys_of(files.open_dedupe(DISK_ID, False)) == [b"chunk"]
+    assert keys_of(files.open_dedupe(DISK_ID, True)) == []
+    assert (own / "notes").exists()
+
+
+def test_damaged_dedupe_entries_are_emptied_instead_of_moved(own, ssd):
+    (own / "dedupe.db").write_bytes(b"damaged" * 1000)
+    assert keys_of(IndexFiles(own, ssd).open_dedupe(DISK_ID, True)) == []
+
+
+def test_moved_dedupe_entries_include_their_log_and_replace_older_ones(own, ssd, tmp_path):
+    for place, index_dir, key in ((ssd, ssd, b"older"), (own, None, b"chunk")):
+        with closing(IndexFiles(own, index_dir).open_dedupe(DISK_ID, False)) as store:
+            store.write([(key, b"")], sync=False)
+            shutil.copytree(place, tmp_path / "killed" / place.name)
+    own, ssd = tmp_path / "killed/index", tmp_path / "killed/ssd"
+    assert keys_of(IndexFiles(own, ssd).open_dedupe(DISK_ID, False)) == [b"chunk"]
+    assert {path.stat().st_mode & 0o777 for path in ssd.iterdir()} == {0o600}
+
+
+def test_dedupe_entries_with_a_bad_sector_are_given_up(own, ssd, monkeypatch):
+    def copy_a_part(source, target):
+        Path(target).write_bytes(Path(source).read_bytes()[:1000])
+        raise OSError(errno.EIO, "bad sector")
+
+    put(IndexFiles(own).open_dedupe(DISK_ID, False), b"chunk")
+    monkeypatch.setattr(shutil, "copyfile", copy_a_part)
+    assert keys_of(IndexFiles(own, ssd).open_dedupe(DISK_ID, False)) == []
