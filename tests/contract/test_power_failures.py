@@ -132,7 +132,7 @@ def test_a_rotation_of_the_master_key_keeps_the_new_key_and_the_session_key(top)
     assert outcomes(top, lambda: home.write_next_master_key(new), read).after == {
         (old, new, session)
     }
-    assert outcomes(top, home.promote_master_key, read) == (
+    assert outcomes(top, lambda: home.promote_master_key(new), read) == (
         {(old, new, session), (new, new, session), (new, b"", session)},
         {(new, b"", session)},
     )
