@@ -13,7 +13,6 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
-from cfs.core import levels
 from cfs.core.api import meta
 from cfs.core.api.access_times import Accessed
 from cfs.core.api.backup import LoadRecords, ReadRecords
@@ -151,7 +150,7 @@ class MetaService:
         shard_count: Callable[[], int],
         workers: Sequence[Callable[[ShardLeader], Awaitable[None]]] = (),
         expiry_clock: WallClock | None = None,
-        level: Callable[[], int] = lambda: levels.OLDEST,
+        level: Callable[[], int],
         lock_grace_s: Callable[[], float] = lambda: LOCK_GRACE_S,
         silent_session_s: Callable[[], float] = lambda: SILENT_SESSION_S,
         belongs: Belongs = lambda _session, _peer: True,

@@ -39,7 +39,7 @@ from cfs.core.api.incarnations import DiskMark
 from cfs.core.api.moving import Encoding
 from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Refused, Unavailable
 from cfs.core.kv import MemoryStore
-from cfs.core.levels import LARGE_DISKS, OLDEST, Newer
+from cfs.core.levels import LARGE_DISKS, Newer
 from cfs.core.segment.record import ALIGNMENT, HEADER_BYTES_MAX, Record, Tombstone, blocks_match
 from cfs.fs.disk.media import DECLARATION
 from cfs.fs.disk.port import Directory
@@ -120,7 +120,7 @@ class Disk:
         clock: WallClock,
         open_dedupe: OpenDedupe = in_memory,
         files: IndexFiles | None = None,
-        level: int = OLDEST,
+        level: int,
         reserve_bytes: int | None = None,
         volume_bytes_max: int = VOLUME_BYTES_MAX,
     ) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from cfs.core import levels
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.layout import lock_disk
 
@@ -19,13 +20,14 @@ ROOT = Path(__file__).parents[4]
 WRITER = """
 import random, sys, threading, time
 from pathlib import Path
+from cfs.core import levels
 from cfs.fs.store.engine import Disk
 from cfs.fs.store.layout import lock_disk
 from tests.unit.fs.store.rig import DISK_ID, delete, make_put, store
 
 place = lock_disk(Path(sys.argv[1]))
 disk = Disk(name="d", disk_id=DISK_ID, directory=place.directory, open_store=place.open_store,
-            clock=time, reserve_bytes=0, volume_bytes_max=2_000_000)
+            clock=time, reserve_bytes=0, volume_bytes_max=2_000_000, level=levels.newest())
 first = int(sys.argv[2])
 for number in range(first, first + 10_000):
     store(disk, make_put(number, random.Random(number).randbytes(30_000)))
@@ -66,6 +68,7 @@ def test_acknowledged_changes_survive_kill_9(tmp_path: Path, lines: int):
         first = last + 2
         place = lock_disk(tmp_path)
         disk = Disk(
+            level=levels.newest(),
             name="d",
             disk_id=DISK_ID,
             directory=place.directory,
