@@ -17,7 +17,7 @@ def call_with(files):
 
 
 def test_a_large_directory_is_listed_and_searched_in_part(monkeypatch):
-    monkeypatch.setattr(api, "user_names", lambda _: {})
+    monkeypatch.setattr("trio.to_thread.run_sync", AsyncMock(return_value={}))  # the user names
 
     async def scenario(world):
         files = await world.client("a")
