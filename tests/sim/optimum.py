@@ -182,6 +182,7 @@ class History:
         self._away.append((name, disk))
         self._log(f"{disk} is lost")
         if len(model.sizes[name]) < model.depth:
+            await fill(self._scene, f"without{len(self._scene.files)}-", 3)
             claim = claim_of(await at_rest(self._scene))  # lower after an unclean stop
             assert claim <= disks_survived(self._scene) == model.survivable()
         while not self._fits(name):

@@ -46,7 +46,19 @@ def test_300_machines_with_12_disks_each_heal_without_an_operator() -> None:
 
 
 @pytest.mark.parametrize(
-    "seed", [2, *(pytest.param(seed, marks=pytest.mark.acceptance) for seed in (1, 3, 4, 5))]
+    "seed", [2, *(pytest.param(seed, marks=pytest.mark.acceptance) for seed in (1, 3, 4, 5, 6))]
 )
 def test_unequal_disks_reach_their_optimum_after_any_history(seed: int) -> None:
     assert held("optimum", seed)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("a_disk_hangs_twice", "the_disk_with_the_single_copies_fails"),
+        pytest.param((), marks=pytest.mark.acceptance),
+    ],
+    ids=["everyday", "all"],
+)
+def test_two_disks_behave_like_a_mirrored_pair(names: tuple[str, ...]) -> None:
+    assert held("two_disks", *names) >= 2

@@ -12,7 +12,15 @@ from typing import Annotated, ClassVar
 import msgspec
 
 from cfs.core.api.volumes import WHOLE_CLUSTER, Scope
-from cfs.core.levels import CLASSES, DISK_WEIGHTS, META_PROCESSES, RESTORE_HOLD, VOLUMES, Since
+from cfs.core.levels import (
+    CLASSES,
+    DISK_WEIGHTS,
+    META_PROCESSES,
+    RESTORE_HOLD,
+    SINGLE_COPIES,
+    VOLUMES,
+    Since,
+)
 
 
 class NodeState(enum.StrEnum):
@@ -206,6 +214,8 @@ class ClusterMap(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The highest number that any storage class has had."""
     volume_epoch: Annotated[int, Since(VOLUMES)] = 0
     """A counter of changes to volumes and their keys; 0 if there has never been a volume."""
+    copies_min: Annotated[int, Since(SINGLE_COPIES)] = 1
+    """The cluster setting, which storage nodes apply; see `stacking.takes_single_copies`."""
 
     def is_pending(self, group: int) -> bool:
         """Return whether a Raft group belongs to a shard that is still being added."""

@@ -127,15 +127,24 @@ def _measure(
     if balancing := [n for n in free if free[n] and stores[n].is_balancing]:
         balanced = {n: _after_moves(disks[n], free[n], depths[n]) for n in balancing}
         later = _logical_free(free | balanced, shares, domains, profile)
+    copies = profile.parity + 1
+    if sum(places.values()) == 1 and _is_one_pair(cluster, shares, profile):
+        left = int(sum(space for of_node in free.values() for space in of_node.values()))
+        later, copies = left, 1
     return ClassSpace(
         name=storage_class.name,
-        capacity=left + allocated * profile.data // profile.total,
+        capacity=left + (allocated if copies == 1 else allocated * profile.data // profile.total),
         free=left,
         # Too few failure domains or devices that work is not the same as full.
-        known=all(node.node_id in stores for node in serving)
-        and sum(places.values()) > profile.parity,
+        known=all(node.node_id in stores for node in serving) and sum(places.values()) >= copies,
         pending=max(0, later - left),
     )
+
+
+def _is_one_pair(cluster: ClusterMap, shares: _Shares, profile: Profile) -> bool:
+    """Return whether one node holds all data, and goes on with a single copy if it has to."""
+    members = [node for node in shares.fractions for _ in range(shares.depths.get(node, 1))]
+    return len(shares.fractions) == 1 and stacking.takes_single_copies(cluster, members, profile)
 
 
 def _disks_for(

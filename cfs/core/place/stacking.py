@@ -13,7 +13,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
 
-from cfs.core.api.cluster import Profile
+from cfs.core import levels
+from cfs.core.api.cluster import ClusterMap, Profile
 
 Lists = Sequence[tuple[int, ...]]
 FITTING = "fitting"
@@ -34,6 +35,17 @@ def depths(lists: Lists) -> dict[int, int]:
 def is_stacked(lists: Lists) -> bool:
     """Return whether any group names a node twice."""
     return any(len(set(members)) < len(members) for members in lists)
+
+
+def is_pair(members: Sequence[int], profile: Profile) -> bool:
+    """Return whether a list keeps both copies of its data on one node, as a mirrored pair."""
+    return profile == Profile(1, 1) and len(members) > 1 and members[0] == members[1]
+
+
+def takes_single_copies(cluster_map: ClusterMap, members: Sequence[int], profile: Profile) -> bool:
+    """Return whether a list's node stores new data once, while only one of its devices works."""
+    is_allowed = cluster_map.level >= levels.SINGLE_COPIES and cluster_map.copies_min == 1
+    return is_allowed and is_pair(members, profile)
 
 
 def least_depth(devices: Iterable[int], total: int) -> int:

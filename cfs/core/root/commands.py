@@ -21,6 +21,7 @@ from cfs.core.levels import (
     DISK_WEIGHTS,
     INCARNATIONS,
     INVENTORIES,
+    SINGLE_COPIES,
     SLOW_DISKS,
     STACKS,
     UNCLEAN_STOPS,
@@ -250,6 +251,17 @@ class SetDisks(Command, frozen=True, kw_only=True, tag="disks"):
     disks: tuple[bytes, ...]
     mended_ms: int = 0
     verified: Annotated[int, Since(INVENTORIES)] = 0
+    copied: Annotated[tuple[bytes, ...], Since(SINGLE_COPIES)] = ()
+    """The `sole_disks` of the record that a repair has covered."""
+
+
+class NoteSoleDisk(Command, frozen=True, kw_only=True, tag="sole_disk"):
+    """Record that one disk of a mirrored pair has data that the other lacks; see `NodeRecord`."""
+
+    LEVEL: ClassVar[int] = SINGLE_COPIES
+
+    node_id: int
+    disk_id: bytes
 
 
 class MarkUnverified(Command, frozen=True, kw_only=True, tag="unverified"):
@@ -547,6 +559,7 @@ AnyCommand = (
     | AuditWithExpiry
     | SetDisks
     | MarkUnverified
+    | NoteSoleDisk
     | NoteRollback
     | MarkDegraded
     | MarkNodeCleaned

@@ -430,6 +430,7 @@ _APPLY: dict[type, Any] = {
     commands.SetDisks: nodes.set_disks,
     commands.MarkUnverified: nodes.mark_unverified,
     commands.NoteRollback: rollback.note,
+    commands.NoteSoleDisk: nodes.note_sole_disk,
     commands.MarkDegraded: nodes.mark_degraded,
     commands.MarkNodeCleaned: nodes.mark_node_cleaned,
     commands.NoteIncarnations: incarnations.note,

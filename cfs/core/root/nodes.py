@@ -198,10 +198,22 @@ def set_disks(kv: Writer, command: commands.SetDisks) -> int:
     records.put_node(
         kv,
         msgspec.structs.replace(
-            record, disks=command.disks, mended_ms=command.mended_ms, verified=verified
+            record,
+            disks=command.disks,
+            mended_ms=command.mended_ms,
+            verified=verified,
+            sole_disks=tuple(disk for disk in record.sole_disks if disk not in command.copied),
         ),
     )
     return len(command.disks)
+
+
+def note_sole_disk(kv: Writer, command: commands.NoteSoleDisk) -> int:
+    """Record that a disk has the only copy of some data, and return the number of such disks."""
+    record = _node(kv, command.node_id)
+    disks = tuple(sorted({*record.sole_disks, command.disk_id}))
+    records.put_node(kv, msgspec.structs.replace(record, sole_disks=disks))
+    return len(disks)
 
 
 def mark_unverified(kv: Writer, command: commands.MarkUnverified) -> int:

@@ -159,6 +159,11 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The value of `suspected` at the start of the node's last complete repair."""
     precaution: Annotated[int, Since(levels.UNCLEAN_STOPS)] = 0
     """Equals `suspected` if every suspicion since that repair is only a precaution."""
+    sole_disks: Annotated[tuple[bytes, ...], Since(levels.SINGLE_COPIES)] = ()
+    """The disks that have the only copy of some data, until a repair has ended.
+
+    Their own note of that is gone if they fail, and the other disk of the pair then looks complete.
+    """
 
     @property
     def is_suspected(self) -> bool:

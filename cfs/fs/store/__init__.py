@@ -2,6 +2,7 @@
 
     service    serves `store.*` over all disks of the node and picks a disk for each put
     separation  keeps the fragments of one segment on distinct devices
+    single_copies  notes the data that the last disk of a mirrored pair stores alone
     confinement  confines callers to their volumes
     volume_space  keeps each volume within its limit of stored bytes
     fragment_server  lets the native engine serve reads and receive fragments

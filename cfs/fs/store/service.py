@@ -78,6 +78,7 @@ from cfs.fs.store.locator import Located, held, locate, locate_now, on_each
 from cfs.fs.store.opener import DiskOpener
 from cfs.fs.store.record_image import RecordImage
 from cfs.fs.store.separation import Claims, Place, Stack, binding, device_of, devices_of, refusal
+from cfs.fs.store.single_copies import SingleCopies, is_single
 from cfs.fs.store.stats import stat_of
 from cfs.fs.store.tier.heat import SegmentQueue
 from cfs.fs.store.volume_space import VolumeSpace
@@ -151,6 +152,7 @@ class StorageService:
         """A disk that is reported until its drain ends, or it would count as missing."""
         self.claims = Claims()
         """To be entered before the lookup that a caller passes to `put_stub` or `relocate`."""
+        self._single_copies = SingleCopies(clock)
         self._writers = Writers(is_writer or _is_no_writer)
         self.space = VolumeSpace(lambda: self._committers)
         self.handlers.update(DedupeService(self.committers, self.space).handlers)
@@ -224,6 +226,7 @@ class StorageService:
     def stat(self) -> StoreStat:
         """Return the node's statistics, from memory."""
         stat = stat_of(self._committers, self._opener.failed.values())
+        self._single_copies.report(stat.disks)
         is_balancing = self._balancing_until is not None
         return msgspec.structs.replace(
             stat, disks=self._removed + stat.disks, is_balancing=is_balancing
@@ -393,10 +396,16 @@ class StorageService:
                 await self.make_room(segment)
                 stored = await self.held(segment)
             places = [*_places(stored), *claimed]
-            committer = self._choose(put, places, self.disks_for(segment), repair=request.repair)
+            disks = self.disks_for(segment)
+            if is_alone := is_single(self._cluster_map(), request, disks):
+                put.index = next((index for at, index in places if at in disks), put.index)
+            committer = self._choose(put, places, disks, repair=request.repair)
             self._check_queue(committer, len(payload))
             claimed.append((committer, put.index))
-            return await self._stored(committer, put, request.epoch, requester)
+            await self._stored(committer, put, request.epoch, requester)
+        if is_alone:
+            await self._single_copies.note(committer)
+        return Empty()
 
     def _check_queue(self, committer: Committer, size: int) -> None:
         is_slow = bool(committer.latency.slow_ms)  # slow disks must not use up the others' queue
@@ -512,6 +521,7 @@ class StorageService:
                 self._balancing_until = None
             with suppress(CfsError, OSError):  # the configuration is being edited
                 self._opener.extend(await self._threads.run(self._added_disks))
+            self._opener.join_devices()
             if self._opener.has_pending:
                 await self._open_disks(nursery)
             await self._begin_openings(self._committers)  # after an upgrade
@@ -550,7 +560,7 @@ class StorageService:
         node = None if cluster_map is None else cluster_map.node(self._node_id)
         return node is not None and node.state != NodeState.JOINING
 
-    async def _stored(self, committer: Committer, put: Put, epoch: int, requester: str) -> Empty:
+    async def _stored(self, committer: Committer, put: Put, epoch: int, requester: str) -> None:
         """Store a fragment; `requester` names the node that asks to overwrite the existing one."""
         if requester:
             await self.may_replace(committer, put.segment, put.index, requester)
@@ -558,7 +568,6 @@ class StorageService:
             self._check_placement(put.segment, epoch)
         self.client_calls += not put.repair
         await self._submit(committer, put)
-        return Empty()
 
     async def _submit(self, committer: Committer, put: Put) -> None:
         """Store a fragment. In a stack its claim outlasts a cancellation, as the write does."""

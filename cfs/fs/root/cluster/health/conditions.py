@@ -578,7 +578,9 @@ def _storage_problems(supply: Supply, nodes: Iterable[NodeStatus]) -> list[Probl
         remedy += f", or let each machine hold several fragments (cfs admin profile set {name})"
     if sharing := supply.sharing_domains():
         remedy += f", or give {join_names(sharing)} separate domains (cfs node set --domain)"
-    if supply.writable_positions() <= profile.parity:
+    if supply.stores_single_copies():
+        result.append(single_copies(supply))
+    elif supply.writable_positions() <= profile.parity:
         if count > profile.parity:
             result.append(too_few_members(supply))
         else:
@@ -601,6 +603,17 @@ def _storage_problems(supply: Supply, nodes: Iterable[NodeStatus]) -> list[Probl
         for node, stat in _running_stores(nodes)
         if stat.full and not stat.has_no_disk
     ]
+
+
+def single_copies(supply: Supply) -> Problem:
+    """Report that the last working disk of a mirrored pair takes the writes alone."""
+    fact = f"new data{supply.in_class} has only one copy"
+    return Problem(
+        kinds.PROFILE_UNFILLED,
+        f"{fact}, because only one device of the mirrored pair works: bring back the other disk, "
+        "or add one",
+        Effect(Role.STORAGE, fact),
+    )
 
 
 def too_few_members(supply: Supply) -> Problem:

@@ -51,7 +51,8 @@ class Beat(msgspec.Struct):
 
 def lacks_fragments(record: NodeRecord, stats: StoreStat) -> bool:
     """Return whether a node may have lost fragments since its last complete repair."""
-    return record.is_suspected or stats.lost_ms not in (0, record.mended_ms)
+    is_noted = stats.lost_ms not in (0, record.mended_ms)
+    return record.is_suspected or is_noted or bool(record.sole_disks)
 
 
 def disks_lacking(record: NodeRecord, stats: StoreStat) -> int:

@@ -371,6 +371,7 @@ def health(
         writable = supply.writable_positions()
     left = survival.data_survives(cluster_map, gone)
     unreadable = left is not None and left < 0
-    if tuple(silent_shards) or writable <= cluster_map.profile.parity or unreadable:
+    is_blocked = writable <= cluster_map.profile.parity and not supply.stores_single_copies()
+    if tuple(silent_shards) or is_blocked or unreadable:
         return "down"
     return "degraded" if troubles else "ok"

@@ -8,7 +8,7 @@ from cfs.core.api.cluster import ClusterMap, NodeState
 from cfs.core.api.root import ClassStatus, FreeSpace
 from cfs.core.place import classes
 from cfs.fs.root.cluster.health import kinds
-from cfs.fs.root.cluster.health.conditions import too_few_members
+from cfs.fs.root.cluster.health.conditions import single_copies, too_few_members
 from cfs.fs.root.cluster.health.supply import Supply
 from cfs.fs.root.runtime.problems import Problem
 
@@ -50,7 +50,9 @@ def troubles(supplies: Sequence[Supply], space: FreeSpace) -> Iterator[Problem]:
             fact = f"the storage class {each.name} has {count} available devices"
         if each.closed:
             continue
-        if supply.writable_positions() <= profile.parity < count:
+        if supply.stores_single_copies():
+            yield single_copies(supply)
+        elif supply.writable_positions() <= profile.parity < count:
             yield too_few_members(supply)
         elif supply.writable_positions() <= profile.parity:
             yield Problem(

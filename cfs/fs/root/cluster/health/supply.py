@@ -44,6 +44,7 @@ class Supply:
         *,
         fill_share: float,
         level: int,
+        copies_min: int = 2,
     ) -> None:
         self.storage_class = storage_class
         self.lists = lists
@@ -52,6 +53,7 @@ class Supply:
         self.loads = Counter(chain.from_iterable(lists))
         self.depths = stacking.depths(lists)
         self._fill_share = fill_share
+        self._allows_single_copies = level >= levels.SINGLE_COPIES and copies_min == 1
         self._records = {r.node.node_id: r for r in records if r.node.role == Role.STORAGE}
         self._disks: dict[int, list[DiskStat]] = {}
         """For each running node that has reported, the disks that its fragments would go to."""
@@ -109,6 +111,11 @@ class Supply:
         lost = {n: max(0, self.depth(n) - self.devices(n) * (n in serving)) for n in self.loads}
         total = self.storage_class.profile.total
         return max(stacking.positions_left(members[:total], lost) for members in self.lists)
+
+    def stores_single_copies(self) -> bool:
+        """Return whether the last working disk of a mirrored pair takes the writes alone."""
+        is_pair = all(stacking.is_pair(nodes, self.storage_class.profile) for nodes in self.lists)
+        return self._allows_single_copies and is_pair and self.writable_positions() == 1
 
     def sharing_domains(self) -> list[str]:
         """Return the names of the nodes in service that share a failure domain with another."""
@@ -326,8 +333,16 @@ def supply_for(
     stores: Stores,
 ) -> Supply:
     """Return the supply of one storage class, with the settings in the root group's state."""
-    share, level = read_settings(state).critical_share, get_counters(state).level
-    return Supply(storage_class, lists, records, stores, fill_share=share, level=level)
+    settings = read_settings(state)
+    return Supply(
+        storage_class,
+        lists,
+        records,
+        stores,
+        fill_share=settings.critical_share,
+        level=get_counters(state).level,
+        copies_min=1,
+    )
 
 
 def _count_devices(disks: Iterable[DiskStat]) -> int:

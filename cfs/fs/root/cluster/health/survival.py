@@ -109,10 +109,12 @@ def absences(
 def _affected_disks(record: NodeRecord, stats: StoreStat) -> int:
     """Count the disks that may have lost fragments. A replaced disk's loss is noted on another."""
     lacking = disks_lacking(record, stats)
-    noted = sum(disk.lost_ms > record.mended_ms for disk in stats.disks)
+    sole = set(record.sole_disks)
+    noted = sum(disk.lost_ms > record.mended_ms or disk.disk_id in sole for disk in stats.disks)
     if record.is_suspected or (lacks_fragments(record, stats) and not noted):
         return WHOLE_NODE
-    return max(lacking, noted, lacking + noted - 1)
+    is_partner_outdated = not sole.issubset(stats.usable_disks)
+    return max(lacking, noted, lacking + noted - 1) + is_partner_outdated
 
 
 def lost_positions(absent: Mapping[int, Absence]) -> dict[int, int]:

@@ -422,12 +422,13 @@ class Redundancy:
 
     def _losses_of(self, node: Node) -> commands.SetDisks:
         """Return the command that declares a node's present losses repaired."""
-        stats = self._require_stats(node)
+        stats, record = self._require_stats(node), self._record({"node": node.node_id})
         return commands.SetDisks(
             node_id=node.node_id,
             disks=tuple(sorted(stats.usable_disks)),
             mended_ms=stats.lost_ms,
-            verified=self._record({"node": node.node_id}).suspected,
+            verified=record.suspected,
+            copied=record.sole_disks,
         )
 
     def _require_stats(self, node: Node) -> StoreStat:

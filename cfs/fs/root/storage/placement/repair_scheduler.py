@@ -56,6 +56,8 @@ class _Summary(NamedTuple):
     """How many more members the groups have than their profiles need."""
     has_moves: bool = False
     is_stacked: bool = False
+    pairs: frozenset[int] = frozenset()
+    """The nodes that hold both copies of some data."""
 
 
 class RepairScheduler:
@@ -118,6 +120,7 @@ class RepairScheduler:
             if record.stray and self._can_tidy(record):
                 await self.start("tidy", {"node": record.node.name})
             await self._check_disks(record)
+            await self._note_sole_disks(record)
         placement = self._placement()
         if self._targets and not (placement.has_moves or out & placement.members or self.moving()):
             await self._tidy_targets(nodes)
@@ -168,6 +171,9 @@ class RepairScheduler:
             members = frozenset(node for nodes in lists for node in nodes)
             widths = zip(lists, self._mover.widths(), strict=True)
             surpluses = frozenset(len(nodes) - width for nodes, width in widths)
+            profiles = zip(
+                lists, classes.profiles(self._replica.cluster(), len(lists)), strict=True
+            )
             moves = self._mover.open_moves()
             seen = self._targets | {(g, move.target) for g, move in moves.items() if move.target}
             self._targets = {(g, n) for g, n in seen if g < len(lists) and n not in lists[g]}
@@ -177,6 +183,7 @@ class RepairScheduler:
                 surpluses,
                 bool(moves),
                 stacking.is_stacked(lists),
+                frozenset(nodes[0] for nodes, each in profiles if stacking.is_pair(nodes, each)),
             )
         return self._summary
 
@@ -237,6 +244,21 @@ class RepairScheduler:
         overdue = overdue and node.node_id not in self._detector.in_maintenance
         if overdue or (disks and lacks_fragments(record, stats)):
             await self.start("repair", {"node": node.name})
+
+    async def _note_sole_disks(self, record: NodeRecord) -> None:
+        """Record the last working disk of a mirrored pair, once it has stored single copies."""
+        node_id = record.node.node_id
+        if node_id not in self._placement().pairs or (stats := self.store_of(node_id)) is None:
+            return
+        working = [disk for disk in stats.disks if disk.usable and not disk.hung]
+        is_alone = len({disk.hardware for disk in working}) == 1
+        if is_alone and self._replica.require().level >= levels.SINGLE_COPIES:
+            for disk in working:
+                is_noted = disk.lost_ms not in (0, record.mended_ms)
+                if is_noted and disk.disk_id not in record.sole_disks:
+                    await self._replica.propose(
+                        commands.NoteSoleDisk(node_id=node_id, disk_id=disk.disk_id)
+                    )
 
     def _is_comparison_due(self, restarted: NodeRecord) -> bool:
         """Return whether a node has stopped uncleanly, and no member or disk is expected back.
