@@ -323,6 +323,27 @@ async def an_idle_disk_dies(scene: Scene) -> None:
     await readable_without(scene, ("storage1", 2))
 
 
+async def a_read_only_disk_has_the_last_copies(scene: Scene) -> None:
+    """It is read-only after a restart, at which another disk has died."""
+    await begin(scene, 8)
+    async with stopped(scene.cluster, machine := scene.cluster.machines["storage1"]):
+        machine.disk.read_only = True
+        kill_disk(scene, "storage1", 1)
+    await scene.verify()
+    await add_disk(scene, "storage1")
+    await can_lose(scene, 0, 1, "disk_complaint")
+    await scene.do("disk_drain", node="storage1", disk="storage1")
+    assert "read-only" not in await scene.problems()
+    await readable_without(scene, ("storage1", 2))
+
+
+async def a_read_only_disk_is_drained(scene: Scene) -> None:
+    await write_mixed(scene, "before")
+    scene.cluster.machines["storage1"].disk.read_only = True
+    await scene.do("disk_drain", node="storage1", disk="storage1")
+    await can_lose(scene, 0, 1)
+
+
 async def one_copy_becomes_redundant(scene: Scene) -> None:
     await write_mixed(scene, "before")
     with pytest.raises(Refused, match="add storage nodes first, or disks"):
@@ -429,6 +450,8 @@ LARGE = (64 * MIB,)
 SHAPES = {
     one_machine_heals: shape(LARGE * 3),
     an_idle_disk_dies: shape(LARGE * 4),
+    a_read_only_disk_has_the_last_copies: shape(LARGE * 4),
+    a_read_only_disk_is_drained: shape(LARGE * 4),
     one_copy_becomes_redundant: shape(LARGE * 4, profile="1+0"),
     three_machines_take_two_parities: shape(*[LARGE * 2] * 3),
     short_lists_keep_their_copies: shape(*[LARGE] * 3, profile="4+2"),

@@ -9,7 +9,7 @@ class DrainDisk(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """Move the next fragments of a disk to the node's other disks, or remove it if it is empty.
 
     The disk takes no new fragments until a minute after the last call. Raises NoSpace, Refused if
-    the disk has failed, and Unavailable if it is missing.
+    the disk has failed and cannot list its fragments, and Unavailable if it is missing.
     """
 
     disk_id: bytes

@@ -130,6 +130,8 @@ class MemoryDirectory:
         self._fail_for_ever = False
         self._fail_sync = False
         self.is_missing = False
+        self.read_only = False
+        """Whether all changes fail with EROFS, as after a file system has met an error."""
         self.spares: Chance | None = None
 
     def open(self, name: str, *, create: bool = False) -> MemoryFile:
@@ -142,6 +144,7 @@ class MemoryDirectory:
         if content is None:
             if not create:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
+            self.require_writable()
             content = self._names[name] = _Content()
             self._record_entries()
         return MemoryFile(self, content)
@@ -154,6 +157,7 @@ class MemoryDirectory:
     def remove(self, name: str) -> None:
         """Remove a file from the directory."""
         self.touch()
+        self.require_writable()
         self._find(name)
         del self._names[name]
         self._record_entries()
@@ -161,6 +165,7 @@ class MemoryDirectory:
     def rename(self, name: str, new_name: str) -> None:
         """Rename a file within the directory, replacing any existing target."""
         self.touch()
+        self.require_writable()
         content = self._find(name)
         del self._names[name]
         self._names[new_name] = content
@@ -169,6 +174,7 @@ class MemoryDirectory:
     def write_whole(self, name: str, data: bytes) -> None:
         """Replace a small file, atomically and durably."""
         self.touch()
+        self.require_writable()
         content = _Content()
         self.reserve(content, len(data))
         content.change(_Write(0, bytes(data)))
@@ -190,6 +196,10 @@ class MemoryDirectory:
     def drives(self) -> Drives:
         """Return one drive, because a simulated file system has its own."""
         return Drives(frozenset({self.device()}))
+
+    def is_read_only(self) -> bool:
+        """Return whether the simulated file system refuses changes."""
+        return self.read_only
 
     def disk_class(self) -> str:
         """Return the kind of the simulated device."""
@@ -292,6 +302,11 @@ class MemoryDirectory:
         ):
             raise OSError(self._fail_errno, os.strerror(self._fail_errno))
 
+    def require_writable(self) -> None:
+        """Raise EROFS if the simulated file system refuses changes."""
+        if self.read_only:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+
     def reserve(self, content: _Content, count: int) -> int:
         """Return how many bytes of an append fit on the simulated disk; ENOSPC if none do."""
         space = self.capacity - self._used() + -len(content.now) % BLOCK
@@ -336,6 +351,7 @@ class MemoryFile:
     def write_at(self, offset: int, parts: Sequence[bytes | bytearray | memoryview]) -> None:
         """Write buffers at `offset`, beyond which the file must contain only zeroes."""
         self._touch()
+        self._directory.require_writable()
         data = b"".join(parts)
         zeroes = len(self._content.now) - offset
         assert zeroes >= 0
@@ -368,6 +384,7 @@ class MemoryFile:
     def punch(self, offset: int, length: int) -> None:
         """Punch a hole: free the range's full blocks and zero it, keeping the file size."""
         self._touch()
+        self._directory.require_writable()
         self._content.change(("punch", offset, length))
 
     def allocate(self, offset: int, length: int) -> None:
@@ -384,6 +401,7 @@ class MemoryFile:
     def truncate(self, size: int) -> None:
         """Set the file size."""
         self._touch()
+        self._directory.require_writable()
         self._content.reserved = 0
         self._content.change(("truncate", size, 0))
 

@@ -111,6 +111,10 @@ class Directory(Protocol):
         """Return the physical drives that hold the file system."""
         ...
 
+    def is_read_only(self) -> bool:
+        """Return whether the file system refuses changes. Its files can still be opened."""
+        ...
+
     def disk_class(self) -> str:
         """Return the kind of the underlying device: `ssd`, `hdd` or `unknown`."""
         ...

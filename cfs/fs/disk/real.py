@@ -247,22 +247,26 @@ class RealDirectory:
             ) from None
         try:
             for name in self.names():
-                if name.startswith(_TEMPORARY):
+                if name.startswith(_TEMPORARY) and not self.is_read_only():
                     self.remove(name)
         except OSError:
             self.close()
             raise
 
     def open(self, name: str, *, create: bool = False) -> RealFile:
-        """Open a file for reading and appending.
+        """Open a file for reading and, unless the file system is read-only, for appending.
 
         Raises FileNotFoundError for a missing file unless `create` is set.
         """
-        flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
-        if create:
-            flags |= os.O_CREAT
+        flags = os.O_CLOEXEC | os.O_NOFOLLOW
         with self._descriptor as descriptor:
-            return RealFile(os.open(name, flags, 0o600, dir_fd=descriptor))
+            try:
+                access = os.O_RDWR | (os.O_CREAT if create else 0)
+                return RealFile(os.open(name, flags | access, 0o600, dir_fd=descriptor))
+            except OSError as error:
+                if create or error.errno != errno.EROFS:
+                    raise
+            return RealFile(os.open(name, flags | os.O_RDONLY, dir_fd=descriptor))
 
     def names(self) -> list[str]:
         """List the names of the directory's regular files, sorted."""
@@ -309,6 +313,11 @@ class RealDirectory:
         with self._descriptor as descriptor:
             return media.drives_of(descriptor, self._file_system)
 
+    def is_read_only(self) -> bool:
+        """Return whether the file system refuses changes."""
+        with self._descriptor as descriptor:
+            return is_read_only(descriptor)
+
     def disk_class(self) -> str:
         """Return the kind of the underlying device: `ssd`, `hdd` or `unknown`."""
         return media.detect_class(self._file_system)
@@ -331,6 +340,19 @@ class RealDirectory:
     def close(self) -> None:
         """Close and unlock the directory; idempotent."""
         self._descriptor.close()
+
+
+def is_read_only(file: int | Path) -> bool:
+    """Return whether a file's file system refuses changes, by setting its times to what they are.
+
+    This also works where a file system has stopped writing without changing its mount flags.
+    """
+    try:
+        times = os.stat(file)  # noqa: PTH116 - it may be a descriptor
+        os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))
+    except OSError as error:
+        return error.errno == errno.EROFS
+    return False
 
 
 def _identity(descriptor: int) -> bytes:

@@ -58,17 +58,20 @@ class SqliteStore:
 
     Raises Corrupt for damaged or unreadable contents, NoSpace, and OSError for a failed write. With
     `hints`, values have no checksum, and a power loss may undo the last writes without `sync`.
+    `read_only` opens a store on a read-only file system, and takes no lock.
     """
 
-    def __init__(self, file: Path, *, hints: bool = False) -> None:
+    def __init__(self, file: Path, *, hints: bool = False, read_only: bool = False) -> None:
         self._file = file
         self._hints = hints
         self._lock = threading.Lock()
         self._is_closed = False
-        file.touch(mode=0o600)  # SQLite gives its log the same mode
+        if not read_only:
+            file.touch(mode=0o600)  # SQLite gives its log the same mode
         try:
             self._connection = sqlite3.connect(
-                file,
+                _read_only_uri(file) if read_only else file,
+                uri=read_only,
                 timeout=0,
                 isolation_level=None,
                 check_same_thread=False,
@@ -78,7 +81,7 @@ class SqliteStore:
             raise self._failure(error) from error
         self._connection.text_factory = bytes
         try:
-            self._prepare(HINT_PAGE_BYTES if hints else PAGE_BYTES)
+            self._prepare(HINT_PAGE_BYTES if hints else PAGE_BYTES, read_only=read_only)
         except (sqlite3.Error, UnicodeDecodeError) as error:  # the message may quote the damage
             self._connection.close()
             raise self._failure(error) from error
@@ -146,13 +149,13 @@ class SqliteStore:
                 with suppress(OSError):  # a full XFS could not create it at the next start
                     _log_of(self._file).touch(mode=0o600)
 
-    def _prepare(self, page_bytes: int) -> None:
-        is_new = not self._file.stat().st_size
+    def _prepare(self, page_bytes: int, *, read_only: bool) -> None:
+        is_new = not (read_only or self._file.stat().st_size)
         for setting in (
             "locking_mode = EXCLUSIVE",
             "mmap_size = 0",
             *([f"page_size = {page_bytes}", "auto_vacuum = FULL"] if is_new else []),
-            "journal_mode = WAL",
+            *([] if read_only else ["journal_mode = WAL"]),
             f"synchronous = {'NORMAL' if self._hints else 'FULL'}",
             f"wal_autocheckpoint = {LOG_BYTES // page_bytes}",
             f"journal_size_limit = {2 * LOG_BYTES}",
@@ -162,6 +165,8 @@ class SqliteStore:
             "temp_store = MEMORY",
         ):
             self._connection.execute(f"PRAGMA {setting}").fetchall()
+        if read_only:
+            return
         self._connection.execute(
             "CREATE TABLE IF NOT EXISTS pairs (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
         )
@@ -226,6 +231,12 @@ class SqliteStore:
 def files_of(file: Path) -> tuple[Path, ...]:
     """Return the files that a store may have, in an order in which they can be removed."""
     return _log_of(file), file.with_name(f"{file.name}-journal"), file
+
+
+def _read_only_uri(file: Path) -> str:
+    """Return the address of a store for which SQLite can neither create a log nor take a lock."""
+    options = "mode=ro&vfs=unix-none" if _log_of(file).exists() else "immutable=1"
+    return f"{file.absolute().as_uri()}?{options}"
 
 
 def _log_of(file: Path) -> Path:

@@ -10,14 +10,19 @@ The root leader calls `store.drain_disk` until the disk is gone. Each call does 
 A fragment is always on at least one disk, so a crash needs no recovery, and no search misses it
 (`locator`). An original that has changed since it was read is kept, and copied again. The `sorter`
 and the `balancer` use the same moves.
+
+A fenced disk, such as a read-only one, can delete nothing. It is removed after one whole pass has
+read a copy of each fragment back, provided that no other disk has failed during that pass.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from cfs.core.api.disks import DrainDisk, DrainedDisk
 from cfs.core.api.methods import STORE_DRAIN_DISK
@@ -59,6 +64,18 @@ class Move(NamedTuple):
     """The disk that receives it; by default, one that would receive a new fragment."""
 
 
+@dataclass(slots=True)
+class _Pass:
+    """The progress of copying a fenced disk."""
+
+    source: Committer
+    keepers: set[Committer] = field(default_factory=set)
+    """The disks that may have its copies."""
+    after: bytes = b""
+    copied: int = 0
+    error: str = ""
+
+
 class Drainer:
     """The handler of `store.drain_disk`."""
 
@@ -68,34 +85,60 @@ class Drainer:
         """A step that the leader has given up on may still run when it sends the next."""
         self.moving = trio.Lock()
         """Held from reading a copy back until its original is deleted; see `duplicates`."""
+        self._pass: _Pass | None = None
         self.handlers: Mapping[str, Handler] = handles(STORE_DRAIN_DISK, self._handle)
 
     async def _handle(self, _context: Context, request: DrainDisk, _payload: object) -> DrainedDisk:
         async with self._turn:
             if request.stop:
                 self._storage.mark_draining(None)
+                self._pass = None
                 return DrainedDisk()
             disks = {committer.disk.disk_id: committer for committer in self._storage.committers()}
             if (source := disks.pop(request.disk_id, None)) is None:
                 await self._storage.remove_disk(request.disk_id)  # repeats an interrupted removal
                 return DrainedDisk(removed=True)
-            others = [committer for committer in disks.values() if committer.disk.usable]
-            if source.disk.fenced:
+            others = [committer for committer in disks.values() if committer.disk.is_sound]
+            if source.disk.fenced and (source.disk.has_lost_index or source.disk.damaged):
                 raise Refused(f"disk {source.disk.name} has failed: use cfs node replace-disk")
             if not others:
                 raise Unavailable(f"no other disk can take the data of {source.disk.name}")
             self._storage.mark_draining(source)
+            if source.disk.fenced:
+                return await self._copy_fenced(source, others, request)
             if source.disk.counts().total.fragments:
-                return await self._move_fragments(source, request)
+                return await self._move_fragments(source, request.after, request.bytes_max)
             if await self._move_entries(source, others):
                 return DrainedDisk()
             return DrainedDisk(removed=await self._remove(source, others[0]))
 
-    async def _move_fragments(self, source: Committer, request: DrainDisk) -> DrainedDisk:
-        disk, budget = source.disk, min(request.bytes_max, STEP_BYTES_MAX)
+    async def _copy_fenced(
+        self, source: Committer, others: list[Committer], request: DrainDisk
+    ) -> DrainedDisk:
+        """Copy the next fragments of a disk that deletes nothing, and remove it after the last."""
+        progress = self._pass
+        if progress is None or progress.source is not source or progress.keepers - set(others):
+            progress = self._pass = _Pass(source)
+        progress.keepers.update(others)
+        step = await self._move_fragments(source, progress.after, request.bytes_max)
+        progress.after, progress.error = step.after, progress.error or step.error
+        progress.copied += step.moved
+        removed = False
+        if not step.after:
+            self._pass = None
+            is_kept = all(c.disk.is_sound and not c.is_hung for c in progress.keepers)
+            if is_kept and not progress.error:
+                removed = await self._remove(source, others[0], is_copied=True)
+        left = max(0, step.left - progress.copied)
+        return replace(step, left=left, error=progress.error, removed=removed)
+
+    async def _move_fragments(
+        self, source: Committer, cursor: bytes, bytes_max: int
+    ) -> DrainedDisk:
+        disk, budget = source.disk, min(bytes_max, STEP_BYTES_MAX)
         moves: list[Move] = []
         after = b""
-        for step in await source.call(disk.walk, request.after, STEP_FRAGMENTS_MAX):
+        for step in await source.call(disk.walk, cursor, STEP_FRAGMENTS_MAX):
             moves.append(Move(*step[1:]))
             after, budget = step[0], budget - step[3].length
             if budget <= 0:
@@ -111,12 +154,12 @@ class Drainer:
 
     async def move(self, source: Committer, moves: Sequence[Move]) -> tuple[int, list[CfsError]]:
         """Move fragments off a disk; return the bytes moved, and the errors of the rest."""
-        moved, errors = 0, _Errors()
+        moved, errors, is_fenced = 0, _Errors(), source.disk.fenced
         async with self.moving:
             for _ in range(ATTEMPTS):
                 copied = await self._copy_all(source, moves, errors)
                 changed: list[Move] = []
-                if copied:
+                if copied and not is_fenced:
                     await delete_originals(source, [move[:3] for move in copied])
                     changed = await source.call(_remaining, source.disk, copied)
                 moved += _size(copied) - _size(changed)
@@ -174,7 +217,7 @@ class Drainer:
             sealed_bytes=entry.sealed_bytes,
             repair=True,
             payload=payload,
-            replace=True,
+            replace=not source.disk.fenced,  # a repair would have left a wrong original there
             stub=bool(entry.stub),
         )
         with self._storage.claims.of(segment):
@@ -208,7 +251,7 @@ class Drainer:
         dedupe.forget_all([segment for segment, _ in rows])
         return bool(rows)
 
-    async def _remove(self, source: Committer, heir: Committer) -> bool:
+    async def _remove(self, source: Committer, heir: Committer, *, is_copied: bool = False) -> bool:
         """Remove a disk, unless a put that was admitted before the drain has arrived after all."""
         lost_ms = source.disk.counts().lost_ms
         if lost_ms > heir.disk.counts().lost_ms:  # the node reports the latest loss of any disk
@@ -216,7 +259,7 @@ class Drainer:
                 await heir.call(heir.disk.note_loss, lost_ms)
             except OSError as error:
                 raise Unavailable(f"disk {heir.disk.name} failed: {error}") from error
-        if source.queued_bytes or source.disk.index.total.fragments:
+        if source.queued_bytes or (source.disk.index.total.fragments and not is_copied):
             return False
         await self._storage.remove_disk(source.disk.disk_id)
         return True

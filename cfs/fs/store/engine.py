@@ -20,7 +20,8 @@ the index may use everything. A write that still hits a full disk is truncated a
 Faults: a failed append, sync or punch fences the disk. It then serves reads but accepts no changes,
 because data from a failed sync may be in the page cache and not on the disk. The next open bypasses
 the cache for everything not known to be synced, and drops records that the disk lacks. A read error
-counts as a corrupt read. The operator replaces a fenced disk or reopens it.
+counts as a corrupt read. The operator drains or replaces a fenced disk, or reopens it. A disk
+that is read-only when it is opened is fenced from the start.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from cfs.core.errors import CfsError, Corrupt, NoSpace, NotFound, Refused, Unava
 from cfs.core.kv import MemoryStore
 from cfs.core.levels import LARGE_DISKS, Newer
 from cfs.core.segment.record import ALIGNMENT, HEADER_BYTES_MAX, Record, Tombstone, blocks_match
+from cfs.fs.disk.advice import remedy_of
 from cfs.fs.disk.media import DECLARATION
 from cfs.fs.disk.port import Directory
 from cfs.fs.store.buffered import IndexDamaged
@@ -75,7 +77,7 @@ from cfs.fs.store.reclaim import (
     sync_volumes,
     tombstones_for,
 )
-from cfs.fs.store.recovery import PositionLost, recover
+from cfs.fs.store.recovery import PositionLost, recover, recover_in_memory
 from cfs.fs.store.verify import Row, damage_of, is_intact, suspects_in
 from cfs.fs.store.volume import VOLUME_BYTES_MAX, VolumeLog
 from cfs.net.ports import WallClock
@@ -129,6 +131,8 @@ class Disk:
         self.warnings: dict[str, str] = {}
         self._rebuilt_ms = 0
         self.fenced = False
+        self.has_lost_index = False
+        """Whether the disk has failed, and lists none of its fragments."""
         self._directory = directory
         self._open_store = open_store
         self._files = files
@@ -605,6 +609,9 @@ class Disk:
             remove_volumes(self._log, self._index, empty)
 
     def _open(self) -> None:
+        if self._directory.is_read_only():
+            self._open_read_only()
+            return
         try:
             self._index = open_index(self._open_store)
             self._recover()
@@ -612,6 +619,29 @@ class Disk:
             raise
         except (CfsError, lmdb.Error) as error:
             self._rebuild(str(error), lost=isinstance(error, PositionLost))
+
+    def _open_read_only(self) -> None:
+        """Open the disk fenced. If its index is of no use, rebuild that in memory."""
+        remedy = remedy_of(OSError(errno.EROFS, "read-only"))
+        self.fenced = True
+        self.warnings["fenced"] = f"disk {self.name} accepts no changes: {remedy}, or drain it"
+        try:
+            self._index = open_index(self._open_store)
+            self._replay_in_memory()
+        except Newer:
+            raise
+        except (CfsError, OSError, lmdb.Error) as error:
+            if hasattr(self, "_index"):
+                self._index.close()
+            self._index = FragmentIndex(MemoryStore())
+            self._replay_in_memory()
+            if isinstance(error, PositionLost):
+                self._index.note_loss(self._now_ms())
+
+    def _replay_in_memory(self) -> None:
+        if not self._index.is_covered:
+            self._index.cover(CONVERTED_MAX)
+        recover_in_memory(self._log, self._index, now_ms=self._now_ms())
 
     def _recover(self, *, synced: bool = False) -> None:
         index, is_new = self._index, self._index.position is None
@@ -660,6 +690,7 @@ class Disk:
 
     def _give_up_index(self) -> None:
         """Replace an unreadable index by an empty one, so that the other disks can be listed."""
+        self.has_lost_index = True
         former, self._index = self._index, FragmentIndex(MemoryStore())
         self._index.cover(1)
         self._index.count_corrupt(former.corrupt_reads)

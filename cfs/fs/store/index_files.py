@@ -21,6 +21,7 @@ from pathlib import Path
 
 from cfs.core.errors import Refused, Unavailable
 from cfs.core.kv import Store
+from cfs.fs.disk.real import is_read_only
 from cfs.fs.disk.whole import make_directory, remove_file, sync_directory, sync_file
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.kv.sqlite_store import SqliteStore, files_of
@@ -59,6 +60,8 @@ class IndexFiles:
         if self.is_lmdb:
             self.remove_successor()
             return LmdbStore(self._directory)
+        if is_read_only(self._directory):
+            return SqliteStore(self._sqlite, read_only=True)
         make_directory(self._directory)
         self._sqlite.touch(mode=0o600)
         sync_directory(self._directory)

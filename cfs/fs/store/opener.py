@@ -326,8 +326,10 @@ class DiskOpener:
         if verdict.lost:
             for lost in verdict.lost:
                 LOG.warning("disk_given_up", disk=lost.disk_id, path=lost.path)
+            if not (usable := [disk for disk in self._disks.copy().values() if disk.usable]):
+                return
             try:
-                next(iter(self._disks.copy().values())).note_loss()
+                usable[0].note_loss()
             except (OSError, CfsError) as error:
                 LOG.error("loss_not_noted", error=str(error), advice="restart this node")
                 return

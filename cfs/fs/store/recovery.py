@@ -39,6 +39,8 @@ from cfs.fs.store.scan import Gap, ScannedRecord, is_unfinished, scan_volume
 from cfs.fs.store.volume import VolumeLog
 
 _WINDOW_BYTES = 1 << 20
+READ_ONLY_PENDING_MAX = 200_000
+"""The changes that the index of a read-only disk may keep in memory, at 500 bytes each."""
 
 
 class PositionLost(Corrupt):
@@ -83,6 +85,19 @@ def recover(log: VolumeLog, index: FragmentIndex, *, now_ms: int, synced: bool =
     _commit(index, log.active, log.end)
 
 
+def recover_in_memory(log: VolumeLog, index: FragmentIndex, *, now_ms: int) -> None:
+    """Replay the log of a read-only disk, and change neither. Raises PositionLost, OSError."""
+    volume, offset = _start(log, index)
+    damage: dict[tuple[int, int], int] = {}
+    for number in [n for n in log.numbers() if n >= volume]:
+        start = offset if number == volume else 0
+        _replay_volume(
+            log, index, number, start, damage=damage, verify=True, now_ms=now_ms, read_only=True
+        )
+    if damage:
+        index.note_loss(now_ms)
+
+
 def _commit(index: FragmentIndex, volume: int, end: int) -> None:
     index.freeze(volume, end)
     with contextlib.suppress(NoSpace):  # it stays in memory until deletions free space
@@ -110,6 +125,7 @@ def _replay_volume(
     damage: dict[tuple[int, int], int],
     verify: bool,
     now_ms: int,
+    read_only: bool = False,
 ) -> int:
     """Replay one fragment log file and return the end of its last intact record.
 
@@ -136,7 +152,9 @@ def _replay_volume(
             continue
         _replay_record(index, volume, event, damage)
         end = event.offset + event.record.span
-        if index.pending > PENDING_MAX:
+        if read_only and index.pending > READ_ONLY_PENDING_MAX:
+            raise OSError(errno.EROFS, "it is read-only, and its index has to be rebuilt")
+        if not read_only and index.pending > PENDING_MAX:
             log.sync(volume)
             if damage:  # a replay that resumes here would not see the damage
                 index.note_loss(now_ms)

@@ -91,6 +91,8 @@ class DiskDrains:
         disks = {disk.disk_id.hex(): disk for disk in self._report_of(node).disks}
         if (disk := disks.pop(str(spec.get("disk_id")), None)) is None:
             raise Malformed(f"{node.name} has no disk with that id: use cfs node drain --disk")
+        if not disk.usable and disk.disk_id not in find_node(self._replica, node.node_id).disks:
+            return  # its data was rebuilt, so the drain only verifies that
         state = self._replica.state
         share_max = read_settings(state).critical_share
         placements = records.get_all(state, records.PlacementRecord, records.PLACEMENT_PREFIX)
@@ -191,8 +193,6 @@ def check_room(
 
     `depth` is the most fragments of one segment on the node.
     """
-    if not disk.usable:
-        raise Refused(f"disk {disk.name} of {node} has failed: use cfs node replace-disk")
     if not others:
         raise Refused(
             f"{disk.name} is the only working disk of {node}: add another, or drain the node"

@@ -297,5 +297,3 @@ def test_a_drain_is_refused_unless_the_other_disks_have_room():
     ):
         with pytest.raises(Refused, match=fact):
             check_room("n", source, others, 0.9)
-    with pytest.raises(Refused, match="replace-disk"):
-        check_room("n", disk("a", usable=False), [disk("b", free=900)], 0.9)
