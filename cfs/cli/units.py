@@ -14,7 +14,7 @@ from cfs.core.api.cluster import Role
 from cfs.core.errors import Refused
 from cfs.fs.disk.whole import make_directory, write_whole
 from cfs.fs.node.control_groups import groups_of, unit_of
-from cfs.fs.node.processes import ProcessError
+from cfs.fs.node.processes import ProcessError, failure
 
 UNITS = {
     Role.META: "cfs-meta",
@@ -79,7 +79,12 @@ def start(units: list[str], *, as_json: bool = False) -> None:
         subprocess.run(words, check=True)  # noqa: S603 - uses root's PATH
     except (OSError, subprocess.CalledProcessError) as error:
         if all(property_of(unit, "LoadState") == "loaded" for unit in units):
-            advice = f"systemd keeps trying; see 'journalctl -u {' -u '.join(units)}'"
+            causes = "".join(
+                f"{unit}: {why}; "
+                for role, unit in UNITS.items()
+                if unit in units and (why := failure(BASE_DIRECTORY / role))
+            )
+            advice = f"{causes}systemd keeps trying; see 'journalctl -u {' -u '.join(units)}'"
         else:
             advice = "install the units with cfs install-system-files"
         raise ProcessError(f"'{' '.join(words)}' failed ({error}); {advice}") from None

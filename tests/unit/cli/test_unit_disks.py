@@ -8,7 +8,7 @@ import pytest
 
 from cfs.cli import handover, unit_disks, units
 from cfs.core.api.store import DiskStat, StoreStat
-from cfs.core.errors import Refused
+from cfs.core.errors import CfsError, Refused
 from tests.unit.cli.places import create, mount, rights, tmp_path
 
 __all__ = ["mount", "tmp_path"]
@@ -105,3 +105,16 @@ def test_a_disk_that_the_running_node_does_not_use_is_reported_in_its_words():
     unit_disks.require_open([Path("/srv/a"), Path("/srv/b")], stat)
     with pytest.raises(Refused, match=r"cannot use --disk /srv/bb: .*Permission denied"):
         unit_disks.require_open([Path("/srv/a"), Path("/srv/bb")], stat)
+
+
+def test_a_failed_start_names_the_cause_that_the_node_has_recorded(
+    properties, tmp_path, monkeypatch
+):
+    properties["LoadState"] = "loaded"
+    monkeypatch.setattr(units, "BASE_DIRECTORY", tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (tmp_path / "systemctl").symlink_to("/bin/false")
+    (tmp_path / "storage").mkdir()
+    (tmp_path / "storage/run.pid").write_text("1 0.5\nended no disk could be opened\n")
+    with pytest.raises(CfsError, match="; cfs-storage: no disk could be opened; systemd keeps"):
+        units.start(["cfs-storage", "cfs-mount"])
