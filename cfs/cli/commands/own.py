@@ -26,10 +26,11 @@ from typing import Annotated
 
 import typer
 
-from cfs.cli import handover
+from cfs.cli import handover, units
 from cfs.cli.handover import Outcome, Transfer
 from cfs.cli.node_files import Pinned, acting_as, pin
 from cfs.cli.output.report import Json, report
+from cfs.core.api.cluster import Role
 from cfs.core.errors import CfsError, Refused
 from cfs.fs.disk.advice import plain
 from cfs.fs.display.escaping import quoted
@@ -99,7 +100,8 @@ def own(
 
 
 def _is_configured_by_root(node: Pinned) -> bool:
-    if not node.controlled_by_root:
+    # The SMB unit gives the gateway's files to root, although the user may have written them.
+    if not node.controlled_by_root or node.path == (units.BASE_DIRECTORY / Role.GATEWAY).resolve():
         return False
     with contextlib.ExitStack() as descriptors, contextlib.suppress(Refused, OSError):
         return pin(node.path / CONFIGURATION, descriptors).controlled_by_root

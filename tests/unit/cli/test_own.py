@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from cfs.cli import handover
+from cfs.cli import handover, units
 from cfs.cli.commands import debug, own
 from cfs.cli.commands.rebuild_meta import rebuild_meta
 from cfs.cli.commands.replace_disk import chown_new_disk, replace_disk
@@ -137,6 +137,14 @@ def test_a_configuration_that_others_can_write_is_not_trusted_at_the_first_start
     (directory / FILE_NAME).chmod(0o666)
     own.own(directory, "nobody")
     assert disk.stat().st_uid == 0
+
+
+def test_a_configuration_that_the_smb_unit_has_given_to_root_is_not_trusted(node, monkeypatch):
+    directory, disk = node
+    monkeypatch.setattr(units, "BASE_DIRECTORY", directory.parent)
+    gateway = directory.rename(directory.with_name("gateway"))
+    own.own(gateway, "nobody")
+    assert (owned_by(0, gateway), owned_by(NOBODY.pw_uid, disk)) == (set(), set())
 
 
 def test_root_does_not_read_what_the_configuration_links_to(node, private):
