@@ -7,6 +7,7 @@ from typing import Any
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.data.pipeline import ChunkCipher
 from cfs.core.errors import Unavailable
@@ -60,6 +61,7 @@ class _Storage:
             ),
             groups=(),
             placement=((1, 2, 3), (2, 3, 1), (3, 1, 2)),
+            level=levels.newest(),
         )
         self.down: set[int] = set()
         outside = _FakePorts()

@@ -85,7 +85,7 @@ class Node:
         await until(lambda: self.server.peers)
         (self.peer,), self.store = self.server.peers, self.writer.store
 
-    async def connect(self, name="mount", role="client", level=levels.NATIVE_JOURNALS):
+    async def connect(self, name="mount", role="client", level: int = levels.newest()):
         port = self.server.port
         node = SimpleNamespace(role="meta", member_name="meta", host="127.0.0.1", port=port)
         cluster = SimpleNamespace(cluster_id=CLUSTER, level=level, node=lambda _: node)

@@ -18,7 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cfs.core.errors import CfsError, NoSpace
-from cfs.core.levels import LARGE_DISKS
+from cfs.core.levels import LARGE_DISKS, newest
 from cfs.fs.store import engine, open_files, presence, reclaim, recovery, tidying, volume
 from cfs.fs.store import index as fragment_index
 from cfs.fs.store.engine import Disk
@@ -52,7 +52,7 @@ class Model:
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
-        level = self.chance.choice([LARGE_DISKS - 1, LARGE_DISKS - 1, LARGE_DISKS])
+        level = self.chance.choice([LARGE_DISKS - 1, LARGE_DISKS - 1, newest()])
         self.rig = Rig(capacity=600_000, reserve=40_000, volume=150_000, level=level)
         self.possible: dict[tuple[int, int], set[bytes | None]] = {}
         self.disk: Disk = self.rig.open()
@@ -115,7 +115,7 @@ class Model:
         """Convert the index a little, or compact while a put and a delete overtake the moves."""
         disk = self.disk
         if self.chance.random() < 0.5:
-            self.rig.level = LARGE_DISKS
+            self.rig.level = newest()
         if disk.needs_conversion(self.rig.level):
             for _ in range(self.chance.randrange(1, 5)):
                 disk.convert(self.rig.level)

@@ -10,6 +10,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from cfs.core import levels
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.kv import MemoryStore, Writer
 from cfs.core.raft.message import Config
@@ -54,7 +55,7 @@ class StateMachine(RuleBasedStateMachine):
         self.durable = {}
         self.flushing = False
         for group in (ROOT_GROUP, 2):
-            self.state.create(group, Config(voters=(1,)))
+            self.state.create(group, Config(voters=(1,))).raise_level(levels.newest())
             self.models[group] = MemoryStore()
         self.durable = {ROOT_GROUP: (0, {}), 2: (0, {})}
         self.flush_to = dict(self.durable)
@@ -130,7 +131,7 @@ class StateMachine(RuleBasedStateMachine):
         for group, (applied, pairs) in self.durable.items():
             if group not in self.state.groups:
                 assert applied == 0
-                self.state.create(group, Config(voters=(1,)))
+                self.state.create(group, Config(voters=(1,))).raise_level(levels.newest())
             assert self.state.groups[group].applied == applied
             self.models[group] = MemoryStore()
             self.models[group].write(pairs.items(), sync=True)

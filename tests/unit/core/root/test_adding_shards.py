@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from cfs.core import levels
 from cfs.core.api.cluster import Node, NodeState, Profile, Role, ShardPlacement
 from cfs.core.errors import Retryable
 from cfs.core.kv import MemoryStore
@@ -38,6 +39,7 @@ def kv():
         volume_key=b"",
     )
     apply(kv, create)
+    apply(kv, commands.SetLevel(level=levels.newest()))
     apply(kv, commands.AddShards(placement_epoch=1, groups=(ShardPlacement(group=2, voters=(1,)),)))
     return kv
 

@@ -133,6 +133,7 @@ def test_an_unusable_class_is_refused(name, fields, reason):
         add(root, nodes, name, **fields)
 
 
+@pytest.mark.old_level
 def test_the_digest_of_a_map_at_level_six_is_that_of_the_previous_release():
     current = replace(read_map(placed(4)[0].kv), level=6)
     nodes = [astuple(node)[:10] for node in current.nodes]

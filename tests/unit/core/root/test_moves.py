@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from cfs.core import levels
 from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.errors import Malformed, NotFound, Refused, Retryable
 from cfs.core.root import commands as c
@@ -14,7 +15,7 @@ from cfs.core.root import records
 from cfs.core.root.map import read_map
 from cfs.core.root.nodes import degraded_since
 from cfs.core.root.settings import read_settings
-from tests.unit.core.root.test_root_machine import CREATE, Root
+from tests.unit.core.root.test_root_machine import Root, new_cluster
 
 
 def admit(root: Root, name: str, *, domain: str = "") -> int:
@@ -42,13 +43,12 @@ def admit(root: Root, name: str, *, domain: str = "") -> int:
     return number
 
 
-def placed(count: int) -> tuple[Root, list[int]]:
+def placed(count: int, level: int = levels.newest()) -> tuple[Root, list[int]]:
     """Return a cluster of `count` storage nodes, with four placement groups on the first three.
 
     The cluster holds data.
     """
-    root = Root()
-    root.do(CREATE)
+    root = new_cluster(level)
     nodes = [admit(root, f"s{n}") for n in range(1, count + 1)]
     epoch = records.get_counters(root.kv).placement_epoch
     lists = tuple((g, tuple(nodes[:3])) for g in range(4))
@@ -87,7 +87,6 @@ def test_one_move_per_group_and_only_to_an_eligible_node() -> None:
     root.do(c.BeginMoves(moves=(c.Replacement(0, nodes[0], nodes[3]),)))
     root.refuses(c.BeginMoves(moves=(c.Replacement(0, nodes[1], nodes[3]),)), Retryable)
     root.refuses(c.BeginMoves(moves=(c.Replacement(1, nodes[0], twin),)), Retryable)
-    root.refuses(c.BeginMoves(moves=(c.Replacement(1, nodes[0], nodes[1]),)), Retryable)
     root.refuses(c.BeginMoves(moves=(c.Replacement(1, nodes[3], nodes[3]),)), Retryable)
     root.refuses(c.BeginMoves(moves=(c.Replacement(1, nodes[0], 1),)), NotFound)
     root.do(c.BeginMoves(moves=(c.Replacement(1, nodes[1], twin),)))
@@ -205,12 +204,19 @@ def test_settings_have_bounds() -> None:
         root.do(c.Set(name="nonsense", value=1))
 
 
+@pytest.mark.old_level
+def test_a_list_names_a_node_only_once_below_the_level_of_stacks() -> None:
+    root, nodes = placed(4, levels.STACKS - 1)
+    root.refuses(c.BeginMoves(moves=(c.Replacement(1, nodes[0], nodes[1]),)), Retryable)
+    root.do(c.SetProfile(profile=Profile(3, 1)))
+    twice = ((1, (*nodes[:3], nodes[0])),)
+    root.refuses(c.Place(placement_epoch=root.placement_epoch, lists=twice), Malformed)
+
+
 def test_members_that_share_a_domain_since_it_was_set_may_grow_and_move_apart() -> None:
     root, nodes = placed(5)
     root.do(c.SetNode(node_id=nodes[0], domain="s2"))
     root.do(c.SetProfile(profile=Profile(3, 1)))
     epoch = records.get_counters(root.kv).placement_epoch
-    twice = ((1, (*nodes[:3], nodes[0])),)
-    root.refuses(c.Place(placement_epoch=epoch, lists=twice), Malformed)
     root.do(c.Place(placement_epoch=epoch, lists=((1, tuple(nodes[:4])),)))
     root.do(c.BeginMoves(moves=(c.Replacement(1, nodes[0], nodes[4]),)))

@@ -1,9 +1,11 @@
 """Scrub findings and cluster events: deduplication, size limits and derived events."""
 
+from cfs.core import levels
 from cfs.core.api.cluster import Node, NodeState, Profile, Role
 from cfs.core.api.scrub import Finding
 from cfs.core.kv import MemoryStore
 from cfs.core.root import commands, events, findings
+from cfs.core.root.event_texts import DERIVED
 from cfs.core.root.findings import FindingState
 from cfs.core.root.machine import RootMachine
 
@@ -32,6 +34,7 @@ def new_cluster():
             volume_key=b"k",
         ),
     )
+    apply(store, commands.SetLevel(level=levels.newest()))
     return store
 
 
@@ -98,7 +101,7 @@ def test_events_derive_from_successful_commands_and_are_limited():
     assert refused.error is not None
     logged = events.read_events(store, 0, 100)
     assert [e.number for e in logged] == list(range(1, len(logged) + 1))
-    assert logged[-1].text == "m1: in -> draining"
+    assert logged[-1].describe(DERIVED) == "m1: in -> draining"
     assert [logged[0].at_ms, logged[-1].at_ms] == [1, 77], "the first: when the cluster was made"
     for number in range(events.KEPT_MAX + 5):
         apply(store, commands.NoteEvent(kind="leader", text=str(number), now_ms=number))

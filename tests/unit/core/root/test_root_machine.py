@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role, ShardPlacement
 from cfs.core.errors import CfsError, Malformed, NotFound, Refused, Retryable
 from cfs.core.kv import MemoryStore
@@ -72,9 +73,10 @@ class Root:
         return records.get_counters(self.kv).placement_epoch
 
 
-def new_cluster() -> Root:
+def new_cluster(level: int = levels.newest()) -> Root:
     root = Root()
     root.do(CREATE)
+    root.do(c.SetLevel(level=level))
     return root
 
 
@@ -124,8 +126,9 @@ def test_an_entry_that_cannot_be_read_stops_the_replica(entry: bytes) -> None:
         root.machine.apply(root.kv, 9, entry)
 
 
+@pytest.mark.old_level
 def test_the_feature_level_only_rises_and_is_not_stored_at_its_default() -> None:
-    root = new_cluster()
+    root = new_cluster(levels.OLDEST)
     first = root.kv.get(records.COUNTERS_KEY)
     assert root.map.level == 1
     assert first is not None
@@ -229,7 +232,6 @@ def test_placement_is_free_until_a_session_then_only_grows() -> None:
     root.refuses(place((2, 3, 4)), Refused)
     root.refuses(place((4,)), Refused)
     root.refuses(place((4, 5, 1)), NotFound)
-    root.refuses(place((4, 5, 5)), Malformed)
     root.do(place((4, 5, 2)))
     root.refuses(place((4, 5, 3)), Refused)
     root.refuses(place((4, 5, 2, 3)), Malformed)

@@ -8,8 +8,10 @@ import pytest
 
 from cfs.cli import settings_page
 from cfs.cli.commands.admin import _parse_setting
+from cfs.core import levels
 from cfs.core.errors import Refused
 from cfs.core.kv import MemoryStore
+from cfs.core.root import records
 from cfs.core.root.commands import Set
 from cfs.core.root.settings import SETTINGS, SettingsRecord, Unit, read_settings, set_setting
 
@@ -41,6 +43,7 @@ def test_every_field_is_a_setting():
 @pytest.mark.parametrize("name", SETTINGS)
 def test_a_setting_is_parsed_limited_and_stored(name):
     setting, state = SETTINGS[name], MemoryStore()
+    records.bump(state, level=levels.newest())
     assert setting.low <= getattr(SettingsRecord(), name) <= setting.high
     text, value = WRITTEN.get(setting.unit, ("3", 3))
     assert _parse_setting(name, text) == value

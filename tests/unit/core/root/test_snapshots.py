@@ -10,15 +10,9 @@ from cfs.core.root import commands as c
 from cfs.core.root import sites, snapshots
 from cfs.core.root.snapshots import SLOTS
 from cfs.fs.client.numbers import live_ino, slot_of, slot_of_epoch, snapshot_ino
-from tests.unit.core.root.test_root_machine import CREATE, Root
+from tests.unit.core.root.test_root_machine import Root, new_cluster
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
-
-
-def new_cluster() -> Root:
-    root = Root()
-    root.do(CREATE)
-    return root
 
 
 def begin(root: Root, name: str, now_ms: int = 1, *, scope: int = 1, schedule: str = "") -> int:

@@ -20,7 +20,7 @@ class Root:
     def __init__(self, role=None):
         self.kv = MemoryStore()
         self.kv.put(records.CLUSTER_KEY, records.encode(GOLDEN[0][0]))
-        records.put_counters(self.kv, records.Counters(level=levels.VOLUMES))
+        records.put_counters(self.kv, records.Counters(level=levels.newest()))
         if role:
             self.run(commands.SetSite(record=SiteRecord(role=role, peer="other")))
 

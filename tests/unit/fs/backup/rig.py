@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import trio
 
+from cfs.core import levels
 from cfs.core.api import backup as api
 from cfs.core.api.meta import Extent, ExtentKind, SetAttr, SetXattr, Unlink
 from cfs.core.api.snapshots import LOCAL
@@ -191,7 +192,9 @@ class Rig:
 
     def map(self):
         count = len(self.world.kvs)
-        return SimpleNamespace(name="rig", cluster_id=b"rig", site=0, shard_count=count, level=6)
+        return SimpleNamespace(
+            name="rig", cluster_id=b"rig", site=0, shard_count=count, level=levels.newest()
+        )
 
     async def read(self, source, at, length):
         self.before_read()

@@ -176,7 +176,10 @@ def test_each_loss_has_its_own_history() -> None:
     run(scenario, seeds=1)
 
 
-@pytest.mark.parametrize("why", ["too many changes", "an older level", "a failback"])
+@pytest.mark.parametrize(
+    "why",
+    ["too many changes", pytest.param("an older level", marks=pytest.mark.old_level), "a failback"],
+)
 def test_without_a_history_every_change_is_a_conflict(
     why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,10 +4,12 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api import root
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.api.store import DiskStat, StoreStat
 from cfs.core.errors import DeadlineExceeded
+from cfs.core.place.capacity import Capacity
 from cfs.fs.client.buffers.buffer import Buffer
 from cfs.fs.client.buffers.space import SETTLED_S, STALE_S, VAST, VAST_FACTOR, Space
 from cfs.fs.client.limits import Limits
@@ -22,15 +24,23 @@ class Root:
     None stands for a node without a heartbeat.
     """
 
+    feature_level = levels.newest()
+
     def __init__(self, free, states=None, devices=()):
         self.free = free
         self.states = states or {}
         self.devices = devices
 
     def level(self):
-        return 1
+        return self.feature_level
 
-    async def call(self, _group, _method, _request, *, deadline):
+    async def call(self, _group, method, _request, *, deadline):
+        status = self._status()
+        if method == "root.status":
+            return status
+        return Capacity().measure(status.map, status.nodes, status.inodes)
+
+    def _status(self):
         ids = range(1, len(self.free) + 1)
         nodes = tuple(
             Node(
@@ -55,6 +65,7 @@ class Root:
             nodes=nodes,
             groups=(),
             placement=(tuple(ids),),
+            level=levels.newest(),
         )
         return root.Status(
             map=cluster,
@@ -104,7 +115,10 @@ def run(main):
         ((0, 0, 0), 0),
     ],
 )
-def test_usable_free_space(free, fits):
+@pytest.mark.parametrize("level", [levels.LARGE_CLUSTERS - 1, levels.newest()])
+def test_usable_free_space(free, fits, level, monkeypatch):
+    monkeypatch.setattr(Root, "feature_level", level)
+
     async def main():
         space = Space(Root([f * MIB for f in free]), Buffer(1 << 40), LIMITS)
         assert await space.check(fits * MIB) or not fits

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role
 from cfs.core.api.meta import Empty, Extent
 from cfs.core.api.store import (
@@ -131,6 +132,7 @@ class Cluster:
             ),
             groups=(),
             placement=tuple(tuple(rng.sample(list(self.nodes), size)) for _ in range(groups)),
+            level=levels.newest(),
         )
         self.calls: Counter[str] = Counter()
         self.refreshed = 0

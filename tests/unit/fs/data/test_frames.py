@@ -29,7 +29,7 @@ class Counting(Cluster):
         self.read_bytes += len(payload)
         return reply, payload
 
-    def write(self, level: int = levels.FRAMES, session: int = 1) -> list[Extent]:
+    def write(self, level: int = levels.newest(), session: int = 1) -> list[Extent]:
         self.map = replace(self.map, level=level)
         return run(lambda: self.uploader(session).write([Run(0, DATA)]))[0]
 

@@ -155,6 +155,7 @@ def test_full_control_ends_at_a_depth_and_access_to_the_data_does_not(monkeypatc
         assert bits_of(tree, ino, *users) == [6, 0, 6, 0]
 
 
+@pytest.mark.old_level
 def test_level_7_records_nothing_and_still_passes_a_reduction_on():
     tree, folder = folder_with(MANAGES, TEAM, level=7)
     ino = tree.create(folder)

@@ -11,6 +11,7 @@ from typing import Any, TypeVar, TypeVarTuple
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api.methods import RaftMessages, SnapshotChunk
 from cfs.core.errors import CfsError, Unavailable
 from cfs.core.kv import Writer
@@ -197,6 +198,14 @@ class Cluster:
                     return await (await self.leader(group)).propose(command)
                 await trio.sleep(0.01)
 
+    async def raise_level(self, group: int = 1) -> None:
+        """Bring a Raft group to the newest feature level, as its first leader does."""
+        with trio.fail_after(60):
+            while any(replica.level < levels.newest() for replica in self.live(group)):
+                with contextlib.suppress(CfsError):
+                    await (await self.leader(group)).raise_level(levels.newest())
+                await trio.sleep(0.01)
+
     async def settled(self, group: int = 1) -> list[Group]:
         """Wait until all live replicas applied the same Raft log index."""
         leader = await self.leader(group)
@@ -223,6 +232,8 @@ async def running(
             )
             for group in groups:
                 host.create(group, tuple(cluster.nodes))
+        for group in groups:
+            await cluster.raise_level(group)
         yield cluster, nursery
         for node in cluster.nodes.values():
             if node.host is not None:

@@ -213,6 +213,14 @@ async def test_an_unclean_end_replays_the_log_over_the_state(tmp_path: Path) -> 
         await same_digests(cluster)
 
 
+async def end_doubts(replicas: list[Group]) -> None:
+    """Wait until replicas have caught up, and stand in for the replay of their journals."""
+    await until(lambda: not any(replica.machine.doubtful for replica in replicas))
+    for replica in replicas:
+        assert replica.doubtful
+        replica.end_doubt()
+
+
 @pytest.mark.slow
 @story
 async def test_with_all_tails_torn_an_election_needs_all_voters_and_loses_nothing(
@@ -237,7 +245,7 @@ async def test_with_all_tails_torn_an_election_needs_all_voters_and_loses_nothin
         assert not any(group.is_leader for group in cluster.live())
         await cluster.nodes[3].start(nursery)
         assert (await cluster.leader()).state.get(b"a") == b"1"
-        await until(lambda: not any(group.doubtful for group in cluster.live()))
+        await end_doubts(cluster.live())
         await cluster.propose(b"b=1")
         await same_digests(cluster)
 
@@ -259,7 +267,7 @@ async def test_a_torn_tail_keeps_a_replica_doubtful_until_it_caught_up(tmp_path:
         assert host.log.torn is not None
         assert host.groups[1].doubtful
         await cluster.propose(b"b=1")
-        await until(lambda: not cluster.group(1).doubtful)
+        await end_doubts([cluster.group(1)])
         await same_digests(cluster)
         await node.stop()
         await node.start(nursery)
@@ -289,6 +297,7 @@ async def test_an_empty_replica_gets_a_snapshot_in_pieces(tmp_path: Path) -> Non
         hosts = {n: node.host for n, node in cluster.nodes.items()}
         for n in (1, 2, 3):
             hosts[n].create(1, (1, 2, 3))
+        await cluster.raise_level()
         hosts[4].create(1, ())
         value = b"v" * (PIECE_BYTES // 10)
         for number in range(25):
@@ -296,6 +305,7 @@ async def test_an_empty_replica_gets_a_snapshot_in_pieces(tmp_path: Path) -> Non
         leader = await cluster.leader()
         await until(lambda: leader.machine.first_index > 1)
         assert cluster.pieces == 0
+        leader.replayed = contextlib.nullcontext  # no client has a journal
         await leader.change_config((1, 2, 3), (4,))
         await until(lambda: cluster.group(4).applied >= leader.applied)
         assert cluster.pieces >= 3
@@ -347,13 +357,14 @@ async def test_a_state_machine_error_stops_the_node_without_partial_changes(
 ) -> None:
     async with running(tmp_path, count=1) as (cluster, _):
         leader = await cluster.leader()
+        await cluster.nodes[1].host.flush()
         with pytest.raises(Unavailable):
             await leader.propose(b"boom")
         node = cluster.nodes[1]
         await node.ended.wait()
         assert isinstance(node.failure, RuntimeError)
         store = LmdbStore(node.path)
-        assert State(store).groups.get(1, store).get(b"half") is None
+        assert State(store).groups[1].get(b"half") is None
         store.close()
         assert b"half" not in leader.state._active.values
 

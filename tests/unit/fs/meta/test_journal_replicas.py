@@ -71,7 +71,7 @@ class Node:
             state=state,
             journals=Records(state, log.writer, {}),
             term=TERM,
-            level=levels.JOURNALS,
+            level=levels.newest(),
             last_index=100,
             config=Config(voters=VOTERS),
             machine=SimpleNamespace(config_settled=True, doubtful=False),

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from cfs.core import levels
 from cfs.core.raft.message import Config
 from cfs.fs.kv.lmdb_store import LmdbStore
 from cfs.fs.meta.state import key_set, snapshot, tracker
@@ -67,6 +68,7 @@ def test_a_mark_is_sent_as_it_was(
     store = LmdbStore(tmp_path, sync=False)
     state = State(store)
     group = state.create(7, Config(voters=(1,)))
+    group.raise_level(levels.newest())
     change(group, chance, 300)
     replica: dict[bytes, bytes] = {}
     since = 0
@@ -106,12 +108,18 @@ def test_too_many_changes_are_forgotten_and_everything_is_sent(
 
 
 @pytest.fixture
-def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def old_state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(tracker, "RUN_BYTES", 48)
     state = State(LmdbStore(tmp_path, sync=False))
-    state.create(7, Config(voters=(1,))).raise_level(4)
+    state.create(7, Config(voters=(1,))).raise_level(levels.SITE_RESUME - 1)
     yield state
     state.store.close()
+
+
+@pytest.fixture
+def state(old_state: State) -> State:
+    old_state.groups[7].raise_level(levels.newest())
+    return old_state
 
 
 def mark(group: GroupState, number: int) -> None:
@@ -135,66 +143,66 @@ def install_own_snapshot(state: State, *, for_replica: bool) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_changes_survive_restarts_snapshots_and_failed_flushes(seed: int, state: State) -> None:
-    chance, group = random.Random(seed), state.groups[7]
+def test_changes_survive_restarts_snapshots_and_failed_flushes(seed: int, old_state: State) -> None:
+    chance, group = random.Random(seed), old_state.groups[7]
     mark(group, 1)
     change(group, chance, 50)
-    flush(state)
+    flush(old_state)
     assert not tracker_keys(group)  # level 4 stores nothing new
-    group.raise_level(5)
+    group.raise_level(levels.newest())
     replica: dict[bytes, bytes] = {}
     for number in range(2, 30):
         for _ in range(3):
             change(group, chance, chance.randrange(1, 20))
-            state.begin_flush()
-            state.undo_flush()
+            old_state.begin_flush()
+            old_state.undo_flush()
             change(group, chance, chance.randrange(10))
-            flush(state)
+            flush(old_state)
             if chance.random() < 0.4:
-                state = State(state.store)
-                group = state.groups[7]
+                old_state = State(old_state.store)
+                group = old_state.groups[7]
                 follower_changes = {b"i-": b"%d" % chance.getrandbits(30)}
-                leader = State(state.store).groups[7]
+                leader = State(old_state.store).groups[7]
                 leader.fold(follower_changes)
                 group.take_over(follower_changes, leader.digest)
             elif chance.random() < 0.2:
-                install_own_snapshot(state, for_replica=True)
+                install_own_snapshot(old_state, for_replica=True)
         mark(group, number)
-        flush(state)
-        replica, only_changes = arrived(state, group, replica, number - 1, number)
+        flush(old_state)
+        replica, only_changes = arrived(old_state, group, replica, number - 1, number)
         assert only_changes
         assert replica == seen(group)
     assert len(tracker_keys(group)) < 25  # the runs of at most two periods
-    snapshot.check_digest(state.store, 7)
+    snapshot.check_digest(old_state.store, 7)
 
 
 @pytest.mark.parametrize("event", ["backup", "lost header", "lost run", "untracked change"])
-def test_a_doubtful_tracker_causes_a_full_copy(event: str, state: State) -> None:
-    group = state.groups[7]
-    group.raise_level(5)
+def test_a_doubtful_tracker_causes_a_full_copy(event: str, old_state: State) -> None:
+    group = old_state.groups[7]
+    group.raise_level(levels.newest())
     mark(group, 1)
     change(group, random.Random(0), 50)
-    flush(state)
+    flush(old_state)
     if event == "backup":
-        install_own_snapshot(state, for_replica=False)
+        install_own_snapshot(old_state, for_replica=False)
     elif event == "untracked change":
         group.tracker = None
         change(group, random.Random(1), 5)
-        flush(state)
+        flush(old_state)
     else:
         key = tracker_keys(group)[0 if event == "lost header" else 2]
-        state.store.write([(pack_slot(group.slot) + key, None)], sync=False)
-    state = State(state.store)
-    group = state.groups[7]
+        old_state.store.write([(pack_slot(group.slot) + key, None)], sync=False)
+    old_state = State(old_state.store)
+    group = old_state.groups[7]
     mark(group, 2)
-    flush(state)
-    assert arrived(state, group, {}, 1, 2) == (seen(group), False)
+    flush(old_state)
+    assert arrived(old_state, group, {}, 1, 2) == (seen(group), False)
     assert len(tracker_keys(group)) == 2
 
 
-@pytest.mark.parametrize("level", [4, 5])
-def test_a_follower_can_take_over_after_many_recovery_points(level: int, state: State) -> None:
-    leader, follower = state.groups[7], state.create(8, Config(voters=(1,)))
+@pytest.mark.parametrize("level", [4, levels.newest()])
+def test_a_follower_can_take_over_after_many_recovery_points(level: int, old_state: State) -> None:
+    leader, follower = old_state.groups[7], old_state.create(8, Config(voters=(1,)))
     leader.raise_level(level)
     for number in range(1, 200):
         entry = leader.mark_entry(number)

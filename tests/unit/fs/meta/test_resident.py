@@ -5,12 +5,13 @@ from unittest import mock
 
 import pytest
 
+from cfs.core import levels
 from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.ids import ROOT_GROUP
 from cfs.core.kv import MemoryStore
 from cfs.core.raft.message import Config
 from cfs.fs.meta.state import resident
-from cfs.fs.meta.state.state import State
+from cfs.fs.meta.state.state import TRACKER_PREFIX, State
 
 KEYS = [b"%c%02d" % (kind, number) for kind in b"Aas" for number in range(20)]
 
@@ -30,7 +31,7 @@ def test_reads_follow_flushes_and_restarts_and_need_no_disk(
     monkeypatch.setattr(resident, limit, 6000 if fits else 2000)
     rng, model, store = random.Random(1), MemoryStore(), mock.Mock(wraps=MemoryStore())
     state, disk_reads = State(store), 0
-    state.create(group, Config(voters=(1,)))
+    state.create(group, Config(voters=(1,))).raise_level(levels.newest())
     for index in range(1, 30):
         changes = {key: rng.choice([None, b"", b"%d" % index]) for key in rng.sample(KEYS, 15)}
         model.write(changes.items(), sync=True)
@@ -57,7 +58,14 @@ def test_damage_is_reported_by_the_reader_of_the_record():
     store = mock.Mock(wraps=MemoryStore())
     state = State(store)
     root = state.create(ROOT_GROUP, Config(voters=(1,)))
-    store.scan.side_effect = store.get.side_effect = Corrupt("a bad page")
+    root.raise_level(levels.newest())
+
+    def scan(start, _end, **_):
+        if TRACKER_PREFIX not in start:  # a damaged tracker stops the node instead
+            raise Corrupt("a bad page")
+        return iter(())
+
+    store.scan.side_effect, store.get.side_effect = scan, Corrupt("a bad page")
     root.replace(root.record())
     with pytest.raises(Unavailable, match="a bad page"):
         root.get(b"n")

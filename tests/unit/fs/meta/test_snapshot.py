@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import trio
 
+from cfs.core import levels
 from cfs.core.api.methods import RaftMessages, SnapshotChunk
 from cfs.core.errors import Corrupt, Malformed, Unavailable
 from cfs.core.raft.message import Config
@@ -28,6 +29,7 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
 
 def fill(state: State, count: int) -> GroupState:
     group = state.create(7, Config(voters=(1, 2, 3)))
+    group.raise_level(levels.newest())
     transaction = group.transaction()
     for number in range(count):
         transaction.put(b"key%06d" % number, b"v" * 100)

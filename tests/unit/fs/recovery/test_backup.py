@@ -18,7 +18,10 @@ import trio
 import trio.testing
 
 from cfs.cli.output.meter import Meter
+from cfs.core import levels
 from cfs.core.api.cluster import Profile
+from cfs.core.api.methods import ROOT_ADMIN
+from cfs.core.api.root import AdminReply
 from cfs.core.errors import CfsError, Corrupt, Malformed, NotFound
 from cfs.core.raft.message import Config
 from cfs.core.root.records import CLUSTER_KEY, ClusterRecord, encode
@@ -67,12 +70,17 @@ class Cluster:
         )
         self.exporter = Exporter(self.host)  # type: ignore[arg-type]
         self.asked = 0
+        self.administered: list[str] = []
         self.before_call: Callable[[], None] = lambda: None
         self.threads = Inline()
         groups = [SimpleNamespace(group=number, voters=(NODE,)) for number in GROUPS]
         self.view = SimpleNamespace(
             map=SimpleNamespace(
-                shard_count=len(GROUPS) - 1, name="t", cluster_id=b"c", groups=groups, level=5
+                shard_count=len(GROUPS) - 1,
+                name="t",
+                cluster_id=b"c",
+                groups=groups,
+                level=levels.newest(),
             ),
             meta_nodes=lambda: [NODE],
             refresh=nothing,
@@ -100,6 +108,9 @@ class Cluster:
         self, _node: int, method: str, request: Any, _payload: bytes = b"", *, timeout_s: float
     ) -> Any:
         assert timeout_s
+        if method == ROOT_ADMIN:
+            self.administered.append(request.command)
+            return AdminReply(value={"generation": 1}), b""
         self.before_call()
         answer: Any = self.exporter.handlers[method](None, request, b"")  # type: ignore[arg-type]
         return await answer
@@ -159,6 +170,7 @@ def test_a_slow_backup_is_consistent_and_releases_its_read_snapshots(
     summary, took = back_up(cluster, tmp_path / "bk", 4000, keep_writing)
     assert took > 5 * IDLE_S, "longer than the idle timeout"
     assert held == [len(GROUPS), 0]
+    assert cluster.administered == ["metadata_backup_begin", "metadata_backup_end"]
     assert summary["later"] == []
     assert summary["records"] == RECORDS * len(GROUPS)
     assert values(tmp_path / "bk") == {str(group): {b"old"} for group in GROUPS}

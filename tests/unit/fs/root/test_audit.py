@@ -13,6 +13,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from cfs.core import levels
 from cfs.core.api import admin, audit, root
 from cfs.core.api.audit import Action, Actor
 from cfs.core.errors import Corrupt, Refused, Unavailable
@@ -145,7 +146,7 @@ def test_a_command_runs_only_after_it_is_recorded(commits, outcomes):
             raise Unavailable("the leader has lost its quorum")
         return log.append(store, entry)
 
-    replica = Mock(state=store, propose=propose, require=lambda: Mock(level=4))
+    replica = Mock(state=store, propose=propose, require=lambda: Mock(level=levels.newest()))
     replica.now_ms = replica.earliest_ms = lambda: 1
     call = AuditLog(replica).handlers(command)["root.admin"], CONTEXT, admin.pack(admin.Collect())
     if commits:
@@ -157,7 +158,7 @@ def test_a_command_runs_only_after_it_is_recorded(commits, outcomes):
     assert [entry.outcome for entry in completed(log.read_entries(store, 0, 9))] == outcomes
 
 
-@pytest.mark.parametrize("level", [5, 6])
+@pytest.mark.parametrize("level", [5, levels.newest()])
 @pytest.mark.parametrize(("certain_days", "first"), [(0, 1), (1, 1), (700, 6)])
 def test_entries_expire_only_by_a_time_that_is_certain(level, certain_days, first):
     store = filled(5)
@@ -177,7 +178,7 @@ def test_a_flood_of_refusals_is_summarised_and_hides_no_other_source():
     leader = Mock(call=AsyncMock())
 
     async def main():
-        reporter = reporting.AuditReporter(leader, Mock(map=Mock(level=4)))
+        reporter = reporting.AuditReporter(leader, Mock(map=Mock(level=levels.newest())))
         for address in ["flood"] * 110 + ["other"]:
             reporter.report_limited(replace(ACTION, actor=Actor(address=address)))
         with trio.move_on_after(3 * reporting.WINDOW_S):

@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api.cluster import Node, NodeState, Role
 from cfs.core.kv import MemoryStore
 from cfs.core.root import records
@@ -40,7 +41,7 @@ class Cluster:
         self.balancer = Balancer(replica=anything, plans=plans, scheduler=anything)
 
     def change(self, *, epoch: int) -> None:
-        counters = records.Counters(placement_epoch=epoch, written=True)
+        counters = records.Counters(placement_epoch=epoch, written=True, level=levels.newest())
         records.put_counters(self.state, counters)
 
     def nodes(self) -> list[NodeRecord]:

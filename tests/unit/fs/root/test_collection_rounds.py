@@ -88,7 +88,6 @@ def test_the_deletion_of_a_referenced_segment_is_reported(tmp_path):
 
 def test_a_node_owes_a_deletion_until_it_is_out(tmp_path, monkeypatch):
     async def test(b):
-        await b.raise_level()
         await set_state(b, NodeState.IN, NodeState.DOWN)
         await b.collector.collect(sweep=False)
         monkeypatch.setattr(collector, "OWED_MAX", 0)
@@ -106,7 +105,6 @@ def test_a_round_ends_without_a_pause_and_is_not_owed_beyond_the_limit(tmp_path,
     monkeypatch.setattr(collector, "OWED_MAX", 0)
 
     async def test(b):
-        await b.raise_level()
         await set_state(b, NodeState.IN, NodeState.DOWN)
         await b.collector.collect(sweep=False)
         assert (b.rounds(), trio.current_time()) == ([], collector.GRACE_S)

@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api import meta as meta_api
 from cfs.core.api import store
 from cfs.core.api.cluster import NodeState
@@ -184,17 +185,15 @@ class Bench:
             orphans=self.orphans,
         )
 
-    async def raise_level(self) -> None:
-        await self.cluster.replica.require().raise_level(5)
-        await self.cluster.replica.propose(commands.SetLevel(level=5))
-
     def rounds(self) -> list[Any]:
         return rounds.read_rounds(self.cluster.replica.state)
 
 
-def run(tmp_path: Path, scenario: Callable[[Bench], Awaitable[None]]) -> None:
+def run(
+    tmp_path: Path, scenario: Callable[[Bench], Awaitable[None]], level: int = levels.newest()
+) -> None:
     async def main() -> None:
-        cluster = Cluster(tmp_path / "m1")
+        cluster = Cluster(tmp_path / "m1", level=level)
         await cluster.make()
         nodes = [await cluster.add_storage(f"s{n}") for n in (1, 2, 3)]
         for number, node in enumerate(nodes, 1):
@@ -304,12 +303,14 @@ def test_nothing_is_collected_while_restored_data_is_being_relinked(tmp_path: Pa
             shard.apply(shard_commands.Condemn(round=number, segments=(condemned,)))
         b.held = True
         b.collector.free([named])
+        await b.orphans.search()
         await b.collector.collect(sweep=True)
         assert b.disks.all() == names
         assert b.rounds() == []
         assert not any(shard.condemned for shard in b.shards.shards)
         b.shards.shards[1].live = {orphan}  # relinked
         b.held = False
+        await b.orphans.search()
         await b.collector.collect(sweep=True)
         assert b.disks.all() == {orphan}
 
@@ -337,6 +338,7 @@ def test_orphans_on_storage_are_found(tmp_path: Path) -> None:
     async def scenario(b: Bench) -> None:
         b.disks.fill(segment(1), segment(2))
         b.shards.shards[1].live = {segment(1)}
+        await b.orphans.search()
         await b.collector.collect(sweep=True)
         assert b.disks.all() == {segment(1)}
 
@@ -507,8 +509,12 @@ def test_the_worker_survives_failures(tmp_path: Path) -> None:
     run(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("down", [False, True])
-def test_one_pass_frees_a_backlog_unless_a_node_is_down(tmp_path: Path, *, down: bool) -> None:
+@pytest.mark.parametrize(
+    ("level", "down"), [(levels.newest(), False), (levels.DISTRIBUTED_JOBS - 1, True)]
+)
+def test_one_pass_frees_a_backlog_unless_a_node_is_down(
+    tmp_path: Path, level: int, *, down: bool
+) -> None:
     async def scenario(b: Bench) -> None:
         garbage = {segment(n) for n in range(1, 5001)}
         b.disks.fill(*garbage)
@@ -523,14 +529,13 @@ def test_one_pass_frees_a_backlog_unless_a_node_is_down(tmp_path: Path, *, down:
         assert freed == ([512, 1024, 1536, 2048] if down else [5000] * 4)
         assert trio.current_time() == (4 if down else 1) * GRACE_S
 
-    run(tmp_path, scenario)
+    run(tmp_path, scenario, level)
 
 
-def test_at_level_5_a_down_node_neither_slows_nor_stops_collection(tmp_path, monkeypatch):
+def test_a_down_node_neither_slows_nor_stops_collection(tmp_path, monkeypatch):
     monkeypatch.setattr("cfs.fs.root.storage.segments.collector.OWED_MAX", 1024)
 
     async def scenario(b: Bench) -> None:
-        await b.raise_level()
         garbage = {segment(n) for n in range(1, 3001)}
         b.disks.fill(*garbage)
         b.shards.shards[0].noted = set(garbage)
@@ -548,13 +553,11 @@ def test_at_level_5_a_down_node_neither_slows_nor_stops_collection(tmp_path, mon
     run(tmp_path, scenario)
 
 
-@pytest.mark.parametrize("level_5", [False, True])
-def test_the_feature_level_decides_how_orphans_are_found(tmp_path, level_5):
+@pytest.mark.parametrize("level", [levels.DISTRIBUTED_JOBS - 1, levels.newest()])
+def test_the_feature_level_decides_how_orphans_are_found(tmp_path, level):
     async def scenario(b: Bench) -> None:
-        if level_5:
-            await b.raise_level()
         for node in b.disks.held:
-            unused = "store.list" if level_5 else "store.orphans"
+            unused = "store.list" if level >= levels.DISTRIBUTED_JOBS else "store.orphans"
             b.cluster.calls.handlers[node][unused] = lambda *_: pytest.fail("wrong method")
         b.shards.shards[1].live = {segment(1)}
         async with trio.open_nursery() as nursery:
@@ -569,12 +572,11 @@ def test_the_feature_level_decides_how_orphans_are_found(tmp_path, level_5):
             assert b.disks.all() == {segment(1)}
             nursery.cancel_scope.cancel()
 
-    run(tmp_path, scenario)
+    run(tmp_path, scenario, level)
 
 
 def test_reported_orphans_are_kept_while_collection_is_held_or_if_referenced_since(tmp_path):
     async def scenario(b: Bench) -> None:
-        await b.raise_level()
         b.disks.fill(segment(1), segment(2))
         await b.orphans.search()
         b.held = True

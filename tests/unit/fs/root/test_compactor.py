@@ -12,6 +12,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
+from cfs.core import levels
 from cfs.core.api.cluster import Profile
 from cfs.core.api.meta import Commit, Create, Extent, ExtentKind, SetAttr
 from cfs.core.api.methods import InternalReply
@@ -19,8 +20,10 @@ from cfs.core.api.store import ChunkRef
 from cfs.core.data.pipeline import EncryptedChunk
 from cfs.core.errors import Malformed, Unavailable
 from cfs.core.ids import ChunkId
+from cfs.core.kv import MemoryStore
 from cfs.core.meta import queries, read
 from cfs.core.meta.commands import TakeSnapshot
+from cfs.core.root import records
 from cfs.core.segment import container
 from cfs.fs.root.storage.segments.compactor import BRIEF_S, PERIOD_S, STILL_S, Compactor
 from cfs.fs.root.storage.segments.rechunker import ranges
@@ -49,7 +52,8 @@ class Cluster:
         self.form = Profile(2, 1)
         """The erasure profile of newly written segments."""
         self.worker = Worker("compactor")
-        self.state = SimpleNamespace(get=lambda _key: None)
+        self.state = MemoryStore()
+        records.bump(self.state, level=levels.newest())
         me = cast("Any", self)
         self.compactor = Compactor(
             replica=me,

@@ -27,7 +27,6 @@ class Rig:
 
     def __init__(self, nodes=6, profile=(2, 1)):
         self.cluster = cluster = Cluster(nodes, Profile(*profile))
-        cluster.map = replace(cluster.map, level=5)
         self.client = cluster.uploader()
         self.dispatcher = Dispatcher(calls=self, uploader=cluster.uploader(2, pool=self))
         self.handler = Repacker(

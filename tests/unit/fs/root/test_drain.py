@@ -11,10 +11,11 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api.cluster import Node, NodeState, Profile, Role
 from cfs.core.errors import Refused
 from cfs.core.kv import MemoryStore
-from cfs.core.root import commands
+from cfs.core.root import commands, records
 from cfs.core.root.records import NodeRecord, PlacementRecord
 from cfs.fs.root.runtime.jobs.jobs import JobContext
 from cfs.fs.root.storage.placement.batches import BATCH_GROUPS
@@ -38,6 +39,7 @@ class Cluster:
             replica=cast("Any", self), mover=cast("Any", self), detector=detector, threads=threads
         )
         self.state = MemoryStore()
+        records.bump(self.state, level=levels.newest())
         fragments = AsyncMock(throttle=Throttle())
         fragments.occupied.return_value, fragments.used_on.return_value = set(), None
         self.redundancy = Redundancy(

@@ -10,8 +10,10 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.errors import NotFound, Refused, Unavailable
+from cfs.core.root import commands
 from cfs.core.root import jobs as machine
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.runtime.jobs.commands import JobCommands
@@ -41,6 +43,8 @@ class World:
         self.replica = RootReplica(self.host, ClusterView.__new__(ClusterView))
         self.replica.sync = lambda: nothing  # type: ignore[method-assign]
         await self.replica.propose(CREATE)
+        await self.group.raise_level(levels.newest())
+        await self.replica.propose(commands.SetLevel(level=levels.newest()))
 
     def leader(self, *, busy: bool = False) -> Jobs:
         jobs = Jobs(node="m1", replica=self.replica, clock=FixedClock(), busy=lambda: busy)

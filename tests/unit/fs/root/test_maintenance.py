@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.cluster import ClusterMap, Node, NodeState, Profile, Role, ShardPlacement
 from cfs.core.api.root import GroupLoad, Heartbeat, NodeStatus
@@ -40,7 +41,7 @@ class Site(SlowReplica):
     """A root leader. Machines a to c have metadata nodes, and each machine has a storage node."""
 
     def __init__(self, profile):
-        super().__init__(level=7)
+        super().__init__(level=levels.newest())
         self.profile, self.down, self.roles, self.events = profile, set(), {}, []
         self.leap_ms = 0
         self.windows = Windows(self, Vault(bytes(32), SeededEntropy()))

@@ -165,7 +165,6 @@ class Root(Cluster):
 
     async def start(self):
         await self.make()
-        await self.host.groups[0].raise_level(levels.META_PROCESSES)
         self.processes = ProcessPlacer(self.replica, self.view, self.detector, self.calls)
 
     async def set(self, count, node="m1", **fields):

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from bench.synthetic import Stores
+from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.api.methods import InternalReply
@@ -116,10 +117,6 @@ class Rig:
         await self.stop(node)
         await self.out(node)
 
-    async def raise_level(self):
-        await self.replica.require().raise_level(5)
-        await self.replica.propose(commands.SetLevel(level=5))
-
     def job(self, kind, rate, **spec):
         """Return the arguments of a job; a rate of None is the cluster's default for repairs."""
         job = JobRecord(
@@ -153,7 +150,6 @@ def rebuild(path, nodes, segments, rate=0):
         rig = await Rig(cluster).fill(nodes, segments)
         if rate is None:
             rig.node_rate = 0
-            await rig.raise_level()
         await rig.lose(FIRST)
         result.seconds = await rig.run("repair", rate)
         result.received = rig.stores.received
@@ -338,6 +334,7 @@ def test_by_default_twelve_nodes_rebuild_twice_as_fast_as_six(tmp_path):
     assert rebuild(tmp_path, 13, 2000, None).seconds == pytest.approx(4000 / 200, rel=0.1)
 
 
+@pytest.mark.old_level
 def test_only_rates_that_no_administrator_has_set_grow_with_the_cluster(tmp_path):
     async def scenario(cluster):
         rig = await Rig(cluster).fill(12, 0)
@@ -348,7 +345,7 @@ def test_only_rates_that_no_administrator_has_set_grow_with_the_cluster(tmp_path
         assert await scaled(admin.SettingSet(name="quiet_rate", value=MIB)) == {}
         with pytest.raises(Refused, match="level 5"):
             await scaled(admin.SettingAuto(name="quiet_rate"))
-        await rig.raise_level()
+        await cluster.raise_level()
         both = {"repair_rate": 200 * MIB, "move_rate": 100 * MIB}
         assert await scaled(admin.SettingsGet()) == both
         for value in (0, 100 * MIB, 300 * MIB):
@@ -368,7 +365,7 @@ def test_only_rates_that_no_administrator_has_set_grow_with_the_cluster(tmp_path
         job = await jobs.control(number, rate=900 * MIB)
         assert (job.rate, job.node_rate) == (900 * MIB, 0)
 
-    run(tmp_path, scenario)
+    run(tmp_path, scenario, level=levels.DISTRIBUTED_JOBS - 1)
 
 
 @pytest.mark.parametrize(("per_node", "seconds"), [(10, {1: 10, 2: 1}), (0, {1: 5, 2: 5})])

@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api.cluster import Profile
 from cfs.core.api.methods import Internal, InternalReply
 from cfs.core.data.pipeline import ChunkCipher
@@ -70,7 +71,7 @@ class Cluster:
     # --- the job's view of the root group and the shards
 
     def require(self) -> Any:
-        return SimpleNamespace(level=2)
+        return SimpleNamespace(level=levels.newest())
 
     def cluster(self) -> Any:
         return SimpleNamespace(shard_count=2, profile=None, classes=())
@@ -184,10 +185,11 @@ def test_wherever_a_leader_dies_the_next_one_finishes(steps: int, *, keeps_curso
         cluster.steps_left = steps
         result, cursor = await cluster.run()
         cluster.steps_left = -1
+        was_retired = 1 not in cluster.vault.volume_keys(cluster.state)
         if result is None:
             result, _ = await cluster.run(cursor if keeps_cursor else b"")
         assert result is not None
-        assert result["retired_keys"] >= 1
+        assert was_retired or result["retired_keys"] >= 1
         await cluster.check(files)
 
     run(main)

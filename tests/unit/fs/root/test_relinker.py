@@ -11,6 +11,7 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api import scrub, store
 from cfs.core.api.cluster import NodeState, Role
 from cfs.core.api.store import ChunkRef
@@ -43,6 +44,7 @@ class Cluster(test_compactor.Cluster):
         self.offered: dict[int, set[bytes]] = {n: set() for n in (1, 2, 3)}
         """The data segments that each fake storage node's deduplication index refers to."""
         self.root = MemoryStore()
+        records.bump(self.root, level=levels.newest())
         self.nodes = [
             SimpleNamespace(node_id=n, name=f"s{n}", role=Role.STORAGE, state=NodeState.IN)
             for n in (1, 2, 3)

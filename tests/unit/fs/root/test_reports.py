@@ -11,6 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from cfs.core import levels
 from cfs.core.api.cluster import Profile, StorageClass
 from cfs.core.api.reports import Budget, Consumer, Prices, Sample
 from cfs.core.errors import Malformed, Refused
@@ -47,7 +48,7 @@ def leader():
     replica = Mock(leads=True, now_ms=lambda: int(trio.current_time() * 1000))
     replica.is_time_in_doubt.return_value = False
     replica.cluster.return_value = SimpleNamespace(name="home", created_ms=0)
-    replica.require.return_value.level = 4
+    replica.require.return_value.level = levels.newest()
     return replica
 
 

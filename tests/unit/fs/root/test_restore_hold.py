@@ -46,7 +46,7 @@ class Restored:
         return RootMachine().apply(self.state, 1, commands.encode(command)).unwrap()
 
 
-@pytest.mark.parametrize("level", [1, 5, 6])
+@pytest.mark.parametrize("level", [1, 5, levels.newest()])
 def test_only_the_release_ends_the_hold(tmp_path, level):
     async def story():
         await (cluster := Cluster(tmp_path / "m1")).make()
@@ -54,7 +54,7 @@ def test_only_the_release_ends_the_hold(tmp_path, level):
         hold, runner = RestoreHold(leader, int), Jobs(node="m1", replica=leader, clock=None)
         runner.register(hold.kind)
         before = read_map(leader.state)
-        assert before.held == (level == 6)
+        assert before.held == (level >= levels.RESTORE_HOLD)
         assert "cfs admin release" in hold.problems()[0]
         for state in ("running", "cancelled"):
             with pytest.raises(Refused, match="cfs admin release"):

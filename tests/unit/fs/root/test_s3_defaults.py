@@ -38,6 +38,7 @@ def test_buckets_of_a_new_cluster_are_private_by_default(tmp_path: Path) -> None
     trio.run(main)
 
 
+@pytest.mark.old_level
 def test_the_setting_outlasts_an_older_leader_that_rewrites_the_table() -> None:
     state, vault = MemoryStore(), Vault(bytes(32), SeededEntropy())
 

@@ -13,6 +13,7 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api import meta, root
 from cfs.core.api.cluster import NodeState, Profile
 from cfs.core.api.store import DiskStat, StoreStat
@@ -76,8 +77,10 @@ class FakeShards:
 class Cluster:
     """A one-node test cluster that runs only the cluster management components."""
 
-    def __init__(self, path: Path, groups: int = PLAN.placement_count) -> None:
-        plan = msgspec.structs.replace(PLAN, placement_count=groups)
+    def __init__(
+        self, path: Path, groups: int = PLAN.placement_count, level: int = PLAN.level
+    ) -> None:
+        plan = msgspec.structs.replace(PLAN, placement_count=groups, level=level)
         self.clock, self.entropy = FixedClock(), SeededEntropy()
         self.member = create_cluster(path, plan, clock=self.clock, entropy=self.entropy)
         self.node_directory = NodeDirectory(path)
@@ -132,9 +135,16 @@ class Cluster:
     async def make(self) -> None:
         genesis = self.node_directory.genesis()
         assert genesis is not None
+        level = self.view.map.level
         await self.replica.propose(commands.decode(genesis))
+        await self.raise_level(level)
         self.node_directory.remove_genesis()
         self.detector.begin(trio.current_time())
+
+    async def raise_level(self, level: int = levels.newest()) -> None:
+        await self.replica.require().raise_level(level)
+        if level > levels.OLDEST:
+            await self.replica.propose(commands.SetLevel(level=level))
 
     async def call(self, method: str, request: Any, as_: Any = None) -> Any:
         self.calls.caller = as_ or peer("admin", "admin")
@@ -182,9 +192,10 @@ def run(
     tmp_path: Path,
     scenario: Callable[[Cluster], Awaitable[None]],
     groups: int = PLAN.placement_count,
+    level: int = PLAN.level,
 ) -> None:
     async def main() -> None:
-        cluster = Cluster(tmp_path / "m1", groups)
+        cluster = Cluster(tmp_path / "m1", groups, level)
         await cluster.make()
         await scenario(cluster)
 

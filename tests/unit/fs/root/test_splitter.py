@@ -5,6 +5,7 @@ from collections import Counter
 import pytest
 import trio
 
+from cfs.core import levels
 from cfs.core.api import admin
 from cfs.core.errors import Refused
 from cfs.core.root import commands, sites
@@ -22,10 +23,6 @@ class Growing(Rig):
         super().__init__(cluster)
         self.runner = Jobs(node="m1", replica=self.replica, clock=cluster.clock)
         self.splitter = Splitter(self.replica, self.runner)
-
-    async def raise_level(self):
-        await self.replica.group.raise_level(5)
-        await self.replica.propose(commands.SetLevel(level=5))
 
     async def grow_to(self, nodes):
         joining = range(FIRST + len(self.stores.nodes), FIRST + nodes)
@@ -57,7 +54,6 @@ class Growing(Rig):
 def test_a_small_cluster_grows_evenly(tmp_path, steps):
     async def scenario(cluster):
         rig = await Growing(cluster).fill(3, 300)
-        await rig.raise_level()
         for kind in rig.jobs.kinds:
             rig.runner.register(kind)
         async with trio.open_nursery() as nursery:
@@ -78,11 +74,12 @@ def test_a_small_cluster_grows_evenly(tmp_path, steps):
     run(tmp_path, scenario)
 
 
+@pytest.mark.old_level
 def test_a_split_waits_for_the_level_the_setting_and_the_end_of_a_job(tmp_path):
     async def scenario(cluster):
         rig = await Growing(cluster).fill(13, 1)
         assert "feature level 5" in (await rig.poll()).blocked_by
-        await rig.raise_level()
+        await cluster.raise_level()
         await rig.replica.propose(commands.Set(name="groups_per_node", value=0))
         assert (await rig.poll()).target == 8
         await rig.replica.propose(commands.Set(name="groups_per_node", value=20))
@@ -104,7 +101,7 @@ def test_a_split_waits_for_the_level_the_setting_and_the_end_of_a_job(tmp_path):
             assert seen == [8]
             nursery.cancel_scope.cancel()
 
-    run(tmp_path, scenario)
+    run(tmp_path, scenario, level=levels.SPLITS - 1)
 
 
 def test_a_secondary_without_clients_keeps_its_placement_when_nodes_change(tmp_path, monkeypatch):
@@ -121,7 +118,6 @@ def test_a_secondary_without_clients_keeps_its_placement_when_nodes_change(tmp_p
         for _ in range(3):
             await cluster.placer.poll()
         assert rig.placement == before
-        await rig.raise_level()
         assert (await rig.poll()).groups == 512
 
     run(tmp_path, scenario)

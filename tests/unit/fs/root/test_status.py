@@ -17,6 +17,7 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.api import admin, meta, root
 from cfs.core.api.admin import Explained
 from cfs.core.api.cluster import Node, NodeState, Profile, Role, ShardPlacement
@@ -79,6 +80,8 @@ class World:
     def __init__(self, profile: Profile) -> None:
         self.host = FakeHost(1)
         self.kv = self.host.create(0, (1,)).state
+        records.bump(self.kv, level=levels.newest())
+        self.host.groups[0].level = levels.newest()
         self.now = 100.0
         self.empty: set[int] = set()
         self.cut: set[int] = set()
@@ -364,7 +367,7 @@ STATES: dict[str, tuple[Callable[[World], None], str, tuple[str, ...]]] = {
     "storage node with software that is too old": (
         outgrown,
         "degraded",
-        ("s1 (h11:7) is refused, as cfs 0.1.0 is too old for feature level 1: install the",),
+        (f"s1 (h11:7) is refused, as cfs 0.1.0 is too old for feature level {levels.newest()}:",),
     ),
     "empty storage node with software that is too old": (
         outgrown_and_empty,
@@ -484,7 +487,7 @@ STATES: dict[str, tuple[Callable[[World], None], str, tuple[str, ...]]] = {
 
 
 def test_losses_of_clients_are_noted_without_lowering_the_health() -> None:
-    world = World(Profile(2, 1))
+    world = World(Profile(4, 2))
     world.losses = {
         f"c{n}": meta.LossReport(changed=n, locked=1, age_s=60 * n, inos=(7,)) for n in range(7)
     }
@@ -506,10 +509,10 @@ def test_the_last_heartbeat_of_a_rebuilt_node_does_not_count() -> None:
 
 
 def test_a_healthy_cluster_reports_no_problems() -> None:
-    status, explained = observe(World(Profile(2, 1)))
+    status, explained = observe(World(Profile(4, 2)))
     assert (status.health, status.problems) == ("ok", ())
-    assert (status.survives, status.meta_survives) == (1, 1)
-    assert explained.survives == 1
+    assert (status.survives, status.meta_survives) == (2, 1)
+    assert explained.survives == 2
 
 
 @pytest.mark.parametrize("state", STATES)

@@ -145,7 +145,7 @@ TABLES = {
 class SlowReplica:
     """A leader whose proposals take a second, and are applied even if the proposer gives up."""
 
-    def __init__(self, level=8):
+    def __init__(self, level: int = levels.newest()):
         self.state, self.level, self.log = MemoryStore(), level, []
 
     def require(self):

@@ -24,8 +24,10 @@ TB = 10**12
 class Cluster:
     """Four storage nodes, of which the last holds no data."""
 
-    def __init__(self, *sizes: float, by_hand: tuple[float, ...] = ()) -> None:
-        self.root, self.ids = placed(4)
+    def __init__(
+        self, *sizes: float, by_hand: tuple[float, ...] = (), level: int = levels.newest()
+    ) -> None:
+        self.root, self.ids = placed(4, level)
         self.state, self.detector = self.root.kv, Detector()
         for node_id, weight in zip(self.ids, by_hand, strict=False):
             self.root.do(commands.SetNode(node_id=node_id, weight=weight))
@@ -35,7 +37,7 @@ class Cluster:
         self.weigher = Weigher(anything, self.detector)
 
     def upgrade(self) -> Cluster:
-        self.root.do(commands.SetLevel(level=levels.DISK_WEIGHTS))
+        self.root.do(commands.SetLevel(level=levels.newest()))
         return self
 
     def report(self, at: int, *sizes: float, devices: Sequence[str] = ()) -> None:
@@ -76,20 +78,20 @@ def run(main: Any, *arguments: Any) -> Any:
 def test_an_upgrade_weighs_only_the_nodes_that_nobody_has_weighed(
     sizes: tuple[float, ...], by_hand: tuple[float, ...], expected: list[float]
 ) -> None:
-    cluster = Cluster(*sizes, by_hand=by_hand)
+    cluster = Cluster(*sizes, by_hand=by_hand, level=levels.DISK_WEIGHTS - 1)
     assert run(cluster.weights) == [*by_hand, 1, 1, 1, 1][:4]
     assert run(cluster.upgrade().weights) == expected
 
 
 def test_nodes_that_share_a_file_system_count_like_the_others() -> None:
-    cluster = Cluster(1, 1, 1, 1).upgrade()
+    cluster = Cluster(1, 1, 1, 1)
     for at in range(3):
         cluster.report(at, 500, devices="a")
     assert run(cluster.weights) == [1, 1, 1, 1]
 
 
 def test_only_a_lasting_change_of_a_complete_node_counts() -> None:
-    cluster = Cluster(4, 4, 4, 4).upgrade()
+    cluster = Cluster(4, 4, 4, 4)
 
     async def main() -> None:
         await cluster.weights()
@@ -110,7 +112,7 @@ def test_only_a_lasting_change_of_a_complete_node_counts() -> None:
 
 
 def test_a_weight_that_was_set_by_hand_stays_until_it_is_released() -> None:
-    cluster = Cluster(4, 4, 4, 8).upgrade()
+    cluster = Cluster(4, 4, 4, 8)
     run(cluster.weights)
     stale = cluster.weigher.automatic(cluster.nodes()[-1].node)
     cluster.root.do(commands.SetNode(node_id=cluster.ids[3], weight=1))

@@ -9,19 +9,28 @@ from typing import Any
 import pytest
 import trio
 
+from cfs.core import levels
 from cfs.core.errors import Refused
 from cfs.fs.root.sites.follower import Follower
 
 GIB = 1 << 30
+OLD = pytest.mark.old_level
 
 
-def fits(*, shards: int = 8, level: int = 2, sealed: int = GIB, moment: int = 0) -> None:
+def fits(
+    *,
+    shards: int = 8,
+    level: int = levels.newest(),
+    own: int = levels.newest(),
+    sealed: int = GIB,
+    moment: int = 0,
+) -> None:
     """Run the check of whether a primary site can replicate to a fake secondary site.
 
-    The secondary has 8 shards, feature level 2 and 10 GiB.
+    The secondary has 8 shards, the feature level `own` and 10 GiB.
     """
     here = SimpleNamespace(name="site-b", shard_count=8)
-    replica = SimpleNamespace(cluster=lambda: here, require=lambda: SimpleNamespace(level=2))
+    replica = SimpleNamespace(cluster=lambda: here, require=lambda: SimpleNamespace(level=own))
     stores = [
         SimpleNamespace(heartbeat=SimpleNamespace(store=SimpleNamespace(sealed_bytes=sealed)))
     ]
@@ -52,9 +61,18 @@ def fits(*, shards: int = 8, level: int = 2, sealed: int = GIB, moment: int = 0)
     ("primary", "message"),
     [
         ({}, ""),
-        ({"shards": 4}, "site-a has 4 shards, site-b 8: recreate site-b with an invitation"),
-        ({"level": 3}, ""),  # journals are not replicated
-        ({"level": 4}, "site-a is at feature level 4, site-b at 2: upgrade every node of site-b"),
+        ({"shards": 4}, ""),
+        pytest.param(
+            {"shards": 4, "level": 4, "own": 4},
+            "site-a has 4 shards, site-b 8: recreate site-b with an invitation",
+            marks=OLD,
+        ),
+        pytest.param({"level": 3, "own": 2}, "", marks=OLD),  # journals are not replicated
+        pytest.param(
+            {"level": 4, "own": 2},
+            "site-a is at feature level 4, site-b at 2: upgrade every node of site-b",
+            marks=OLD,
+        ),
         (
             {"sealed": 11 * GIB},
             "site-a has 11.0 GiB of data, and site-b has space for 10.0 GiB: add",

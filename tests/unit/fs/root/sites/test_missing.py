@@ -11,7 +11,7 @@ from cfs.fs.root.sites import missing
 
 def test_beyond_the_limit_the_oldest_snapshots_stay_and_the_log_says_so(monkeypatch):
     kept, log, replica = [], Mock(), Mock()
-    replica.require().level = levels.SITE_CONTROLS
+    replica.require().level = levels.newest()
     monkeypatch.setattr(missing, "SNAPSHOTS_MAX", 2)
     monkeypatch.setattr(missing, "LOG", log)
     monkeypatch.setattr(missing.snapshots, "ready", lambda *_, **__: kept)

@@ -12,6 +12,7 @@ import pytest
 import trio
 import trio.testing
 
+from cfs.core import levels
 from cfs.core.errors import Corrupt, Unavailable
 from cfs.core.kv import MemoryStore
 from cfs.core.meta import commands as shard_commands
@@ -60,7 +61,7 @@ class Site:
             replica=SimpleNamespace(
                 cluster=lambda: SimpleNamespace(shard_count=2),
                 state=self.state,
-                require=lambda: SimpleNamespace(level=5),
+                require=lambda: SimpleNamespace(level=levels.newest()),
             ),
             shards=self,
             all_shards=None,
@@ -114,7 +115,9 @@ class Site:
                 whole=since == 0, next=next_piece, keep_open=trio.lowlevel.checkpoint
             )
 
-        link: Any = SimpleNamespace(export=export, fragments=None, map=SimpleNamespace(level=5))
+        link: Any = SimpleNamespace(
+            export=export, fragments=None, map=SimpleNamespace(level=levels.newest())
+        )
         record: Any = SimpleNamespace(term=1, moment=moment, arrived_ms=self.arrived_ms)
         first = len(self.requests)
         try:
