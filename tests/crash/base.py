@@ -19,6 +19,7 @@ import trio
 
 from cfs.core import levels
 from cfs.core.ids import Ino, shard_of
+from cfs.core.root import commands
 from cfs.fs.client.files import Files
 from tests.crash import points
 from tests.crash.observer import Observer
@@ -28,6 +29,8 @@ from tests.sim.trace import Trace
 
 ROOT = 1
 QUIET_S = 3.0
+GRACE_S = 5.0
+"""A dead client keeps its leases this long. The default would only add idle time to simulate."""
 SHAPE = Shape(metas=3, storages=3, clients=1, shards=2, groups=4)
 CLIENT, READER = "client1", "reader"
 
@@ -69,6 +72,8 @@ class BaseCluster:
     async def boot(self, nursery: trio.Nursery) -> None:
         """Create a crash test's simulated cluster, initial files and client; wait until idle."""
         await self.cluster.make(nursery)
+        if self.level >= levels.STALLS:
+            await self.cluster.operate(commands.Set(name="lock_grace_s", value=GRACE_S))
         await self.cluster.client(self.cluster.new_client("operator"), self._prepare)
         machine = self.cluster.new_client(CLIENT)
         waiting = trio.Event()
