@@ -1,7 +1,4 @@
-"""`cfs undelete` and `cfs snapshot restore` reproduce the original tree exactly.
-
-The cluster has several shards and is at level 1, so that the oldest formats stay covered.
-"""
+"""`cfs undelete` and `cfs snapshot restore` reproduce the original tree exactly, across shards."""
 
 import json
 import os
@@ -15,11 +12,12 @@ from cfs.cli.mount_calls import place_of
 from cfs.core.ids import shard_of
 from cfs.fs.trash import undelete
 from tests.system.cluster import cfs, full, make_accessible, run
+from tests.system.conftest import running
 from tests.system.random_trees import damage, describe, grow
 from tests.system.test_snapshots import admin, take
 
 GROUPS = 16
-OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 3, "--level", 1)
+OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 3)
 SEEDS = range(full(25, 1))
 MIB = 1 << 20
 ANN, EVE = 51001, 51002
@@ -52,8 +50,22 @@ def test_a_file_removed_right_after_the_trash_is_turned_on_keeps_its_bytes(mount
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_trees_come_back(cluster, mount, seed):
-    rng, top = random.Random(seed), mount / f"random{seed}"
+@pytest.mark.usefixtures("mount")
+def test_random_trees_come_back(cluster, seed):
+    restore_random_tree(cluster, seed)
+
+
+@pytest.mark.acceptance
+@pytest.mark.old_level
+def test_random_trees_come_back_from_the_oldest_formats(tmp_path):
+    with running(tmp_path, *OPTIONS, "--level", 1) as cluster:
+        cfs("trash", "keep", "1h", *admin(cluster))
+        for seed in SEEDS:
+            restore_random_tree(cluster, seed)
+
+
+def restore_random_tree(cluster, seed):
+    rng, top = random.Random(seed), cluster.mount / f"random{seed}"
     grow(top, rng, 50)
     before, untimed = describe(top), describe(top, directory_times=False)
     take(cluster, top.name, top)
