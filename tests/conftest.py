@@ -17,7 +17,8 @@ from hypothesis import settings
 
 from cfs.fs.node import discovery
 from cfs.fs.node.process import GC_THRESHOLDS
-from tests import idle_clock, work_queue
+from tests import idle_clock, old_levels, work_queue
+from tests.old_levels import pytest_runtest_call  # noqa: F401 - a hook
 from tools.ci.results import pytest_runtest_logreport  # noqa: F401 - a hook
 
 IN_PROCESS_TESTS = ("tests/unit/", "tests/contract/", "tests/model/")
@@ -71,6 +72,7 @@ def pytest_runtest_protocol(item):
 
 
 def pytest_configure():
+    old_levels.install()
     os.environ.pop(discovery.VARIABLE, None)
     top = Path(__file__).parents[1]
     places = (discovery.STATE, top / discovery.STATE, *discovery.remembered(), *discovery.MACHINE)

@@ -19,7 +19,7 @@ from tests.system.cluster import run, until
 from tests.unit.signing import new_key, public_pem, sign_directory
 from tools.dist.bundle import SOURCES
 
-pytestmark = pytest.mark.acceptance
+pytestmark = [pytest.mark.acceptance, pytest.mark.old_level]
 
 OLD, BROKEN, GOOD = "1.0.0", "1.0.1", "1.1.0"
 RELEASES = "var/cache/cfs/releases"

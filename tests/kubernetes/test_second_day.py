@@ -148,6 +148,7 @@ def check_undisturbed(kubernetes, name):
     start(kubernetes, pod(name, "one", {"/data": "log"}))
 
 
+@pytest.mark.old_level
 def test_an_upgrade_from_the_first_release_and_its_rollbacks(kubernetes):
     archive, chart = images.build_first(kubernetes.base / "first")
     for node in kubernetes.nodes.values():

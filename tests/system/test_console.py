@@ -431,6 +431,7 @@ def test_the_page_and_the_audit_log_outlive_the_leader(tmp_path):
 
 
 @pytest.mark.acceptance
+@pytest.mark.old_level
 def test_other_addresses_get_tls_and_only_the_audit_log_needs_level_4(tmp_path):
     with running(tmp_path, "--groups", GROUPS, *SMALL, "--level", 3) as cluster:
         token, directory, port = connect(cluster).token, cluster.state / "admin", free_port()

@@ -23,6 +23,7 @@ def groups(cluster):
 
 
 @pytest.mark.acceptance
+@pytest.mark.old_level
 def test_a_split_needs_level_five_and_keeps_the_data(tmp_path):
     with running(tmp_path, *SMALL, "--storage", 1, "--profile", "1+0", "--level", 4) as cluster:
         tree = write_tree(cluster.mount, seed=1, small=2, medium=4, large_bytes=1 << 20)

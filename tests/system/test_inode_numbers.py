@@ -6,7 +6,7 @@ import pytest
 
 from tests.system.cluster import cfs, until
 
-pytestmark = pytest.mark.acceptance
+pytestmark = [pytest.mark.acceptance, pytest.mark.old_level]
 
 GROUPS = 16
 OPTIONS = ("--meta", 1, "--storage", 1, "--profile", "1+0", "--shards", 3, "--level", 5)

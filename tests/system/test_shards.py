@@ -88,6 +88,7 @@ def test_a_mounted_tree_extends_into_an_added_shard(tmp_path):
         assert shards(cluster)[1]["inodes"] >= 5
 
 
+@pytest.mark.old_level
 def test_backups_the_index_and_s3_cover_added_shards(tmp_path):
     with running(tmp_path / "old", "--shards", 1, "--level", 1) as cluster:
         assert "level 5" in admin(cluster, "admin", "shards", "set", 2, check=False).stderr
