@@ -191,6 +191,8 @@ async def a_rebuild_leaves_room_for_clients(scene: Scene) -> None:
     assert "no room" not in await scene.problems()
     await write(scene, "more", 56, 300_000)
     await reported(scene, "fails, the other machines have no room for about")
+    with pytest.raises(Refused, match="no room for about"):
+        await scene.command("job_start", kind="drain", spec={"node": "storage4"})
     scene.cluster.lose(scene.cluster.machines["storage4"])
     lines = await reported(scene, "because the remaining space is kept for clients")
     assert "follow the repair" not in lines

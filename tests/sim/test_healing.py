@@ -62,3 +62,12 @@ def test_unequal_disks_reach_their_optimum_after_any_history(seed: int) -> None:
 )
 def test_two_disks_behave_like_a_mirrored_pair(names: tuple[str, ...]) -> None:
     assert held("two_disks", *names) >= 2
+
+
+@pytest.mark.parametrize(
+    "names",
+    [("a_full_machine_gets_a_disk",), pytest.param((), marks=pytest.mark.acceptance)],
+    ids=["everyday", "all"],
+)
+def test_the_disks_of_a_machine_are_balanced_in_the_background(names: tuple[str, ...]) -> None:
+    assert held("balancing", *names)

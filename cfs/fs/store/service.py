@@ -282,7 +282,8 @@ class StorageService:
         """
         with self.claims.of(put.segment) as claimed:
             places = [p for p in (*_places(stored), *claimed) if p != (source, put.index)]
-            disks = [c for c in self.disks_for(put.segment) if target in (None, c)]
+            others = (c for c in self.disks_for(put.segment) if c is not source)
+            disks = [committer for committer in others if target in (None, committer)]
             committer = self._choose(put, places, disks, repair=False)
             claimed.append((committer, put.index))
             await self._submit(committer, put)

@@ -207,8 +207,8 @@ def check_room(
     if disk.stored > total and all(disk.device != other.device for other in others):
         raise Refused(
             f"disk {disk.name} holds {disk.stored >> 20:,} MiB, but the other disks of {node} have "
-            f"room for {total >> 20:,} MiB: add a disk, or move data to other nodes with a lower "
-            f"weight (cfs node set {node} --weight)"
+            f"room for {total >> 20:,} MiB: add a disk or delete data; with several machines, a "
+            f"lower weight also moves data away (cfs node set {node} --weight)"
         )
 
 

@@ -36,6 +36,7 @@ from cfs.fs.root.cluster.health.detector import Detector
 from cfs.fs.root.cluster.health.shortfalls import read_shortfalls
 from cfs.fs.root.cluster.health.supply import Supply
 from cfs.fs.root.runtime.jobs.jobs import Job, JobContext, JobKind
+from cfs.fs.root.runtime.jobs.progress import amount
 from cfs.fs.root.runtime.replica import RootReplica
 from cfs.fs.root.storage.placement.batches import (
     BATCH_GROUPS,
@@ -211,12 +212,27 @@ class Redundancy:
     # --- drain preconditions
 
     def check_drain(self, spec: dict[str, Any]) -> None:
-        """Raise Refused if too few nodes would remain after the drain.
+        """Raise Refused if too few nodes would remain after the drain, or too little room.
 
         A node that went down only recently counts as in, because the job waits for it.
         """
         recently_down = {n.node_id for n in self._down() if self._silent_s(n) < DOWN_WAIT_S}
-        self._check_left(self._find(spec), recently_down)
+        record = self._record(spec)
+        self._check_left(record.node, recently_down)
+        if record.resting == NodeState.IN and not self._down():  # else the room is unknown
+            self._check_room(record.node)
+
+    def _check_room(self, node: Node) -> None:
+        for supply in self._plans.supplies():
+            if supply.has_shared_file_systems:  # a move may free as much as it takes
+                continue
+            if positions := supply.shortage({node.node_id: 0}).room:
+                raise Refused(
+                    f"the other machines have no room for about "
+                    f"{amount(round(positions * supply.position_bytes))} of the data of "
+                    f"{node.name}{supply.in_class}: add storage first, delete data, or raise "
+                    "critical_share"
+                )
 
     async def _await_nodes(self, spec: dict[str, Any], context: JobContext) -> None:
         """Wait until a drain may begin. Raises Refused if required nodes stay down."""
