@@ -515,6 +515,7 @@ class ReadDir(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     snapshot: int = 0
     plain: bool = False  # names only, with a lease on just the directory
     ahead: bool = False  # prefetch: fail with EAGAIN instead of recalling a lease
+    skips_overdue: bool = False  # omit the attributes that a silent or slow writer would delay
 
 
 class ReadDirReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -7,12 +7,14 @@ under one continuous lease is complete in the cache from then on.
 from __future__ import annotations
 
 import errno
+import math
 import stat
 from bisect import bisect_right
 from collections.abc import AsyncGenerator, Mapping
 from typing import TypeVar
 
 import msgspec
+import trio
 
 from cfs.core import levels
 from cfs.core.api import meta
@@ -38,6 +40,8 @@ from cfs.net.tasks import open_tasks
 _Entry = TypeVar("_Entry", Listed, CachedEntry)
 
 READDIR_ENTRIES = 1024
+PROMPT_S = 2.0
+"""How long a prompt listing waits for the attributes of inodes in other shards."""
 
 
 class Directories:
@@ -115,16 +119,22 @@ class Directories:
         return changed
 
     async def readdir(
-        self, handle: int, cookie: int, limit: int = READDIR_ENTRIES, *, plain: bool = False
+        self,
+        handle: int,
+        cookie: int,
+        limit: int = READDIR_ENTRIES,
+        *,
+        plain: bool = False,
+        prompt: bool = False,
     ) -> list[Listed]:
         """List up to `limit` directory entries after `cookie` (0 for the start).
 
         Empty at the end.
         """
-        listed = await self._read(handle, cookie, limit, plain=plain)
+        listed = await self._read(handle, cookie, limit, plain=plain, prompt=prompt)
         visible = self._visible(self._directories[handle].ino, listed)
         if listed and not visible:  # an empty page would end the listing
-            return await self._read(handle, listed[-1].cookie, limit, plain=plain)
+            return await self._read(handle, listed[-1].cookie, limit, plain=plain, prompt=prompt)
         return visible
 
     def _visible(self, ino: int, entries: list[_Entry]) -> list[_Entry]:
@@ -135,7 +145,9 @@ class Directories:
             return entries
         return [entry for entry in entries if entry.name != ANNEX]
 
-    async def _read(self, handle: int, cookie: int, limit: int, *, plain: bool) -> list[Listed]:
+    async def _read(
+        self, handle: int, cookie: int, limit: int, *, plain: bool, prompt: bool
+    ) -> list[Listed]:
         directory = self._directories[handle]
         if directory.ino >= SNAPSHOT_BIT:
             return await self._snapshots.list_page(directory.ino, cookie, limit)
@@ -145,7 +157,7 @@ class Directories:
             listed = self._list_cached(directory.ino, cookie, limit)
         if listed is None:
             self.client.turns.listing(directory.ino)
-            listed = await self._list_page(directory, cookie, limit, plain=plain)
+            listed = await self._list_page(directory, cookie, limit, plain=plain, prompt=prompt)
         self._names.touch(directory.ino)
         return listed
 
@@ -209,7 +221,7 @@ class Directories:
         return page
 
     async def _list_page(
-        self, directory: Directory, cookie: int, limit: int, *, plain: bool = False
+        self, directory: Directory, cookie: int, limit: int, *, plain: bool, prompt: bool
     ) -> list[Listed]:
         client, ino = self.client, directory.ino
         shard, changes = shard_of(Ino(ino)), client.cache.file_names.changes
@@ -224,6 +236,7 @@ class Directories:
                 limit=limit,
                 lease=not client.inodes.recalled(ino),
                 plain=plain,
+                skips_overdue=prompt,
             )
             reply: meta.ReadDirReply = await client.session.read(
                 shard, META_READDIR, request, deadline=client.deadline()
@@ -241,10 +254,13 @@ class Directories:
                 e.kind,
                 e.cookie,
                 self._names.view(e.attr) if e.attr and not self._names.outdated(e.attr) else None,
+                prompt and e.attr is None and shard_of(Ino(e.ino)) == shard,
             )
             for e in reply.entries
         ]
-        return page if plain else await self._with_attributes(page)
+        return (
+            page if plain else await self._with_attributes(page, PROMPT_S if prompt else math.inf)
+        )
 
     def _track_progress(
         self,
@@ -272,10 +288,10 @@ class Directories:
         if reply.end:
             self.client.cache.complete(directory.ino, token)
 
-    async def _with_attributes(self, page: list[Listed]) -> list[Listed]:
+    async def _with_attributes(self, page: list[Listed], wait_s: float) -> list[Listed]:
         """Fetch the attributes missing from a batch of directory entries.
 
-        Deleted inodes are left with None.
+        Deleted inodes are left with None, and those that take longer than `wait_s` are delayed.
         """
         if all(listed.attr is not None for listed in page):
             return page
@@ -291,10 +307,12 @@ class Directories:
                 attr = None
             out[index] = msgspec.structs.replace(page[index], attr=attr)
 
-        async with open_tasks() as nursery:
-            for index, listed in enumerate(page):
-                if listed.attr is None:
-                    nursery.start_soon(fetch, index)
+        with trio.move_on_after(wait_s):
+            async with open_tasks() as nursery:
+                for index, listed in enumerate(page):
+                    if listed.attr is None and not listed.is_delayed:
+                        out[index] = msgspec.structs.replace(listed, is_delayed=True)
+                        nursery.start_soon(fetch, index)
         if failed:
             raise failed[0]
         return out

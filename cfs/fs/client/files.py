@@ -482,13 +482,20 @@ class Files:
         return self._directories.try_opendir(ino, caller=caller)
 
     async def readdir(
-        self, handle: int, cookie: int, limit: int = READDIR_ENTRIES, *, plain: bool = False
+        self,
+        handle: int,
+        cookie: int,
+        limit: int = READDIR_ENTRIES,
+        *,
+        plain: bool = False,
+        prompt: bool = False,
     ) -> list[Listed]:
         """List up to `limit` directory entries after `cookie` (0 for the start); empty at the end.
 
-        With `plain`, attributes may be omitted, which cuts the cost to a quarter.
+        With `plain`, attributes may be omitted, which cuts the cost to a quarter. With `prompt`,
+        those of files that a silent or slow client is changing are omitted (`Listed.is_delayed`).
         """
-        return await self._directories.readdir(handle, cookie, limit, plain=plain)
+        return await self._directories.readdir(handle, cookie, limit, plain=plain, prompt=prompt)
 
     def try_readdir(
         self, handle: int, cookie: int, limit: int = READDIR_ENTRIES

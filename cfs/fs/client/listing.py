@@ -15,3 +15,5 @@ class Listed(msgspec.Struct, frozen=True, gc=False):
     kind: int
     cookie: int
     attr: Attr | None
+    is_delayed: bool = False
+    """Whether the attributes are missing because another client would have delayed them."""

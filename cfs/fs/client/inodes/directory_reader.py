@@ -66,6 +66,7 @@ class DirectoryReader:
                     lease=not large,
                     ahead=ahead,
                     plain=plain or large,
+                    skips_overdue=True,
                 )
                 reply: meta.ReadDirReply = await self._session.read(
                     inode.shard, META_READDIR, request, deadline=deadline

@@ -9,8 +9,12 @@ from __future__ import annotations
 
 import errno
 import stat
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import partial
+from itertools import chain
+
+from msgspec.structs import replace
 
 from cfs.core.api import meta
 from cfs.core.api.layout import Layouts
@@ -129,7 +133,14 @@ def listing(
         )
         if request.ino == ROOT_INO:
             entries = tuple(visibility.seen(entry, volume) for entry in entries)
-        leader.check_readable(request.session, (e.ino for e in entries if e.attr is not None))
+        try:
+            leader.check_readable(request.session, _with_attributes(entries))
+        except MustWaitError as wait:
+            if not request.skips_overdue:
+                raise
+            late = {*chain(*leader.recalls.overdue(wait.inos, request.session).values())}
+            entries = tuple(replace(e, attr=None) if e.ino in late else e for e in entries)
+            leader.check_readable(request.session, _with_attributes(entries))
     except MustWaitError:
         if request.ahead:
             raise FsError(errno.EAGAIN, f"inode {request.ino}: others hold a lease") from None
@@ -140,3 +151,7 @@ def listing(
     return meta.ReadDirReply(
         at=leader.group.applied, entries=tuple(entries), end=end, lease=lease, leased=leased
     )
+
+
+def _with_attributes(entries: Iterable[meta.DirectoryEntry]) -> Iterator[int]:
+    return (entry.ino for entry in entries if entry.attr is not None)

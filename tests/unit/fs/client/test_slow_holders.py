@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import os
 import stat
 
 import pytest
 import trio
 
+from cfs.core.api import meta
 from cfs.core.api.locking import LOCK_GRACE_S
 from cfs.core.errors import Unavailable
 from cfs.fs.client.files import Files
@@ -28,6 +30,11 @@ async def client_with(
     await a.mknod(inos[0], b"first", FILE)
     await a.sync()
     return a, inos
+
+
+async def send(files: Files, op: object) -> None:
+    """Send an operation without the lookups before it, which would do the waiting."""
+    await files.client.session.mutate(0, op, deadline=math.inf)
 
 
 def test_a_client_keeps_its_delegation_while_its_queue_drains() -> None:
@@ -92,21 +99,21 @@ def test_a_change_that_waits_for_a_file_does_not_hold_its_directory(
         if holder == "dead":
             world.cut.add("a")
         changes = {
-            "rename": lambda: b.rename(logs, b"log", logs, b"log.1"),
-            "replace": lambda: b.rename(logs, b"early", logs, b"log"),
-            "unlink": lambda: b.unlink(logs, b"log"),
-            "link": lambda: b.link(ino, logs, b"log.1"),
+            "rename": meta.Rename(parent=logs, name=b"log", new_parent=logs, new_name=b"log.1"),
+            "replace": meta.Rename(parent=logs, name=b"early", new_parent=logs, new_name=b"log"),
+            "unlink": meta.Unlink(parent=logs, name=b"log"),
+            "link": meta.Link(ino=ino, parent=logs, name=b"log.1"),
         }
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(changes[change])
-            await trio.sleep(25)
+            nursery.start_soon(send, b, changes[change])
+            await trio.sleep(5)
             for number in range(5):
-                await trio.sleep(2.3)
-                with trio.fail_after(recalls.OVERDUE_FILE_S + 0.5):
-                    assert [page async for page in c.pages(logs, plain=True)]
-                    for name in b"a", b"b", b"c":
-                        await c.mknod(logs, b"%s%d" % (name, number), FILE)
-                assert c.client.delegations.is_delegated(logs)
+                await trio.sleep(3.3)
+                assert [page async for page in c.pages(logs, plain=True)]
+                with trio.fail_after(0.1):
+                    await send(c, meta.Acquire(ino=logs))
+                    await c.mknod(logs, b"%d" % number, FILE)
+                await send(c, meta.Release(inos=(logs,)))
             assert nursery.child_tasks
             world.data.fail.clear()
 
@@ -121,12 +128,35 @@ def test_a_move_that_waits_for_one_directory_does_not_hold_the_other() -> None:
         await a.mknod(target, b"queued", FILE)
         world.cut.add("a")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(b.rename, source, b"first", target, b"moved")
+            move = meta.Rename(parent=source, name=b"first", new_parent=target, new_name=b"moved")
+            nursery.start_soon(send, b, move)
             await trio.sleep(9)
-            with trio.fail_after(1):
-                for name in b"a", b"b", b"c":
-                    await c.mknod(source, name, FILE)
-            assert c.client.delegations.is_delegated(source)
+            with trio.fail_after(0.1):
+                await send(c, meta.Acquire(ino=source))
         assert {entry.name for entry in await c.list_directory("/target")} == {b"moved"}
+
+    run(scenario, seeds=1)
+
+
+@pytest.mark.parametrize("dead_s", [0, 10])
+def test_a_dead_writer_delays_neither_creates_nor_names_beside_its_file(dead_s: int) -> None:
+    async def scenario(world: World) -> None:
+        a, (logs,) = await client_with(world, b"logs")
+        log, _ = await a.create_file(logs, b"log", 0o644, os.O_WRONLY)
+        for offset in range(15):  # the idle delegation is returned meanwhile
+            await a.write(log, offset, b"x")
+            await trio.sleep(0.2)
+        world.cut.add("a")
+        await trio.sleep(dead_s)
+        b, c = await world.client("b"), await world.client("c")
+        with trio.fail_after(10):
+            page = await c.readdir(await c.opendir(logs), 0, prompt=True)
+            for number in range(5):
+                await b.getattr(logs)
+                await b.mknod(logs, b"%d" % number, FILE)
+        assert b.client.delegations.is_delegated(logs)
+        found = {entry.name: (entry.attr is None, entry.is_delayed) for entry in page}
+        assert (found.keys(), found[b"log"]) == ({b"first", b"log"}, (True, True))
+        assert all(entry.attr for entry in await c.list_directory("/logs"))
 
     run(scenario, seeds=1)

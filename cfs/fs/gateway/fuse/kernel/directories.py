@@ -219,7 +219,7 @@ class Directories(Handlers):
         start, plain = cookie if cookie > COOKIE_PARENT else 0, not page.plus
         buffered = listing.seek(start, plus=page.plus)
         while buffered or listing.refill(
-            await self.files.readdir(handle, start, plain=plain), plain=plain
+            await self.files.readdir(handle, start, plain=plain, prompt=not plain), plain=plain
         ):
             buffered = False
             if not self._add_buffered(page, listing) or page.parts:
@@ -283,7 +283,7 @@ class Directories(Handlers):
         while listing.index < len(entries):
             listed = entries[listing.index]
             attr = self.files.fresh(listed)
-            if attr is not None or (listing.plain and not page.plus):
+            if attr is not None or listed.is_delayed or (listing.plain and not page.plus):
                 if not page.fits(listed.name):
                     return False
                 entry = NO_ENTRY
