@@ -124,3 +124,5 @@ class Backlog:
             valid_s = min(VALID_S_MAX, max(VALID_S_MIN, VALID_PROBES * took_s))
         self._valid_until, self._probing_from = trio.current_time() + valid_s, None
         self.wake()
+        await trio.sleep(valid_s)
+        self.wake()  # a writer that still waits asks for the next probe

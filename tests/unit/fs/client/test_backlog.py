@@ -93,3 +93,17 @@ def test_data_that_cannot_be_stored_stops_no_other_file_on_a_slow_link() -> None
         assert a.client.buffer.used >= MIB
 
     run(scenario, seeds=1)
+
+
+def test_one_late_probe_does_not_limit_a_fast_link_for_long() -> None:
+    async def scenario(world: World) -> None:
+        a, work = await client_on(world, 10_000 * MBIT)
+        delays = [0.2]
+        world.reply_delay = lambda *call: delays.pop() if delays and is_probe(*call) else 0
+        world.data.fail = [Unavailable("too few storage nodes")] * 100_000
+        fh, _ = await a.create_file(work, b"large", 0o644, os.O_WRONLY)
+        with trio.fail_after(0.2 * backlog.VALID_PROBES + 1):
+            for number in range(10):
+                await a.write(fh, number * MIB, bytes(MIB))
+
+    run(scenario, seeds=1)
