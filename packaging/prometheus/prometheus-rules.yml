@@ -685,3 +685,10 @@ groups:
         annotations:
           summary: "Alerts cannot be delivered to the webhook"
           description: "check the receiver, then run cfs admin webhook test; cfs status shows the details"
+      - alert: CfsSilentSessionSpace
+        expr: (max by (job, cluster) (cfs_cluster_problems{kind="silent_session_space"}) or last_over_time((max by (job, cluster) (cfs_cluster_problems{kind="silent_session_space"}))[30m:15s]) unless on (job, cluster) cfs_cluster_health) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A client that is offline keeps removed files open, or has quota reserved"
+          description: "if the client will not return, end its session with cfs admin sessions --end; cfs status shows the details"

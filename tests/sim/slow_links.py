@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import math
+import os
 import random
 import sys
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from typing import Any
 
 import trio
 
+from cfs.core.api.quota import TREE
 from cfs.core.errors import FsError
 from cfs.core.ids import ROOT_INO
 from tests.sim import stage
@@ -147,6 +149,43 @@ async def the_laptop_returns_to_a_changed_directory(scene: Scene) -> None:
     await scene.check()
 
 
+async def a_dead_reader_keeps_quota(scene: Scene) -> None:
+    """The reports name its session where the space counts, until that session is ended."""
+    await scene.prepare(math.inf)
+    command, session = scene.cluster.operator.command, scene.laptop.client.session.id
+    for path, ino in scene.directories.items():
+        await command("quota_set", kind=TREE, id=ino, name=path, bytes=1 << 20)
+    await trio.sleep(5)
+    await scene.write(scene.office, "/scans/input", 300_000)
+    await scene.laptop.open((await scene.laptop.walk("/scans/input")).ino, os.O_RDONLY)
+    await trio.sleep(3)
+
+    async def named() -> list[list[tuple[int, int]]]:
+        replies = (
+            *(await command("quota_list"))["quotas"],
+            await command("quota_check"),
+            await command("explain", path="/scans"),
+        )
+        return [[(u["session"], u["bytes"]) for u in r.get("silent_sessions", ())] for r in replies]
+
+    async def problems() -> str:
+        return " ".join((await scene.cluster.root_server().status.build()).problems)
+
+    scene.laptop.machine.cut_power(None)
+    await trio.sleep(75)
+    assert not any(await named()), "a file that has a name is reported"
+    await scene.remove(scene.office, "/scans/input")
+    await trio.sleep(15)
+    kept = [(session, 300_000)]
+    assert await named() == [kept, [], kept, kept], f"the reports name {await named()}"
+    assert f"--end {session}" in await problems()
+    await command("session_end", session=session)
+    await trio.sleep(5)
+    assert not any(await named())
+    assert "--end" not in await problems()
+    assert (await command("quota_list"))["quotas"][0]["bytes"] == 0
+
+
 # --- drawn histories
 
 
@@ -212,6 +251,7 @@ SCRIPTS = (
     a_large_file_is_watched,
     the_link_slows_down_under_a_full_queue,
     the_laptop_returns_to_a_changed_directory,
+    a_dead_reader_keeps_quota,
 )
 
 

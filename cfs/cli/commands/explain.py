@@ -21,6 +21,7 @@ from cfs.cli.output.screen import Console, styled
 from cfs.cli.output.totals import size
 from cfs.core.api import admin
 from cfs.core.errors import CfsError
+from cfs.fs.display import kept_space
 from cfs.fs.display.escaping import one_line
 
 WIDTH = 150
@@ -84,6 +85,8 @@ def _show(console: Console, path: str, details: admin.Explained) -> None:
     _clients(console, details)
     for wait in details.waits:
         console.print(styled(f"! a read may wait: {wait}", "yellow"))
+    for usage in details.silent_sessions:
+        console.print(styled(f"! {kept_space.describe(usage)}", "yellow"), soft_wrap=True)
 
 
 def _clients(console: Console, details: admin.Explained) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import grp
 import json
 import pwd
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any
@@ -27,6 +27,7 @@ from cfs.core.api import admin
 from cfs.core.api.quota import GROUP, NAMES, TREE, UNLIMITED, USER
 from cfs.core.errors import NotFound, Refused
 from cfs.fs.client.numbers import inode_of
+from cfs.fs.display import kept_space
 from cfs.fs.display.accounts import group_name, user_name
 from cfs.fs.display.escaping import one_line, stored_path
 from cfs.fs.node.configuration import ConfigurationError
@@ -89,6 +90,8 @@ def set_quota(
     row = next((r for r in rows if (r.kind, r.id) == (NAMES[kind], number)), None)
     about = {} if row is None else admin.plain(row)
     report("set", f"{one_line(name)}: {describe_limits(row)}", as_json=as_json, **about)
+    if row is not None and not as_json:
+        _show_kept(row.silent_sessions)
 
 
 @app.command()
@@ -143,6 +146,8 @@ def list_quotas(
             _state(row),
         )
     Console(width=WIDTH).print(table)
+    for row in rows:
+        _show_kept(row.silent_sessions, f"{one_line(_display_name(row))}: ")
 
 
 @app.command()
@@ -162,8 +167,14 @@ def check(directory: Directory = ADMIN, as_json: Json = False) -> None:  # noqa:
             )
         if not result.wrong:
             typer.echo(f"all counts are correct ({result.inodes} inodes)")
+        _show_kept(result.silent_sessions)
     if result.wrong:
         raise typer.Exit(1)
+
+
+def _show_kept(usages: Iterable[admin.SilentUsage], prefix: str = "") -> None:
+    for usage in usages:
+        typer.echo(f"! {prefix}{kept_space.describe(usage)}")
 
 
 def _follow(directory: Path, job: int, *, as_json: bool) -> None:

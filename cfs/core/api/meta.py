@@ -47,6 +47,7 @@ from cfs.core.api.ranges import MakeOrphan as MakeOrphan
 from cfs.core.api.refusal import Refusal as Refusal
 from cfs.core.api.session import Empty as Empty
 from cfs.core.api.session import Held as Held
+from cfs.core.api.session import KeptSpace
 from cfs.core.api.session import LossReport as LossReport
 from cfs.core.api.session import OpenSession as OpenSession
 from cfs.core.api.session import OpenSessionReply as OpenSessionReply
@@ -579,3 +580,4 @@ class StatFsReply(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The later of the shard's clock and the time of its newest trash entry."""
     at: int = 0
     """The index of the shard's last applied Raft entry; 0 from an older release."""
+    kept: tuple[KeptSpace, ...] = ()

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import msgspec
 
+from cfs.core.api.quota import Domain
+
 LOSSES_SHOWN_S = 86_400
 """How long `cfs status` shows a client's lost changes and locks after its latest loss."""
 
@@ -193,6 +195,20 @@ class SilentSession(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     changing: int
     locked: int
     opened: int
+
+
+class KeptSpace(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """The removed files and the reserved quota that a parked session keeps in one shard.
+
+    All these files count against the quotas of `domains`.
+    """
+
+    session: int
+    client: str
+    silent_s: int
+    domains: tuple[Domain, ...]
+    files: int
+    bytes: int
 
 
 class GetSilentSessions(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -5,5 +5,6 @@ escaping   keeps untrusted names from controlling a terminal or a shell
 totals     cluster-wide totals from a status
 tolerance  the machines and disks that may fail
 classes    the disks of a status, with their classes
+kept_space the space that silent clients keep
 audit_log  verifies and formats the audit log
 """

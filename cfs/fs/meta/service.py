@@ -450,6 +450,7 @@ class MetaService:
                 logical_bytes=totals.logical_bytes,
                 inline_bytes=totals.inline_bytes,
                 losses=self._losses.recent(),
+                kept=leader.silences.kept_space(),
                 newest_ms=max(totals.hlc, trash.newest_ns(leader.group.state)) // 1_000_000,
                 at=leader.group.applied,
             )

@@ -6,6 +6,7 @@ import msgspec
 
 from cfs.core import levels
 from cfs.core.api.admin.request import Request, Rules
+from cfs.core.api.admin.sessions import SilentUsage
 
 
 class FindingRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -229,6 +230,8 @@ class Explained(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Descriptions of the slow and hung disks of the nodes to which the segments belong."""
     disks_survive: int | msgspec.UnsetType = msgspec.UNSET
     """`survives` in disks, if a node holds several fragments of some segment."""
+    silent_sessions: tuple[SilentUsage, ...] = ()
+    """The space that silent clients keep in the path's quota tree or volume, or for its owner."""
 
 
 class Explain(Request[Explained], frozen=True, kw_only=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cfs.core.api.admin.request import Request, Rules
+from cfs.core.api.admin.sessions import SilentUsage
 
 
 class QuotaJob(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,6 +69,8 @@ class QuotaRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     bytes_over_ms: int | None = None
     """The time at which usage exceeded the soft limit, or 0 if it is within the limit."""
     inodes_over_ms: int | None = None
+    silent_sessions: tuple[SilentUsage, ...] = ()
+    """The part of the usage that silent clients keep."""
 
 
 class Quotas(msgspec.Struct, frozen=True, kw_only=True):
@@ -101,6 +104,7 @@ class QuotaCounts(msgspec.Struct, frozen=True, kw_only=True):
 
     wrong: tuple[Miscount, ...]
     inodes: int
+    silent_sessions: tuple[SilentUsage, ...] = ()
 
 
 class QuotaCheck(Request[QuotaCounts], frozen=True, kw_only=True):

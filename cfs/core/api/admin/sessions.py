@@ -22,6 +22,16 @@ class SessionRow(msgspec.Struct, frozen=True, kw_only=True):
     open: int
 
 
+class SilentUsage(msgspec.Struct, frozen=True, kw_only=True):
+    """The space and quota that a silent session keeps for removed or unfinished files."""
+
+    session: int
+    client: str
+    silent_s: int
+    files: int
+    bytes: int
+
+
 class Sessions(msgspec.Struct, frozen=True, kw_only=True):
     """The silent sessions, the longest silent first, and the shards that did not answer."""
 

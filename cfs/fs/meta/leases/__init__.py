@@ -12,5 +12,6 @@ lock_graph     detects file lock deadlocks across shards
 contention     counts how often inodes change hands, and lists the requests that wait
 holders        lists an inode's leases, locks and waiters for `cfs explain`
 silent_sessions  parks, lists and ends the sessions of silent clients
+kept_space     measures the space and quota that parked sessions keep
 client_losses  the lost changes and locks that clients report, for `cfs status`
 """

@@ -16,11 +16,12 @@ from collections.abc import Callable, Iterable
 import trio
 
 from cfs.core import levels
-from cfs.core.api.session import SilentSession, SilentSessions
+from cfs.core.api.session import KeptSpace, SilentSession, SilentSessions
 from cfs.core.errors import NotFound, Refused, Retryable
 from cfs.core.ids import ROOT_INO
 from cfs.core.meta import file_locks, keys, read, records
 from cfs.fs.kv.prefetch import is_cold, rehearse_each, restarting
+from cfs.fs.meta.leases.kept_space import Holdings, KeptSpaces
 from cfs.fs.meta.leases.leases import FORGET_S, LeaseTable, Parked
 from cfs.fs.meta.leases.recalls import AWAKE_S, Recalls
 from cfs.fs.meta.leases.revocations import Revocations
@@ -59,6 +60,7 @@ class Silences:
         self._level = level
         self._silent_session_s = silent_session_s
         self._orphans = orphans
+        self._kept = KeptSpaces()
         self._inherited: frozenset[int] = frozenset()
         """The inodes that were unlinked before this term, which an absent client may have open."""
         self._read_to = math.inf
@@ -91,8 +93,27 @@ class Silences:
         """Park or expire those of these sessions, and of the table's, that are due."""
         horizon = trio.current_time() - max(FORGET_S, self._revocations.grace_s())
         await trio.sleep(AWAKE_S)  # if this process has paused, its clients are credited now
-        if self._recalls.term_over_at > horizon:
-            return
+        if self._recalls.term_over_at <= horizon:
+            await self._retire(sessions, horizon)
+        await self._measure_kept()
+
+    async def _measure_kept(self) -> None:
+        state, sessions = self._group.state, []
+        for session, parked in list(self._table.parked.items()):
+            await trio.lowlevel.checkpoint()
+            record = await restarting(read.session, state, session)
+            has_quotas = read.totals(state).limits
+            leased = await restarting(read.leases_of, state, session) if has_quotas else ()
+            inos = Holdings(frozenset(self._orphans.intersection(parked.pins)), frozenset(leased))
+            if record is not None:
+                sessions.append((session, parked.name, self._silent_s(session, record), inos))
+        await self._kept.measure(state, sessions)
+
+    def kept_space(self) -> tuple[KeptSpace, ...]:
+        """Return the space that the sessions which are still parked kept at the last sweep."""
+        return tuple(row for row in self._kept.rows if row.session in self._table.parked)
+
+    async def _retire(self, sessions: Iterable[int], horizon: float) -> None:
         for session in sorted({*sessions, *self._table.sessions, *self._table.absent}):
             await self._rehearse_parking(session, horizon)
             entry = self._table.sessions.get(session)

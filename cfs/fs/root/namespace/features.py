@@ -60,7 +60,12 @@ class Namespace:
             worker=watcher,
         )
         self.quota_commands = QuotaCommands(
-            replica=replica, view=view, jobs=jobs, worker=quotas, paths=runtime.paths
+            replica=replica,
+            view=view,
+            jobs=jobs,
+            worker=quotas,
+            paths=runtime.paths,
+            shards=runtime.all_shards,
         )
         self.growth = ShardGrowth(
             replica=replica,

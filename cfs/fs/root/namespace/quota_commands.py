@@ -35,8 +35,10 @@ from cfs.core.meta.visibility import INO_END
 from cfs.core.root import quotas, volumes
 from cfs.core.root.quotas import ForgetQuota, QuotaPhase, QuotaRecord
 from cfs.core.root.records import JobState
+from cfs.fs.display.kept_space import by_session
 from cfs.fs.membership.view import ClusterView
 from cfs.fs.root.namespace.quotas import Quotas, add_up
+from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.jobs.runner import Jobs
 from cfs.fs.root.runtime.paths import CONCURRENCY, Paths
@@ -54,8 +56,16 @@ class QuotaCommands:
     """Handles the quota commands on the root Raft leader."""
 
     def __init__(
-        self, *, replica: RootReplica, view: ClusterView, jobs: Jobs, paths: Paths, worker: Quotas
+        self,
+        *,
+        replica: RootReplica,
+        view: ClusterView,
+        jobs: Jobs,
+        paths: Paths,
+        worker: Quotas,
+        shards: AllShards,
     ) -> None:
+        self._shards = shards
         self._replica = replica
         self._view = view
         self._jobs = jobs
@@ -264,9 +274,13 @@ class QuotaCommands:
             Domain(VOLUME, volume.number): volume.quota_name
             for volume in volumes.read_all(self._replica.state)
         }
+        kept = await self._shards.kept_space() if used else []
         return admin.Quotas(
             quotas=tuple(
-                _row(domain, used[domain], records.get(domain), paths, names.get(domain))
+                msgspec.structs.replace(
+                    _row(domain, used[domain], records.get(domain), paths, names.get(domain)),
+                    silent_sessions=by_session(part for part in kept if domain in part.domains),
+                )
                 for domain in sorted(used, key=lambda d: (d.kind, d.id))
             )
         )
@@ -294,7 +308,8 @@ class QuotaCommands:
             miscounts, count = await self.check_shard(shard)
             wrong += miscounts
             inodes += count
-        return admin.QuotaCounts(wrong=tuple(wrong), inodes=inodes)
+        kept = by_session(await self._shards.kept_space())
+        return admin.QuotaCounts(wrong=tuple(wrong), inodes=inodes, silent_sessions=kept)
 
     async def check_shard(self, shard: int) -> tuple[list[admin.Miscount], int]:
         """Recount a metadata shard's usage; return the wrong counters and the number of inodes.

@@ -8,12 +8,15 @@ from contextlib import suppress
 import msgspec
 
 from cfs.core.api import admin
+from cfs.core.api.quota import GROUP
 from cfs.core.api.root import NodeStatus
 from cfs.core.errors import CfsError, NotFound
+from cfs.core.meta import quota
 from cfs.core.meta.entries import SNAPSHOTS
 from cfs.core.root import events, findings
 from cfs.core.root.findings import FindingRecord, FindingState
 from cfs.core.root.snapshots import ready
+from cfs.fs.display.kept_space import by_session
 from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.health.slow_disks import describe
 from cfs.fs.root.reports.contention import ContentionReports, with_openers
@@ -21,6 +24,7 @@ from cfs.fs.root.reports.declarations import EVENT_WORDINGS
 from cfs.fs.root.reports.explain import Explainer
 from cfs.fs.root.reports.sessions import SessionReports
 from cfs.fs.root.reports.usage import ClusterUsage
+from cfs.fs.root.runtime.all_shards import AllShards
 from cfs.fs.root.runtime.dispatcher import Table
 from cfs.fs.root.runtime.paths import Paths, is_directory
 from cfs.fs.root.runtime.replica import RootReplica
@@ -46,8 +50,10 @@ class Insight:
         usage: ClusterUsage,
         contention: ContentionReports,
         sessions: SessionReports,
+        shards: AllShards,
         nodes: Callable[[], Sequence[NodeStatus]],
     ) -> None:
+        self._shards = shards
         self._census = census
         self._contention = contention
         self._explainer = explainer
@@ -161,7 +167,16 @@ class Insight:
             waits=shared.waits,
             waiters=shared.waiters,
             handovers=shared.handovers,
+            silent_sessions=await self._kept_beside(ino),
         )
+
+    async def _kept_beside(self, ino: int) -> tuple[admin.SilentUsage, ...]:
+        """Return the space that silent sessions keep in an inode's tree, volume or user quota."""
+        if not (kept := await self._shards.kept_space()):
+            return ()
+        attr = await self._paths.attributes(ino, committed=True)
+        domains = {domain for domain in quota.domains(attr) if domain.kind != GROUP}
+        return by_session(part for part in kept if not domains.isdisjoint(part.domains))
 
     async def _contended(self, request: admin.Contention, _by: str) -> admin.SharedFiles:
         if request.path:

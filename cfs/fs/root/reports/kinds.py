@@ -1,4 +1,4 @@
-"""The kinds of problems with the forecast, budgets, the file index and the webhook."""
+"""The kinds of problems with the forecast, budgets, the file index, the webhook and sessions."""
 
 from __future__ import annotations
 
@@ -39,4 +39,11 @@ WEBHOOK_FAILING = Kind(
     after_s=15 * MINUTE_S,
     fact="alerts cannot be delivered to the webhook",
     action="check the receiver, then run cfs admin webhook test",
+)
+SILENT_SESSION_SPACE = Kind(
+    name="silent_session_space",
+    severity=WARNING,
+    after_s=HOUR_S,
+    fact="a client that is offline keeps removed files open, or has quota reserved",
+    action="if the client will not return, end its session with cfs admin sessions --end",
 )

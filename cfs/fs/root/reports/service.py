@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 import trio
 
+from cfs.fs.display import kept_space
 from cfs.fs.root.cluster.health.census import Census
 from cfs.fs.root.cluster.health.status import StatusBuilder
 from cfs.fs.root.reports import kinds, space
@@ -27,6 +28,7 @@ from cfs.net.periodic import run_periodically
 from cfs.net.workers import Worker
 
 INDEX_DIRECTORY = "file-index"
+SESSIONS_SHOWN = 5
 LEADER_POLL_S = 1.0
 
 
@@ -74,6 +76,7 @@ class Reports:
             usage=ClusterUsage(view=view, calls=calls, paths=paths, replica=replica),
             contention=ContentionReports(view=view, shards=shards),
             sessions=SessionReports(view=view, shards=shards),
+            shards=runtime.all_shards,
             nodes=status.nodes,
         )
         workers = [
@@ -81,7 +84,7 @@ class Reports:
             Duty(Worker("reports"), self._run, Scope.NODE),
         ]
         self.features = (
-            Feature(commands=insight.table),
+            Feature(commands=insight.table, notes=self._kept_space),
             Feature(
                 tables=[SETTINGS, HISTORY, CLASS_HISTORY, NOTIFIED],
                 commands={
@@ -110,6 +113,14 @@ class Reports:
             while (group := self._replica.group) and (group.is_leader or group.leader is None):  # noqa: ASYNC110 - Raft state
                 await trio.sleep(LEADER_POLL_S)
             nursery.cancel_scope.cancel()
+
+    def _kept_space(self) -> Iterator[Problem]:
+        usages = kept_space.by_session(p for shard in self._status.totals for p in shard.kept)
+        for usage in usages[:SESSIONS_SHOWN]:
+            yield Problem(kinds.SILENT_SESSION_SPACE, kept_space.describe(usage))
+        if others := len(usages[SESSIONS_SHOWN:]):
+            message = f"other silent sessions keep space too ({others}): see `cfs quota check`"
+            yield Problem(kinds.SILENT_SESSION_SPACE, message)
 
     def _problems(self) -> Iterator[Problem]:
         if error := self.index.worker.last_error:

@@ -6,11 +6,15 @@ The first failure is raised after all calls have finished.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from cfs.core.api.methods import META_SNAPSHOT
+from cfs.core.api.meta import StatFs
+from cfs.core.api.methods import META_SNAPSHOT, META_STATFS
+from cfs.core.api.session import KeptSpace
 from cfs.core.api.snapshots import EVERYTHING, Coverage, RunStage, Stage
+from cfs.core.errors import CfsError
 from cfs.core.ids import ShardId, group_of
 from cfs.core.meta import commands as shard_commands
 from cfs.core.meta import results
@@ -19,6 +23,7 @@ from cfs.net.retry import pages
 from cfs.net.tasks import run_all
 
 CONCURRENCY = 64
+KEPT_TIMEOUT_S = 2.0
 
 
 class AllShards:
@@ -38,6 +43,21 @@ class AllShards:
     async def each(self, act: Callable[[ShardId], Awaitable[Any]]) -> None:
         """Run a function concurrently for every metadata shard."""
         await run_all(act, map(ShardId, range(self._count())), at_once=CONCURRENCY)
+
+    async def kept_space(self) -> list[KeptSpace]:
+        """Return the space that silent sessions keep in the shards that answer."""
+        kept: list[KeptSpace] = []
+
+        async def ask(shard: ShardId) -> None:
+            with suppress(CfsError):
+                request = StatFs(shard=shard)
+                reply = await self._shards.call(
+                    group_of(shard), META_STATFS, request, timeout_s=KEPT_TIMEOUT_S
+                )
+                kept.extend(reply.kept)
+
+        await self.each(ask)
+        return kept
 
     async def command(self, command: shard_commands.Command, *, timeout_s: float) -> None:
         """Apply a command on every metadata shard."""

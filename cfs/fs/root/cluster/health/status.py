@@ -118,6 +118,11 @@ class StatusBuilder:
         """The current cluster map."""
         return self._view.map
 
+    @property
+    def totals(self) -> Collection[meta.StatFsReply]:
+        """The last report of each shard."""
+        return self._totals.values()
+
     async def build(self, tolerated: Collection[str] = ()) -> root.Status:
         """Build the cluster status, waiting at most `CALL_TIMEOUT_S` for a shard leader.
 

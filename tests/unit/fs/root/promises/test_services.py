@@ -4,10 +4,12 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, patch
 
 import trio
+from msgspec.structs import replace
 
 from cfs.core.api import backup
 from cfs.core.api.gateways import GatewayHeartbeat, ServiceReport
 from cfs.core.api.reports import Consumer, Consumers
+from cfs.core.api.session import KeptSpace
 from cfs.core.api.site import Site
 from cfs.core.api.smb_domain import DomainReport
 from cfs.core.errors import NotFound, Unavailable
@@ -295,3 +297,11 @@ async def test_a_webhook_receives_alerts_again(stage):
         post.side_effect = None
         stage.skip(30)
         await trio.sleep(1)
+
+
+@promise("silent_session_space")
+async def test_a_silent_session_is_ended(stage):
+    kept = KeptSpace(session=7, client="laptop", silent_s=90, domains=(), files=1, bytes=1 << 20)
+    stage.shards.totals = {"kept": tuple(replace(kept, session=n) for n in range(7, 14))}
+    yield "cfs admin sessions --end 7"
+    stage.shards.totals = {}
